@@ -4,6 +4,7 @@ InnoDB samples a growing table again by itself, but the planner keeps the figure
 new installation those describe an empty table, and some queries would scan every row until the server is restarted.
 """
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 from django.db import DatabaseError, connection
@@ -18,7 +19,8 @@ class StatisticsRefresh:
     """Refreshes the statistics of Orbit's tables each time `step` is called."""
 
     def __init__(self) -> None:
-        self._rows_when_analyzed: dict[str, int] = {}
+        # By (server, table). A server that takes over after a failover needs its own ANALYZE.
+        self._rows_when_analyzed: dict[tuple[str, str], int] = {}
 
     def step(self) -> None:
         if not dialect.is_mysql(connection):
@@ -26,19 +28,30 @@ class StatisticsRefresh:
         server: Any = connection
         tables = sorted(name for name in connection.introspection.django_table_names() if name.startswith("orbit_"))
         with connection.cursor() as cursor:
-            for table in tables:
-                if server.mysql_is_mariadb:
+            if server.mysql_is_mariadb:
+                for table in tables:
                     cursor.execute(f"SHOW INDEX FROM {table}")  # also passes InnoDB's latest sample to the planner
-                elif server.mysql_version >= _MYSQL_ANALYZES_WITHOUT_BLOCKING:
-                    self._analyze_if_doubled(cursor, table)
+            elif server.mysql_version >= _MYSQL_ANALYZES_WITHOUT_BLOCKING:
+                self._analyze_doubled(cursor, tables)
 
-    def _analyze_if_doubled(self, cursor: Any, table: str) -> None:
-        # MySQL caches the row counts in information_schema for a day, but EXPLAIN shows InnoDB's current estimate.
-        cursor.execute(f"EXPLAIN FORMAT=TRADITIONAL SELECT 1 FROM {table}")  # noqa: S608
-        plan = dict(zip([column[0] for column in cursor.description], cursor.fetchone(), strict=True))
-        rows = plan["rows"] or 0
-        if rows >= 2 * self._rows_when_analyzed.get(table, SMALL_TABLE_ROWS):
-            cursor.execute(f"ANALYZE NO_WRITE_TO_BINLOG TABLE {table}")
-            if errors := [text for _, _, kind, text in cursor.fetchall() if kind.lower() == "error"]:
-                raise DatabaseError(f"ANALYZE TABLE {table} failed: {errors[0]}")
-            self._rows_when_analyzed[table] = rows
+    def _analyze_doubled(self, cursor: Any, tables: Sequence[str]) -> None:
+        cursor.execute("SELECT @@server_uuid")
+        (server_id,) = cursor.fetchone()
+        for table in tables:
+            rows = _estimated_rows(cursor, table)
+            if rows >= 2 * self._rows_when_analyzed.get((server_id, table), SMALL_TABLE_ROWS):
+                _analyze(cursor, table)
+                self._rows_when_analyzed[server_id, table] = rows
+
+
+def _estimated_rows(cursor: Any, table: str) -> int:
+    """MySQL caches the row counts in information_schema for a day, but EXPLAIN shows InnoDB's current estimate."""
+    cursor.execute(f"EXPLAIN FORMAT=TRADITIONAL SELECT 1 FROM {table}")  # noqa: S608
+    plan = dict(zip([column[0] for column in cursor.description], cursor.fetchone(), strict=True))
+    return int(plan["rows"] or 0)
+
+
+def _analyze(cursor: Any, table: str) -> None:
+    cursor.execute(f"ANALYZE NO_WRITE_TO_BINLOG TABLE {table}")
+    if errors := [text for _, _, kind, text in cursor.fetchall() if kind.lower() == "error"]:
+        raise DatabaseError(f"ANALYZE TABLE {table} failed: {errors[0]}")

@@ -11,6 +11,7 @@ from tasks_app.limits import HORIZON_MS_MAX, STEPS_MAX
 from tasks_app.observability.telemetry import SIGNALS
 from tasks_app.rules.attempt_items import Answer, RecordedStep, StepEvent, StepItem
 from tasks_app.states import UNFINISHED, TaskState
+from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE_AT_ONCE, SECOND, Tenant
@@ -112,6 +113,17 @@ def test_a_repeated_signal_is_counted_once(tenant: Tenant, running: Offer):
     before = SIGNALS._value.get()
     for _ in range(2):
         f.signal(tenant, running, "approved", key="a")
+    assert SIGNALS._value.get() == before + 1
+
+
+@pytest.mark.mariadb_only("replies to COMMIT are lost between a client and a server")
+@pytest.mark.parametrize("when", When)
+def test_a_signal_is_counted_once_if_the_reply_to_commit_is_lost(
+    tenant: Tenant, running: Offer, proxy: MysqlProxy, when: When
+):
+    before = SIGNALS._value.get()
+    proxy.lose(Loss(when))
+    f.signal(tenant, running, "approved")
     assert SIGNALS._value.get() == before + 1
 
 

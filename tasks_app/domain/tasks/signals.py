@@ -31,8 +31,10 @@ def signal(
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
     identity = {"namespace_id": principal.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
     records = IdempotencyRecord.objects.filter(**identity)
+    has_recorded = False  # `after_commit` would miss a commit that got no reply
 
     def run(tx: Tx) -> None:
+        nonlocal has_recorded
         caller = authorize(tx, principal, Action.TASKS_SIGNAL)
         if _is_repeat(caller, records.select_for_update().first(), digest):
             return
@@ -45,11 +47,13 @@ def signal(
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), digest=digest, **identity, **receipt)
         ledger.write_audit(actor, "task.signal", row, reason=reason, data={"signal": name})
         ledger.flush()
-        tx.after_commit(telemetry.SIGNALS.inc)
+        has_recorded = True
         crash_points.point("signal.before_commit")
 
     run_insert_transaction(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
     crash_points.point("signal.committed")
+    if has_recorded:
+        telemetry.SIGNALS.inc()
 
 
 def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: bytes) -> bool:

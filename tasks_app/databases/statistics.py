@@ -1,7 +1,7 @@
 """Makes the query planner use current index statistics (docs/internals/decisions/statistics.md).
 
-InnoDB samples a growing table again by itself, but the planner keeps the figures from when it opened the table. On a
-new installation those describe an empty table, and some queries would scan every row until the server is restarted.
+InnoDB samples a growing table again by itself, but the planner keeps the figures from when the table was last opened.
+On a new installation those describe an empty table, and some queries would scan every row.
 """
 
 from collections.abc import Sequence

@@ -6,7 +6,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from orbit_project.config.configuration import ConfigurationError, load
-from orbit_project.config.databases import database_settings
+from orbit_project.config.databases import database_settings, driver_problem
 from orbit_project.config.logs import logging_settings
 from orbit_project.config.traces import are_wanted
 from orbit_project.operators_site.layout import UNFOLD as UNFOLD
@@ -24,6 +24,10 @@ try:
 except ConfigurationError as error:
     sys.stderr.write(f"orbit: invalid settings; nothing was started\n{error}\n")
     raise SystemExit(2) from None
+# This is not part of `load`, which `manage.py check` also runs on a project's web machines. They need no driver.
+if problem := driver_problem(ORBIT.database_url):
+    sys.stderr.write(f"orbit: no database driver; nothing was started\n{problem}\n")
+    raise SystemExit(2)
 
 DEBUG = ORBIT.debug
 SECRET_KEY = ORBIT.secret_key

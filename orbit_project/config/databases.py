@@ -1,6 +1,8 @@
 """Builds Django's DATABASES from `ORBIT_DATABASE_URL`, with the session settings of every connection."""
 
+import shlex
 import ssl
+import sys
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,6 +12,22 @@ from tasks_app.databases import time_limits
 CONNECT_SECONDS: Final = 5
 
 SQL_MODE: Final = "STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION"
+
+
+def driver_problem(url: DatabaseUrl) -> str | None:
+    """Explains how to install the driver that the database needs. Returns None if the driver can be imported."""
+    if url.engine == "sqlite":
+        return None
+    try:
+        import MySQLdb  # noqa: F401, PLC0415  (an optional dependency)
+    except ImportError as error:
+        return (
+            f"MariaDB and MySQL need the server's [mysql] extra, but its driver cannot be imported ({error}).\n"
+            "Install the server with that extra, from the same checkout, wheel or git URL as before. For example:\n"
+            f'    {shlex.quote(sys.executable)} -m pip install "/path/to/orbit[mysql]"\n'
+            "pip compiles the driver, so on Debian first install libmariadb-dev pkg-config gcc python3-dev."
+        )
+    return None
 
 
 def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:

@@ -91,3 +91,15 @@ def test_wrong_settings_stop_every_command_with_exit_2(command):
     assert "ORBIT_LEASE_MS: expected an integer from 300 to 86400000 (ms); found 'soon'" in done.stderr
     assert "ORBIT_COLOUR: unknown setting." in done.stderr
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize(("command", "options"), [("migrate", ""), ("orbit_serve", "?ssl_mode=PREFERRED")])
+def test_a_mysql_database_without_its_driver_names_the_extra(command: str, options: str) -> None:
+    without_driver = "import sys; sys.modules['MySQLdb'] = None; from orbit_project.command import main; main()"
+    environ = {"ORBIT_SECRET_KEY": SECRET, "ORBIT_DATABASE_URL": f"mysql://orbit@localhost/orbit{options}"}
+
+    done = run_python("-c", without_driver, command, env=environ, cwd=ROOT, timeout=60)
+
+    assert done.returncode == 2
+    assert 'pip install "/path/to/orbit[mysql]"' in done.stderr
+    assert "Traceback" not in done.stderr

@@ -63,9 +63,13 @@ EVENTS = _PRINTED | {
     "unknown_message": (DEBUG, "ignored a message of unknown type: {kind}"),
 }
 _TIMED_OUT = "attempt {attempt_id} of task {task_id} exceeded its timeout of {timeout} s"
-# An event that has the given field is described by this text instead.
+# If an event has the given field and its value is true, this text describes the event instead.
 _VARIANTS = {
     "task_ended": ("waits_for", "{handler} {task_id} ran for {seconds} s and waits for {waits_for}"),
+    "task_failed": (
+        "will_retry",
+        "{handler} {task_id} failed in {seconds} s on attempt {attempt} and will be retried: {code}: {message}",
+    ),
     "lease_lost": ("timeout", _TIMED_OUT + " and did not stop"),
     "result_discarded": ("timeout", _TIMED_OUT + ": its result was discarded"),
     "left_to_its_lease": ("timeout", _TIMED_OUT + " and was abandoned"),
@@ -85,7 +89,7 @@ class EventLog:
 
     def _emit(self, event: str, fields: dict[str, Any]) -> None:
         level, template = EVENTS[event]
-        if event in _VARIANTS and _VARIANTS[event][0] in fields:
+        if event in _VARIANTS and fields.get(_VARIANTS[event][0]):
             template = _VARIANTS[event][1]
         if event in _PRINTED and not self.quiet and _has_stdout():
             if self.as_json:

@@ -1,4 +1,4 @@
-"""What the worker's log says when an attempt waits, or exceeds its timeout."""
+"""What the worker's log says when an attempt fails, waits, or exceeds its timeout."""
 
 import json
 from typing import Any
@@ -35,6 +35,28 @@ def test_a_suspended_task_logs_what_it_waits_for(
     session.answer(session.sent()[0], "COMMITTED", state="SCHEDULED")
 
     assert logged(session, caplog, "task_ended") == [f"h t ran for 0.000 s and waits for {text}"]
+
+
+@pytest.mark.parametrize(
+    ("state", "text", "will_retry"),
+    [
+        ("SCHEDULED", " on attempt 2 and will be retried", True),
+        ("READY", " on attempt 2 and will be retried", True),
+        ("FAILED", ", now FAILED", False),
+    ],
+)
+def test_a_failed_attempt_logs_whether_it_will_be_retried(
+    state: str, text: str, will_retry: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    session = Session()
+    session.occupy_slot(attempt=2)
+    session.protocol.report(session.executed[0], Report("FAILED", code="OSError", message="no route"))
+
+    session.answer(session.sent()[0], "COMMITTED", state=state)
+
+    assert logged(session, caplog, "task_failed") == [f"h t failed in 0.000 s{text}: OSError: no route"]
+    fields = dict(session.events)["task_failed"]
+    assert (fields["state"], fields["attempt"], fields["will_retry"]) == (state, 2, will_retry)
 
 
 def test_an_attempt_that_ignores_its_timeout_logs_the_timeout(caplog: pytest.LogCaptureFixture) -> None:

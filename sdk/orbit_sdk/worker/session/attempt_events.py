@@ -20,9 +20,11 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
         "state": task_state,
         "seconds": f"{now - attempt.started_at:.3f}",
     }
+    runs_again = task_state in ("SCHEDULED", "READY")
     if report is not None and report.outcome == "FAILED":
-        return Event("task_failed", fields | {"code": report.code, "message": report.message})
-    if report is not None and report.wait is not None and task_state in ("SCHEDULED", "READY"):
+        fields |= {"code": report.code, "message": report.message}
+        return Event("task_failed", fields | {"attempt": attempt.task.get("attempt"), "will_retry": runs_again})
+    if report is not None and report.wait is not None and runs_again:
         fields["waits_for"] = _awaited(json.loads(report.wait))
     return Event("task_ended", fields)
 

@@ -65,14 +65,20 @@ class WaitTimeout(OrbitError, TimeoutError):
     """The wait timed out. The task is not affected; `state` is its last known state.
 
     If the task has not started, `held_back_by` gives the reason (`NO_COMPATIBLE_WORKER`, `QUEUE_PAUSED`, …).
+    `waits_for` describes that reason in words.
     """
 
-    def __init__(self, task_id: str, state: str, seconds: float, *, held_back_by: str | None = None) -> None:
+    def __init__(
+        self, task_id: str, state: str, seconds: float, *, held_back_by: str | None = None, waits_for: str | None = None
+    ) -> None:
         self.task_id = task_id
         self.state = state
         self.held_back_by = held_back_by
-        reason = f" (waiting on: {held_back_by})" if held_back_by else ""
-        super().__init__(f"task {task_id} is still {state} after {seconds:g} s{reason}")
+        self.waits_for = waits_for
+        reason = ""
+        if held_back_by:
+            reason = f", waiting for {waits_for} ({held_back_by})" if waits_for else f" (waiting on: {held_back_by})"
+        super().__init__(f"task {task_id} is still {state} after {round(seconds, 2):.10g} s{reason}")
 
 
 class OutcomeUnknown(OrbitError):

@@ -394,14 +394,31 @@ def test_waiting_stops_at_a_refusal(api: FakeApi, client: OrbitClient) -> None:
         client.wait_task(TASK, timeout=30)
 
 
-@pytest.mark.parametrize("reason", [None, "NO_COMPATIBLE_WORKER", "QUEUE_PAUSED"])
-def test_waiting_gives_up_in_time_and_says_what_holds_the_task(api: FakeApi, client: OrbitClient, reason: Any) -> None:
-    api.always = lambda seen: success({"task": task_object(waiting=reason and {"reason": reason, "detail": {}})})
+@pytest.mark.parametrize(
+    ("reason", "detail", "text"),
+    [
+        (None, {}, ""),
+        ("NO_COMPATIBLE_WORKER", {}, ", waiting for a worker that can run it (NO_COMPATIBLE_WORKER)"),
+        ("QUEUE_PAUSED", {}, ", waiting for its queue to be resumed (QUEUE_PAUSED)"),
+        ("WAITS", {"signals": ["yes", "no"]}, ", waiting for signal 'yes' or signal 'no' (WAITS)"),
+        (
+            "WAITS",
+            {"children_left": 2, "until": "2030-01-01T00:00:00Z"},
+            ", waiting for its child tasks or the time 2030-01-01T00:00:00Z (WAITS)",
+        ),
+        ("WAITS", None, ", waiting for a time, a signal or its child tasks (WAITS)"),
+        ("OF_A_LATER_SERVER", {}, " (waiting on: OF_A_LATER_SERVER)"),
+    ],
+)
+def test_waiting_gives_up_in_time_and_says_what_holds_the_task(
+    api: FakeApi, client: OrbitClient, reason: Any, detail: Any, text: str
+) -> None:
+    api.always = lambda seen: success({"task": task_object(waiting=reason and {"reason": reason, "detail": detail})})
 
     with pytest.raises(WaitTimeout) as over:
-        client.wait_task(TASK, timeout=0.3)
+        client.wait_task(TASK, timeout=0.299143)
 
-    assert str(over.value).endswith("is still READY after 0.3 s" + (f" (waiting on: {reason})" if reason else ""))
+    assert str(over.value).endswith(f"is still READY after 0.3 s{text}")
     assert (over.value.state, over.value.held_back_by) == ("READY", reason)
     assert isinstance(over.value, TimeoutError)
     assert len(api.seen) < 10, "a server that does not hold its answer back must not be flooded"

@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from orbit_sdk.client.wait_reasons import awaited
 from orbit_sdk.encoding.wire import Call
 from orbit_sdk.errors import OrbitError, WaitTimeout, _Refusal
 from orbit_sdk.limits import WAIT_MS_MAX
@@ -88,6 +89,7 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
         now = time.monotonic()
         if now >= deadline:
             held_back_by = None if task.waiting is None else task.waiting.reason
-            raise WaitTimeout(task_id, str(task.state), timeout or 0.0, held_back_by=held_back_by)
+            waits_for = None if task.waiting is None else awaited(task.waiting)
+            raise WaitTimeout(task_id, str(task.state), timeout or 0.0, held_back_by=held_back_by, waits_for=waits_for)
         yield 0.0 if task.revision != revision else max(0.0, POLL_SECONDS_MIN - (now - asked_at))
         revision = task.revision

@@ -224,6 +224,19 @@ def test_a_result_can_be_read_and_waited_for_before_orbit_has_the_task(orbit: In
 
 
 @pytest.mark.django_db(transaction=True)
+def test_a_timeout_includes_the_time_in_the_outbox(
+    orbit: InMemoryOrbit, tasks: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result = tasks.add.enqueue(1)
+    Relay(orbit).run_once()
+    task_id = OutboxEntry.objects.get().task_id
+    monkeypatch.setattr(outbox, "wait_until_sent", lambda reference, timeout: (task_id, 0.0))  # No time is left.
+
+    with pytest.raises(WaitTimeout, match="is still READY after 5 s"):
+        result.wait(timeout=5)
+
+
+@pytest.mark.django_db(transaction=True)
 def test_a_refused_entry_is_failed_and_says_why(
     orbit: InMemoryOrbit, tasks: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -291,7 +291,8 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             if outbox.superseded_by(result_id):  # It has ended, like a task that was superseded in Orbit.
                 return
             raise
-        self.client.wait_task(task_id, timeout=left)
+        with outbox.reporting_whole_timeout(timeout):
+            self.client.wait_task(task_id, timeout=left)
 
     def _entry(self, result_id: object) -> Any:
         """The outbox entry of a result, or None if the id can only be that of a task that was submitted directly."""

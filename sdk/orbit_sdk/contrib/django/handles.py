@@ -98,7 +98,8 @@ class OutboxHandle(TaskHandle[Any]):
             if newer := outbox.superseded_by(self.reference):
                 raise SupersededInOutbox(self.reference, newer) from None
             raise
-        return super().get(left)
+        with outbox.reporting_whole_timeout(timeout):
+            return super().get(left)
 
     def cancel(self, reason: str | None = None) -> Task | None:
         """Cancel the task. If Orbit has it and can be reached, this takes effect at once, even inside a transaction."""

@@ -12,7 +12,8 @@ The `TASKS` backend's `enqueue()` writes to the outbox. To submit a task that is
 import hashlib
 import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from datetime import datetime
 
 from django.db import IntegrityError, connections, router, transaction
@@ -217,6 +218,17 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
         if deadline is not None and time.monotonic() >= deadline:
             raise WaitTimeout(reference, "in the outbox", timeout or 0.0, held_back_by="manage.py orbit")
         time.sleep(POLL_SECONDS)
+
+
+@contextmanager
+def reporting_whole_timeout(timeout: float | None) -> Iterator[None]:
+    """Make a WaitTimeout report `timeout`, and not the remainder that `wait_until_sent` returned."""
+    try:
+        yield
+    except WaitTimeout as error:
+        raise WaitTimeout(
+            error.task_id, error.state, timeout or 0.0, held_back_by=error.held_back_by, waits_for=error.waits_for
+        ) from None
 
 
 def retry(entry: OutboxEntry) -> bool:

@@ -1,0 +1,39 @@
+"""Describes in words what a task is waiting for."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from orbit_sdk.models.tasks import Waiting
+
+_AWAITED = {
+    "WAITS": "a time, a signal or its child tasks",
+    "NOT_DUE": "its scheduled time",
+    "YIELD_DELAY": "a more urgent task to start",
+    "QUEUE_PAUSED": "its queue to be resumed",
+    "KEY_PAUSED": "its fairness key to be resumed",
+    "NO_COMPATIBLE_WORKER": "a worker that can run it",
+    "KEY_LIMIT": "a running task with its fairness key to end",
+    "KEY_START_RATE": "its fairness key's start rate to allow it",
+    "APPLICATION_LIMIT": "a running task of its application to end",
+    "QUEUE_LIMIT": "a running task in its queue to end",
+    "RESOURCE_KEY": "its resource key to be released",
+    "START_RATE": "the start rate to allow it",
+    "NO_FREE_WORKER": "a free worker",
+    "BEHIND_OTHERS": "its turn in the queue",
+}
+
+
+def awaited(waiting: Waiting) -> str | None:
+    """The words that follow "waiting for", or None if this version of the SDK does not know the reason."""
+    if waiting.reason == "WAITS" and isinstance(waiting.detail, dict) and (conditions := _conditions(waiting.detail)):
+        return " or ".join(conditions)
+    return _AWAITED.get(waiting.reason)
+
+
+def _conditions(detail: Mapping[str, Any]) -> list[str]:
+    conditions = [f"signal {name!r}" for name in detail.get("signals", ())]
+    if "children_left" in detail:
+        conditions.append("its child tasks")
+    if "until" in detail:
+        conditions.append(f"the time {detail['until']}")
+    return conditions

@@ -84,7 +84,8 @@ def counted(counters: str) -> Iterator[list[tuple[int, str]]]:
 
 
 def assert_reads_few_rows(action: Callable[[], object]) -> None:
-    reload_statistics()
+    if connection.mysql_is_mariadb:  # After a restart, MySQL can sort the backlog until it has new statistics.
+        reload_statistics()
     with counted(ROWS_READ) as seen:
         action()
     assert seen

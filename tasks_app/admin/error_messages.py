@@ -26,6 +26,8 @@ SENTENCES: Final = (
     gettext_noop("no such credential, or it was revoked"),
     gettext_noop("a task that is %(state)s cannot be canceled"),
     gettext_noop("a task that is %(state)s cannot be replayed"),
+    gettext_noop("a task that is UNKNOWN cannot be canceled; reconcile it instead"),
+    gettext_noop("a task that is UNKNOWN cannot be replayed; reconcile it first"),
     gettext_noop("only an UNKNOWN task can be reconciled; this one is %(state)s"),
     gettext_noop("only a FAILED task can be dismissed; this one is %(state)s"),
     gettext_noop("the task was already replayed"),

@@ -1,6 +1,7 @@
 """Recorded steps: what may be reported when, what the next attempt is told, what an open step means."""
 
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from tasks_app.limits import KIB
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.states import TaskState
+from tasks_app.states import Action, TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, Tenant
 
@@ -220,6 +221,33 @@ def test_continue_needs_the_name_of_the_open_step(tenant: Tenant):
     task_id = left_open(tenant)
     with f.refused(FailedPrecondition):
         f.reconcile(tenant, task_id, Decision.CONTINUE, step="price")
+
+
+@pytest.mark.parametrize(("may_read", "advice"), [(True, '; the open step is "charge"'), (False, "")])
+def test_a_wrong_step_name_is_answered_with_the_open_step_if_the_caller_may_read_it(
+    tenant: Tenant, may_read: bool, advice: str
+):
+    task_id = left_open(tenant)
+    actions = tenant.principal.actions - (set() if may_read else {Action.TASKS_READ.value})
+    caller = replace(tenant, principal=replace(tenant.principal, actions=actions))
+    with f.refused(FailedPrecondition) as raised:
+        f.reconcile(caller, task_id, Decision.CONTINUE, step="chrage")
+    assert raised.value.message == f"the task has no open step with that name{advice}"
+
+
+def test_continue_without_an_open_step_names_the_other_decisions(tenant: Tenant):
+    offer = f.running(tenant, retry=NEVER)
+    f.lose(offer)
+    with f.refused(FailedPrecondition, "the task has no open step; decide SUCCEEDED, FAILED or RETRY"):
+        f.reconcile(tenant, offer, Decision.CONTINUE, step="charge")
+
+
+def test_refusing_to_cancel_or_replay_an_unknown_task_suggests_reconciling(tenant: Tenant):
+    task_id = left_open(tenant)
+    with f.refused(FailedPrecondition, "UNKNOWN cannot be canceled; reconcile it instead"):
+        f.cancel(tenant, task_id)
+    with f.refused(FailedPrecondition, "UNKNOWN cannot be replayed; reconcile it first"):
+        replays.replay(tenant.principal, task_id, key="again")
 
 
 @pytest.mark.parametrize("taken", [True, False])

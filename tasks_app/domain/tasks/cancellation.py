@@ -26,7 +26,9 @@ def cancel(principal: Principal, task_id: str, *, revision: int, reason: str | N
 def cancel_locked(tx: Tx, row: TaskRow, *, revision: int, reason: str | None, actor: Actor) -> TaskRow:
     if row.state is TaskState.CANCELED or (row.state is TaskState.RUNNING and row.cancel_requested_at is not None):
         return row
-    if row.state in (TaskState.UNKNOWN, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.EXPIRED):
+    if row.state is TaskState.UNKNOWN:
+        raise wrong_state(row, "cannot be canceled", "a task that is UNKNOWN cannot be canceled; reconcile it instead")
+    if row.state in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.EXPIRED):
         raise wrong_state(row, "cannot be canceled", f"a task that is {row.state.value} cannot be canceled")
     require_revision(row, revision)
     ledger = Ledger(tx)

@@ -15,7 +15,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition
 from tasks_app.models import AuditEntry
 from tasks_app.rules.attempt_items import error_json
-from tasks_app.states import EventType, StepState, TaskState
+from tasks_app.states import Action, EventType, StepState, TaskState
 
 RECONCILED_AS_FAILED = "RECONCILED_AS_FAILED"
 
@@ -52,6 +52,8 @@ def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision:
             message = f"only an UNKNOWN task can be reconciled; this one is {row.state.value}"
             raise wrong_state(row, "must be UNKNOWN", message)
         require_revision(row, revision)
+        if verdict.decision is Decision.CONTINUE:
+            _require_open_step(principal, task_id, verdict.step)
         ledger = Ledger(tx)
         state, changes = _outcome(ledger, row, verdict, actor)
         data = {"decision": verdict.decision.value}
@@ -74,6 +76,18 @@ def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor)
         == ours
         for entry in entries
     )
+
+
+def _require_open_step(principal: Principal, task_id: str, name: str | None) -> None:
+    step = steps.open_step(task_id)
+    if step is None:
+        message = "the task has no open step; decide SUCCEEDED, FAILED or RETRY"
+        raise FailedPrecondition.about("step.name", "must be the open step", message, step=None)
+    if step.name != name:
+        message = "the task has no open step with that name"
+        if principal.may(Action.TASKS_READ):
+            message += f"; the open step is {json.dumps(step.name, ensure_ascii=False)}"
+        raise FailedPrecondition.about("step.name", "must be the open step", message, step=step.name)
 
 
 def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tuple[TaskState, dict[str, Any]]:
@@ -99,9 +113,6 @@ def _settle_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Act
     """Records the open step as done (CONTINUE) or forgets it (RETRY). Returns the task's columns that change."""
     step = steps.open_step(row.task_id)
     name, happened = None if step is None else step.name, verdict.decision is Decision.CONTINUE
-    if happened and (name is None or name != verdict.step):
-        message = "the task has no open step with that name"
-        raise FailedPrecondition.about("step.name", "must be the open step", message, step=name)
     if name is None:
         return {}
     book = steps.open_books(ledger.tx, [row], [name])[row.task_id]

@@ -161,6 +161,8 @@ def _mark_replayed(
         raise errors.AlreadyExists.about("task_id", "was already replayed", message, task_id=row.replayed_as)
     if row.state not in REPLAYABLE:
         message = f"a task that is {row.state.value} cannot be replayed"
+        if row.state is TaskState.UNKNOWN:
+            message = "a task that is UNKNOWN cannot be replayed; reconcile it first"
         raise wrong_state(row, "must be FAILED, EXPIRED or CANCELED", message)
     if source.state not in REPLAYABLE:
         # It may have completed a once-only step since, which the replay would not inherit.

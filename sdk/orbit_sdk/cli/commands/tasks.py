@@ -1,18 +1,22 @@
 """`orbit task …`: read and control one task."""
 
 import time
+from datetime import UTC, datetime
 from typing import Annotated, Any, Final, NoReturn
 
 from typer import Argument, Exit, Option, Typer
 
+from orbit_sdk.cli import unknown_tasks
 from orbit_sdk.cli.commands.cancel_all import cancel_all
 from orbit_sdk.cli.documents import parse_json
 from orbit_sdk.cli.options import Cursor, FairnessKeyFilter, Key, Limit, NewPriority, Queue, checked_wait, normalized_id
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.encoding.jsoncodec import encode_text
+from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting
 from orbit_sdk.states import Decision, TaskState
+from orbit_sdk.tasks.controls import already_signaled, signal_key
 
 app = Typer(help="Inspect and manage tasks.", no_args_is_help=True)
 
@@ -20,6 +24,7 @@ TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The
 Reason = Annotated[str, Option(help="Reason to record in the audit log.")]
 Revision = Annotated[str | None, Option(help="Expected revision (default: the current one).")]
 LAST_LINES_SECONDS: Final = 1.0  # log lines are sent apart from the outcome, and may arrive after it
+NEVER: Final = datetime(9999, 12, 31, tzinfo=UTC)  # the `available_at` of a wait without a timeout
 LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "created")
 
 
@@ -32,11 +37,13 @@ def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
     raise Exit(ExitCode.REFUSED if task.ended else ExitCode.UNKNOWN)
 
 
-def _task_text(task: Task) -> str:
-    """The task of the last answer as lines of `name: value`."""
+def _task_text(task: Task, *, explain_unknown: bool = False) -> str:
+    """The task of the last answer as lines of `name: value`. `explain_unknown` makes further requests."""
     as_sent = session.last_data["task"]  # with every digit
     error = as_sent.get("error") or {}
     cause = error.get("cause") or {}
+    step = unknown_tasks.open_step(task) if explain_unknown else None
+    loss = unknown_tasks.lost_worker(task) if explain_unknown else None
     lines = {
         "task": task.task_id,
         "queue": session.credentials.queue_name(task.queue_id),
@@ -46,7 +53,7 @@ def _task_text(task: Task) -> str:
         "revision": task.revision,
         "attempts": f"{task.attempts} of {task.max_attempts}",
         "created": task.created_at,
-        "available": task.available_at,
+        "available": task.available_at if task.available_at < NEVER else _end_of_wait(task.waiting),
         "deadline": task.deadline_at,
         "finished": task.finished_at,
         "resource key": task.resource_key,
@@ -62,8 +69,10 @@ def _task_text(task: Task) -> str:
         "waiting": task.waiting and _why_it_waits(task.waiting),
         "error": task.error and f"{task.error.code}: {task.error.message}",
         "error details": _details(error),
-        "cause": f"{cause['code']}: {cause['message']}" if cause else None,
+        "cause": f"{cause['code']}: {cause['message']}" if cause else loss,
         "cause details": _details(cause),
+        "open step": step,
+        "if it happened": step and unknown_tasks.continue_command(task, step),
         "payload": encode_text(as_sent.get("payload")),
         "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
@@ -72,6 +81,15 @@ def _task_text(task: Task) -> str:
 
 def _details(error: dict[str, Any]) -> str | None:
     return None if error.get("details") is None else encode_text(error["details"])
+
+
+def _end_of_wait(waiting: Waiting | None) -> str | None:
+    """What ends a wait that has no timeout: `after signal approved`."""
+    detail = waiting.detail if waiting and isinstance(waiting.detail, dict) else {}
+    events = [f"signal {name}" for name in detail.get("signals", ())]
+    if "children_left" in detail:
+        events.append("its children end")
+    return f"after {' or '.join(events)}" if events else None
 
 
 def _why_it_waits(waiting: Waiting) -> str:
@@ -96,7 +114,8 @@ def summary_row(task: TaskSummary) -> tuple[object, ...]:
 @app.command()
 def show(task_id: TaskId) -> None:
     """Show a task's details, including why it is waiting."""
-    session.show(_task_text(session.client.get_task(task_id)))
+    task = session.client.get_task(task_id)
+    session.show(_task_text(task, explain_unknown=task.state is TaskState.UNKNOWN and not session.json))
 
 
 @app.command("list")
@@ -227,28 +246,43 @@ def logs(
 @app.command()
 def reconcile(
     task_id: TaskId,
-    decision: Annotated[Decision, Option(case_sensitive=False, help="The actual outcome, or RETRY.")],
+    decision: Annotated[Decision, Option(case_sensitive=False, help="The whole task's outcome, or how to resume it.")],
     reason: Reason,
     revision: Annotated[str, Option(help="The revision that you based the decision on.")],
     result: Annotated[str | None, Option(help="JSON result of the task (SUCCEEDED) or step (CONTINUE).")] = None,
     step: Annotated[str | None, Option(help="With CONTINUE: the open step to record as done.")] = None,
 ) -> None:
-    """Resolve a task whose outcome is UNKNOWN."""
+    """Resolve a task whose outcome is UNKNOWN.
+
+    SUCCEEDED and FAILED end the whole task: its remaining steps do not run. RETRY runs it again.
+
+    If the task has an open step that took effect, use CONTINUE with --step to run the rest of the task.
+    """
     value = None if result is None else parse_json(result, "--result")
     task = session.client.reconcile_task(task_id, revision, decision, reason, result=value, step=step)
     session.show(f"{task.task_id} {task.state}")
+    if decision is Decision.SUCCEEDED and (left_open := unknown_tasks.open_step(task)):
+        session.warn(
+            f"SUCCEEDED ended the whole task, so its code after the open step {left_open!r} will not run. "
+            "This cannot be undone. The decision that resumes a task after its open step is CONTINUE."
+        )
 
 
 @app.command()
 def signal(
     task_id: TaskId,
     name: Annotated[str, Argument(help="The signal name.")],
-    key: Key,
+    key: Annotated[str | None, Option(help="Idempotency key (default: derived from the ID and the name).")] = None,
     payload: Annotated[str | None, Option(help="The signal payload, as JSON.")] = None,
 ) -> None:
     """Send a signal to a task."""
     value = None if payload is None else parse_json(payload, "--payload")
-    task = session.client.signal_task(key, task_id, name, value)
+    try:
+        task = session.client.signal_task(signal_key(task_id, name) if key is None else key, task_id, name, value)
+    except IdempotencyConflict:
+        if key is None:
+            raise already_signaled(name) from None
+        raise
     session.show(f"sent signal {name} to {task.task_id}")
 
 

@@ -1,0 +1,43 @@
+"""Reads what an operator must know about an UNKNOWN task: its open step, and whether its worker was lost.
+
+These requests only add to a command's result. If one fails, the command prints a warning and keeps its exit status.
+"""
+
+import shlex
+
+from orbit_sdk.cli.session import session
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.models.tasks import Task
+
+
+def open_step(task: Task) -> str | None:
+    """The name of the step that started and has no result, if there is one and the credential may read it."""
+    if task.contents_hidden:
+        return None
+    try:
+        steps = session.client.task_steps(task.task_id)
+    except OrbitError as error:
+        session.warn(f"could not check for an open step: {error}")
+        return None
+    return next((step.name for step in steps if step.state == "OPEN"), None)
+
+
+def continue_command(task: Task, step: str) -> str:
+    """The command that resumes the task after `step`, with placeholders for what only the operator knows."""
+    decision = f"--decision CONTINUE --step {shlex.quote(step)}"
+    return f"orbit task reconcile {task.task_id} --revision {task.revision} {decision} --result JSON --reason TEXT"
+
+
+def lost_worker(task: Task) -> str | None:
+    """Describes the loss of the worker, if that is how the task's last attempt ended."""
+    if not task.losses:
+        return None
+    try:
+        attempts = list(session.client.task_attempts(task.task_id, page_size=200))
+    except OrbitError as error:
+        session.warn(f"could not check for a lost worker: {error}")
+        return None
+    if not attempts or attempts[-1].state != "LOST":
+        return None
+    last = attempts[-1]
+    return f"worker lost: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"

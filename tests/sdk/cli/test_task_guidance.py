@@ -1,0 +1,137 @@
+"""`orbit task` says why a task is stuck, and what a decision does to it."""
+
+import json
+from typing import Any
+
+import pytest
+
+from orbit_sdk.tasks.controls import signal_key
+from tests.sdk.cli.conftest import Orbit
+from tests.sdk.fake_api import NOW, TASK, FakeApi, task_object
+
+NEVER = "9999-12-31T00:00:00Z"
+PRICE = {"name": "price", "state": "DONE", "attempt": 1, "result": 5}
+CHARGE = {"name": "charge", "state": "OPEN", "attempt": 1}
+SUCCEED = f"task reconcile {TASK} --decision SUCCEEDED --revision 3 --reason r"
+
+
+def attempt(number: int, state: str) -> dict[str, Any]:
+    return {"attempt_id": f"{number:032}", "attempt": number, "state": state, "worker_name": "w-1", "started_at": NOW}
+
+
+def shown(orbit: Orbit) -> dict[str, str]:
+    done = orbit(f"task show {TASK}")
+    assert (done.code, done.err) == (0, "")
+    return {name: value.strip() for name, value in (line.split(":", 1) for line in done.out.splitlines())}
+
+
+def test_succeeding_a_task_with_an_open_step_warns(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="SUCCEEDED")
+    api.page(PRICE, CHARGE)
+
+    done = orbit(SUCCEED)
+
+    assert (done.code, done.out) == (0, f"{TASK} SUCCEEDED\n")
+    assert "ended the whole task" in done.err and "'charge'" in done.err and "CONTINUE" in done.err
+
+
+def test_the_warning_leaves_the_json_output_unchanged(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="SUCCEEDED")
+    api.page(CHARGE)
+
+    done = orbit(f"--json {SUCCEED}")
+
+    assert json.loads(done.out) == {"task": task_object(state="SUCCEEDED")}
+    assert "'charge'" in json.loads(done.err)["warning"]["message"]
+
+
+def test_succeeding_a_task_without_an_open_step_does_not_warn(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="SUCCEEDED")
+    api.page(PRICE)
+
+    done = orbit(SUCCEED)
+
+    assert (done.code, done.err) == (0, "")
+
+
+def test_a_credential_that_cannot_read_steps_can_reconcile(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="SUCCEEDED", contents_hidden=True)
+
+    done = orbit(SUCCEED)
+
+    assert (done.code, done.err, len(api.seen)) == (0, "", 1)
+
+
+def test_a_recorded_decision_exits_with_0_even_if_the_steps_cannot_be_read(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="SUCCEEDED")
+    api.failure(404, "NOT_FOUND")
+
+    done = orbit(SUCCEED)
+
+    assert (done.code, done.out) == (0, f"{TASK} SUCCEEDED\n")
+    assert "could not check for an open step: NOT_FOUND" in done.err
+
+
+@pytest.mark.parametrize(
+    ("last", "cause"),
+    [("LOST", "worker lost: the lease of attempt 2 expired before w-1 reported an outcome"), ("UNKNOWN", None)],
+)
+def test_show_names_a_lost_worker_only_for_the_last_attempt(
+    api: FakeApi, orbit: Orbit, last: str, cause: str | None
+) -> None:
+    api.task(state="UNKNOWN", attempts=2, losses=1)
+    api.page(PRICE)
+    api.page(attempt(1, "LOST"), attempt(2, last))
+
+    lines = shown(orbit)
+
+    assert (lines.get("cause"), lines.get("open step")) == (cause, None)
+
+
+def test_show_prints_an_unknown_task_even_if_its_history_cannot_be_read(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN", attempts=1, losses=1)
+    api.failure(404, "NOT_FOUND")
+    api.failure(404, "NOT_FOUND")
+
+    done = orbit(f"task show {TASK}")
+
+    assert done.code == 0 and "UNKNOWN" in done.out
+    assert "could not check for an open step" in done.err and "could not check for a lost worker" in done.err
+
+
+def test_show_prints_only_the_task_as_json(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN")
+
+    assert json.loads(orbit(f"--json task show {TASK}").out) == {"task": task_object(state="UNKNOWN")}
+
+
+@pytest.mark.parametrize(
+    ("detail", "available_at", "expected"),
+    [
+        ({"children_left": 2}, NEVER, "after its children end"),
+        ({"signals": ["yes", "no"], "children_left": 1}, NEVER, "after signal yes or signal no or its children end"),
+        ({"signals": ["approved"], "until": NOW}, NOW, "2026-09-17 00:00:00Z"),
+    ],
+)
+def test_show_says_when_a_waiting_task_becomes_available(
+    api: FakeApi, orbit: Orbit, detail: dict[str, Any], available_at: str, expected: str
+) -> None:
+    api.task(state="SCHEDULED", available_at=available_at, waiting={"reason": "WAITS", "detail": detail})
+
+    assert shown(orbit)["available"] == expected
+
+
+def test_a_task_that_was_canceled_while_it_waited_has_no_available_time(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="CANCELED", available_at=NEVER)
+
+    assert "available" not in shown(orbit)
+
+
+@pytest.mark.parametrize(("option", "key"), [("", signal_key(TASK, "approved")), ("--key mine", "mine")])
+def test_a_signal_has_the_key_that_the_sdk_derives_unless_one_is_given(
+    api: FakeApi, orbit: Orbit, option: str, key: str
+) -> None:
+    api.task()
+
+    assert orbit(f"task signal {TASK} approved {option}").code == 0
+    assert api.seen[0].headers["idempotency-key"] == key

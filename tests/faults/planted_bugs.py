@@ -56,7 +56,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "what has ended can be canceled",
                 "a cancellation was answered with 500",
                 f"{TASKS}/cancellation.py",
-                "in (TaskState.UNKNOWN, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.EXPIRED):",
+                "in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.EXPIRED):",
                 "is TaskState.UNKNOWN:",
             ),
             Bug(

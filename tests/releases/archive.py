@@ -5,6 +5,8 @@ and source archives have no git history.
 """
 
 import argparse
+import functools
+import hashlib
 import io
 import lzma
 import os
@@ -12,7 +14,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -20,6 +22,8 @@ RECORDED = HERE / "recorded"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in RECORDED.glob("*.tar.xz"))
 CODE = ("manage.py", "orbit_project", "tasks_app", "workers_app", "lifecycle_app", "sdk/orbit_sdk")
 LEFT_OUT = (":!*/templates/*", ":!*/locale/*", ":!*/static/*")
+# The files that determine a release's tables, including the outbox's.
+SCHEMA_FILES = ("*/migrations/*.py", "tasks_app/fields.py", "tasks_app/databases/*/base.py")
 
 
 def record(commit: str) -> None:
@@ -34,13 +38,32 @@ def record(commit: str) -> None:
 
 
 def latest() -> str:
-    """The newest release. `git archive` gives every file the time of the commit."""
+    return max(RELEASES, key=_committed_at)
 
-    def committed_at(release: str) -> float:
-        with tarfile.open(RECORDED / f"{release}.tar.xz") as archive:
-            return next(iter(archive)).mtime
 
-    return max(RELEASES, key=committed_at)
+def first_of_each_schema() -> list[str]:
+    """The releases that changed the tables, oldest first."""
+    first: dict[str, str] = {}
+    for release in sorted(RELEASES, key=_committed_at):
+        first.setdefault(schema_digest(release), release)
+    return list(first.values())
+
+
+@functools.cache
+def schema_digest(release: str) -> str:
+    """Is equal for releases that create the same tables."""
+    digest = hashlib.sha256()
+    with tarfile.open(RECORDED / f"{release}.tar.xz") as archive:
+        for member in archive:
+            is_schema = any(PurePosixPath(member.name).match(pattern) for pattern in SCHEMA_FILES)
+            if is_schema and (file := archive.extractfile(member)):
+                digest.update(file.read())
+    return digest.hexdigest()
+
+
+def _committed_at(release: str) -> float:
+    with tarfile.open(RECORDED / f"{release}.tar.xz") as archive:
+        return next(iter(archive)).mtime  # `git archive` gives every file the time of the commit
 
 
 def unpack(release: str, folder: Path) -> Path:

@@ -1,7 +1,6 @@
 """A node and the programs around it, which start on a release and are then upgraded to the current code."""
 
 import contextlib
-import hashlib
 import os
 import signal
 import subprocess
@@ -9,15 +8,13 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.releases.archive import HERE, ROOT, unpack
+from tests.releases.archive import HERE, ROOT, schema_digest, unpack
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
 
 SECONDS_MAX = 240.0
 # A short lease, so that the tasks of a killed worker are noticed soon.
 NODE_SETTINGS = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "4000"}
-# The files that determine a release's tables.
-SCHEMA_FILES = ("*/migrations/*.py", "tasks_app/fields.py", "tasks_app/databases/*/base.py")
 
 
 class Programs:
@@ -61,17 +58,18 @@ class Programs:
 
 
 class Deployment:
-    def __init__(self, release: Path, folder: Path, database_url: str) -> None:
+    def __init__(self, release: str, folder: Path, database_url: str) -> None:
+        self.release = release
         self.database_url = database_url
         self.credentials = folder / "credentials.json"
         self.node = ServerProcess(database_url, **NODE_SETTINGS)
-        self.node.checkout = release
-        self.programs = Programs(release, folder, self.node.url, self.credentials)
+        self.node.checkout = unpack(release, folder / release)
+        self.programs = Programs(self.node.checkout, folder, self.node.url, self.credentials)
 
     def install(self) -> None:
         tenant = ("--application", "tests", "--namespace", "aged", "--environment", "test")
         access = ("--queue", "work", "--worker-access", "--output", str(self.credentials))
-        _create_tables(self.node.checkout, self.database_url)
+        _create_tables(self.release, self.node.checkout, self.database_url)
         _manage_release(self.node.checkout, self.database_url, "orbit_bootstrap", *tenant, *access)
         self.node.start()
 
@@ -87,7 +85,7 @@ def _manage_release(checkout: Path, database_url: str, *arguments: str) -> None:
     subprocess.run([sys.executable, "manage.py", *arguments], cwd=checkout, env=orbit_environ(database_url), check=True)
 
 
-def _create_tables(checkout: Path, database_url: str) -> None:
+def _create_tables(release: str, checkout: Path, database_url: str) -> None:
     """Runs the release's `migrate`. It is slow, so later tests with the same schema files copy its result."""
     has_migrated = False
 
@@ -97,9 +95,7 @@ def _create_tables(checkout: Path, database_url: str) -> None:
         has_migrated = True
         return Copy.of(database_url)
 
-    files = sorted(file for pattern in SCHEMA_FILES for file in checkout.glob(pattern))
-    digest = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
-    tables = once_in_this_run(f"release-schema-{digest}", migrate)
+    tables = once_in_this_run(f"release-schema-{schema_digest(release)}", migrate)
     if not has_migrated:
         tables.fill(database_url)
 
@@ -107,7 +103,7 @@ def _create_tables(checkout: Path, database_url: str) -> None:
 @contextlib.contextmanager
 def deployed(release: str, folder: Path) -> Iterator[Deployment]:
     with private_database("release") as url:
-        deployment = Deployment(unpack(release, folder / release), folder, url)
+        deployment = Deployment(release, folder, url)
         try:
             deployment.install()
             yield deployment

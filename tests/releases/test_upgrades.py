@@ -1,19 +1,23 @@
 """Programs and data of each release work with the current code. The releases' own code writes the data."""
 
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from orbit_project.config.database_urls import parse_database_url
-from tests.releases.archive import RECORDED, RELEASES, ROOT, unpack
+from tests.releases.archive import RECORDED, RELEASES, ROOT, first_of_each_schema, latest, unpack
 from tests.releases.deployment import Programs, deployed
 from tests.support.databases import private_database
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import manage
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
+# Each release costs several node starts. The releases in between are tested with ORBIT_TEST_LONG=1.
+TESTED = RELEASES if "ORBIT_TEST_LONG" in os.environ else sorted({*first_of_each_schema(), latest()})
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", TESTED)]
 
 # Options of the TASKS backend that a release documents, and that change how tasks are enqueued.
 BACKEND_OPTIONS = {"ec88f9b": {"SUBMIT_SECONDS": 30}}

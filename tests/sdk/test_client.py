@@ -400,7 +400,7 @@ def test_waiting_stops_at_a_refusal(api: FakeApi, client: OrbitClient) -> None:
         (None, {}, ""),
         ("NO_COMPATIBLE_WORKER", {}, ", waiting for a worker that can run it (NO_COMPATIBLE_WORKER)"),
         ("QUEUE_PAUSED", {}, ", waiting for its queue to be resumed (QUEUE_PAUSED)"),
-        ("WAITS", {"signals": ["yes", "no"]}, ", waiting for signal 'yes' or signal 'no' (WAITS)"),
+        ("WAITS", {"signals": ["yes", "no"]}, ", waiting for signal yes or signal no (WAITS)"),
         (
             "WAITS",
             {"children_left": 2, "until": "2030-01-01T00:00:00Z"},

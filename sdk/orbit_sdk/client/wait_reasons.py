@@ -1,9 +1,7 @@
 """Describes in words what a task is waiting for."""
 
-from collections.abc import Mapping
-from typing import Any
-
 from orbit_sdk.models.tasks import Waiting
+from orbit_sdk.models.waits import describe_wait
 
 _AWAITED = {
     "WAITS": "a time, a signal or its child tasks",
@@ -25,15 +23,6 @@ _AWAITED = {
 
 def awaited(waiting: Waiting) -> str | None:
     """The words that follow "waiting for", or None if this version of the SDK does not know the reason."""
-    if waiting.reason == "WAITS" and isinstance(waiting.detail, dict) and (conditions := _conditions(waiting.detail)):
-        return " or ".join(conditions)
-    return _AWAITED.get(waiting.reason)
-
-
-def _conditions(detail: Mapping[str, Any]) -> list[str]:
-    conditions = [f"signal {name!r}" for name in detail.get("signals", ())]
-    if "children_left" in detail:
-        conditions.append("its child tasks")
-    if "until" in detail:
-        conditions.append(f"the time {detail['until']}")
-    return conditions
+    detail = waiting.detail if waiting.reason == "WAITS" and isinstance(waiting.detail, dict) else {}
+    conditions = describe_wait(detail.get("signals", ()), children="children_left" in detail, until=detail.get("until"))
+    return conditions or _AWAITED.get(waiting.reason)

@@ -108,8 +108,8 @@ def test_show_prints_only_the_task_as_json(api: FakeApi, orbit: Orbit) -> None:
 @pytest.mark.parametrize(
     ("detail", "available_at", "expected"),
     [
-        ({"children_left": 2}, NEVER, "after its children end"),
-        ({"signals": ["yes", "no"], "children_left": 1}, NEVER, "after signal yes or signal no or its children end"),
+        ({"children_left": 2}, NEVER, "after its child tasks"),
+        ({"signals": ["yes", "no"], "children_left": 1}, NEVER, "after signal yes or signal no or its child tasks"),
         ({"signals": ["approved"], "until": NOW}, NOW, "2026-09-17 00:00:00Z"),
     ],
 )

@@ -15,6 +15,7 @@ from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting
+from orbit_sdk.models.waits import describe_wait
 from orbit_sdk.states import Decision, TaskState
 from orbit_sdk.tasks.controls import already_signaled, signal_key
 
@@ -86,10 +87,8 @@ def _details(error: dict[str, Any]) -> str | None:
 def _end_of_wait(waiting: Waiting | None) -> str | None:
     """What ends a wait that has no timeout: `after signal approved`."""
     detail = waiting.detail if waiting and isinstance(waiting.detail, dict) else {}
-    events = [f"signal {name}" for name in detail.get("signals", ())]
-    if "children_left" in detail:
-        events.append("its children end")
-    return f"after {' or '.join(events)}" if events else None
+    conditions = describe_wait(detail.get("signals", ()), children="children_left" in detail)
+    return f"after {conditions}" if conditions else None
 
 
 def _why_it_waits(waiting: Waiting) -> str:

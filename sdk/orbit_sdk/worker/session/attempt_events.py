@@ -3,6 +3,7 @@
 import json
 from typing import Any, NamedTuple
 
+from orbit_sdk.models.waits import describe_wait
 from orbit_sdk.worker.session.attempts import Attempt
 
 
@@ -25,18 +26,10 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
         fields |= {"code": report.code, "message": report.message}
         return Event("task_failed", fields | {"attempt": attempt.task.get("attempt"), "will_retry": runs_again})
     if report is not None and report.wait is not None and runs_again:
-        fields["waits_for"] = _awaited(json.loads(report.wait))
+        wait = json.loads(report.wait)
+        signals, children = wait.get("signals", ()), wait.get("children", False)
+        fields["waits_for"] = describe_wait(signals, children=children, until=wait.get("until"))
     return Event("task_ended", fields)
-
-
-def _awaited(wait: dict[str, Any]) -> str:
-    """List the conditions of a wait. The first one that is met resumes the task."""
-    conditions = [f"signal {name}" for name in wait.get("signals", ())]
-    if wait.get("children"):
-        conditions.append("its child tasks")
-    if "until" in wait:
-        conditions.append(f"the time {wait['until']}")
-    return " or ".join(conditions)
 
 
 def lost_lease_fields(attempt: Attempt) -> dict[str, Any]:

@@ -123,8 +123,19 @@ def test_show_says_when_a_waiting_task_becomes_available(
 
 def test_a_task_that_was_canceled_while_it_waited_has_no_available_time(api: FakeApi, orbit: Orbit) -> None:
     api.task(state="CANCELED", available_at=NEVER)
+    api.page()
 
     assert "available" not in shown(orbit)
+
+
+def test_show_prints_a_canceled_task_even_if_its_events_cannot_be_read(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="CANCELED")
+    api.failure(404, "NOT_FOUND")
+
+    done = orbit(f"task show {TASK}")
+
+    assert done.code == 0 and "CANCELED" in done.out
+    assert "could not check for a cancel reason" in done.err
 
 
 @pytest.mark.parametrize(("option", "key"), [("", signal_key(TASK, "approved")), ("--key mine", "mine")])

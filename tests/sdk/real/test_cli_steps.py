@@ -58,3 +58,13 @@ def test_succeeding_the_task_names_the_step_that_was_open(orbit: OrbitClient, co
 
     assert done.code == 0
     assert "'charge card'" in done.err
+
+
+def test_show_prints_why_a_waiting_task_was_canceled(orbit: OrbitClient, command: Orbit) -> None:
+    place = Place(orbit)
+    with closing(place.worker):
+        task_id = place.submit(order, delay_ms=3_600_000)
+
+    assert command(f"task cancel {task_id} --reason 'the customer withdrew'").code == 0
+
+    assert "cancel reason:    the customer withdrew\n" in command(f"task show {task_id}").out

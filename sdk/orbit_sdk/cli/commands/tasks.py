@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, NoReturn
 
 from typer import Argument, Exit, Option, Typer
 
-from orbit_sdk.cli import unknown_tasks
+from orbit_sdk.cli import task_history
 from orbit_sdk.cli.commands.cancel_all import cancel_all
 from orbit_sdk.cli.documents import parse_json
 from orbit_sdk.cli.options import Cursor, FairnessKeyFilter, Key, Limit, NewPriority, Queue, checked_wait, normalized_id
@@ -38,13 +38,14 @@ def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
     raise Exit(ExitCode.REFUSED if task.ended else ExitCode.UNKNOWN)
 
 
-def _task_text(task: Task, *, explain_unknown: bool = False) -> str:
-    """The task of the last answer as lines of `name: value`. `explain_unknown` makes further requests."""
+def _task_text(task: Task, *, with_history: bool = False) -> str:
+    """The task of the last answer as lines of `name: value`. `with_history` can make further requests."""
     as_sent = session.last_data["task"]  # with every digit
     error = as_sent.get("error") or {}
     cause = error.get("cause") or {}
-    step = unknown_tasks.open_step(task) if explain_unknown else None
-    loss = unknown_tasks.lost_worker(task) if explain_unknown else None
+    explain_unknown = with_history and task.state is TaskState.UNKNOWN
+    step = task_history.open_step(task) if explain_unknown else None
+    loss = task_history.lost_worker(task) if explain_unknown else None
     lines = {
         "task": task.task_id,
         "queue": session.credentials.queue_name(task.queue_id),
@@ -62,6 +63,7 @@ def _task_text(task: Task, *, explain_unknown: bool = False) -> str:
         "losses": task.losses or None,
         "yields": task.yields or None,
         "cancel requested": "yes" if task.cancel_requested else None,
+        "cancel reason": task_history.cancel_reason(task) if with_history else None,
         "parent": task.parent_task_id,
         "plan": task.plan_id,
         "replayed from": task.replayed_from,
@@ -73,7 +75,7 @@ def _task_text(task: Task, *, explain_unknown: bool = False) -> str:
         "cause": f"{cause['code']}: {cause['message']}" if cause else loss,
         "cause details": _details(cause),
         "open step": step,
-        "if it happened": step and unknown_tasks.continue_command(task, step),
+        "if it happened": step and task_history.continue_command(task, step),
         "payload": encode_text(as_sent.get("payload")),
         "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
@@ -114,7 +116,7 @@ def summary_row(task: TaskSummary) -> tuple[object, ...]:
 def show(task_id: TaskId) -> None:
     """Show a task's details, including why it is waiting."""
     task = session.client.get_task(task_id)
-    session.show(_task_text(task, explain_unknown=task.state is TaskState.UNKNOWN and not session.json))
+    session.show(_task_text(task, with_history=not session.json))
 
 
 @app.command("list")
@@ -260,7 +262,7 @@ def reconcile(
     value = None if result is None else parse_json(result, "--result")
     task = session.client.reconcile_task(task_id, revision, decision, reason, result=value, step=step)
     session.show(f"{task.task_id} {task.state}")
-    if decision is Decision.SUCCEEDED and (left_open := unknown_tasks.open_step(task)):
+    if decision is Decision.SUCCEEDED and (left_open := task_history.open_step(task)):
         session.warn(
             f"SUCCEEDED ended the whole task, so its code after the open step {left_open!r} will not run. "
             "This cannot be undone. The decision that resumes a task after its open step is CONTINUE."

@@ -1,4 +1,4 @@
-"""Reads what an operator must know about an UNKNOWN task: its open step, and whether its worker was lost.
+"""Reads from a task's history why it is in its state: an open step, a lost worker or the reason for a cancellation.
 
 These requests only add to a command's result. If one fails, the command prints a warning and keeps its exit status.
 """
@@ -8,6 +8,9 @@ import shlex
 from orbit_sdk.cli.session import session
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.states import EventType, TaskState
+
+_CANCELLATIONS = (EventType.CANCEL_REQUESTED, EventType.CANCELED)
 
 
 def open_step(task: Task) -> str | None:
@@ -41,3 +44,17 @@ def lost_worker(task: Task) -> str | None:
         return None
     last = attempts[-1]
     return f"worker lost: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"
+
+
+def cancel_reason(task: Task) -> str | None:
+    """The reason that was given when the task was canceled, if there is one and the credential may read it."""
+    is_canceled = task.state is TaskState.CANCELED or task.cancel_requested
+    if not is_canceled or task.contents_hidden:
+        return None
+    try:
+        events = list(session.client.task_events(task.task_id, page_size=200))
+    except OrbitError as error:
+        session.warn(f"could not check for a cancel reason: {error}")
+        return None
+    cancellations = (event.data or {} for event in events if event.type in _CANCELLATIONS)
+    return next((data["reason"] for data in cancellations if "reason" in data), None)

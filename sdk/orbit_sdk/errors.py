@@ -131,7 +131,7 @@ class ApiError(_Refusal):
     """Orbit rejected the request.
 
     `code` is machine-readable, `message` is human-readable, and `details` names the fields and rules involved. `docs`
-    refers to the code's entry in the error reference.
+    is the path of the code's entry in the server's error reference.
     """
 
     code_of_class: ClassVar[str | None] = None
@@ -150,12 +150,13 @@ class ApiError(_Refusal):
         details: Sequence[Detail] = (),
         retry_after_ms: int | None = None,
         request_id: str | None = None,
+        server_url: str = "",
     ) -> None:
         super().__init__(code, message, details=details, retry_after_ms=retry_after_ms)
         self.status = status
         self.request_id = request_id
         trace = f"request {request_id}, " if request_id else ""
-        self.args = (f"{code} ({status}): {message} [{trace}{self.docs}]",)
+        self.args = (f"{code} ({status}): {message} [{trace}{server_url}{self.docs}]",)
 
     @property
     def docs(self) -> str:

@@ -236,7 +236,17 @@ def test_a_refusal_carries_all_that_was_said(api: FakeApi, client: OrbitClient) 
     assert (error.status, error.retry_after, error.request_id) == (429, 1.0, REQUEST)
     assert error.detail("limit") == 4
     assert REQUEST in str(error)
-    assert "/docs/errors/#QUEUE_FULL" in str(error)
+    assert error.docs == "/docs/errors/#QUEUE_FULL"
+
+
+def test_a_refusal_links_to_the_server_without_the_password_in_its_url(api: FakeApi) -> None:
+    api.failure(429, "QUEUE_FULL")
+    url = api.url.replace("://", "://user:secret@") + "/orbit/"
+
+    with OrbitClient(url, "token") as client, pytest.raises(ApiError) as refusal:
+        client.get_task(TASK)
+
+    assert str(refusal.value).endswith(f", {api.url}/orbit/docs/errors/#QUEUE_FULL]")
 
 
 # -- The opt-in loop

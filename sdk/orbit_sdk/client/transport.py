@@ -52,6 +52,7 @@ class _Address:
         except httpx2.InvalidURL as error:
             raise ConfigError(f"{self._url!r} is not a URL: {error}") from None
         self._origin = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without user and password
+        self._server_url = self._origin + first.url.raw_path.decode().rstrip("/")
         self._headers = first.headers.raw  # with Host
         self.proxy = proxy_for(self._url) if credentials.use_proxy else None
         # Loading the trusted certificates takes some 50 ms. Plain HTTP never uses the context, so it gets an empty one.
@@ -70,6 +71,10 @@ class _Address:
             stream=httpx2.ByteStream(request.body or b""),
             extensions={"timeout": dict.fromkeys(("connect", "read", "write", "pool"), timeout + request.wait_seconds)},
         )
+
+    def response(self, answer: httpx2.Response) -> Response:
+        headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in answer.headers.raw}
+        return Response(status=answer.status_code, headers=headers, body=answer.content, server_url=self._server_url)
 
     def lost(self, request: Request, error: httpx2.RequestError) -> ConnectionLost:
         what = str(error) or type(error).__name__
@@ -97,11 +102,6 @@ class _PerProcess(Generic[PoolT]):
         return self._pools[pid]
 
 
-def _received(answer: httpx2.Response) -> Response:
-    headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in answer.headers.raw}
-    return Response(status=answer.status_code, headers=headers, body=answer.content)
-
-
 class HttpTransport:
     """Keep-alive connections; no retries, no redirects. Safe to use on both sides of a fork."""
 
@@ -115,7 +115,7 @@ class HttpTransport:
                 answer.read()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
-        return _received(answer)
+        return self._address.response(answer)
 
     def close(self) -> None:
         self._pool.get().close()
@@ -136,7 +136,7 @@ class AsyncHttpTransport:
                 await answer.aread()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
-        return _received(answer)
+        return self._address.response(answer)
 
     async def close(self) -> None:
         await self._pool.get().aclose()

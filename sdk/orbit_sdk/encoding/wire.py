@@ -45,6 +45,7 @@ class Response:
     status: int
     headers: Mapping[str, str]  # names in lower case
     body: bytes
+    server_url: str = ""  # for links in error messages
 
 
 @dataclass(frozen=True)
@@ -116,7 +117,7 @@ def _open_envelope(response: Response, numbers: Numbers) -> Answer:
     if status >= 400 and "data" not in envelope:
         with suppress(Misfit):
             refusal = read(Refusal, envelope.get("error"), "error")
-            raise api_error(status=status, request_id=request_id, **vars(refusal))
+            raise api_error(status=status, request_id=request_id, server_url=response.server_url, **vars(refusal))
     raise UnverifiableResponse("the body does not match the status", status=status, request_id=request_id)
 
 

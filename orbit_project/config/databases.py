@@ -3,6 +3,7 @@
 import shlex
 import ssl
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,9 +15,9 @@ CONNECT_SECONDS: Final = 5
 SQL_MODE: Final = "STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION"
 
 
-def driver_problem(url: DatabaseUrl) -> str | None:
-    """Explains how to install the driver that the database needs. Returns None if the driver can be imported."""
-    if url.engine == "sqlite":
+def driver_problem(urls: Iterable[DatabaseUrl]) -> str | None:
+    """Explains how to install the driver that the databases need. Returns None if the driver can be imported."""
+    if all(url.engine == "sqlite" for url in urls):
         return None
     try:
         import MySQLdb  # noqa: F401, PLC0415  (an optional dependency)

@@ -93,10 +93,17 @@ def test_wrong_settings_stop_every_command_with_exit_2(command):
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.parametrize(("command", "options"), [("migrate", ""), ("orbit_serve", "?ssl_mode=PREFERRED")])
-def test_a_mysql_database_without_its_driver_names_the_extra(command: str, options: str) -> None:
+@pytest.mark.parametrize(
+    ("command", "variables"),
+    [
+        ("migrate", {"ORBIT_DATABASE_URL": "mysql://orbit@localhost/orbit"}),
+        ("orbit_serve", {"ORBIT_DATABASE_URL": "mysql://orbit@localhost/orbit?ssl_mode=PREFERRED"}),
+        ("check", {"ORBIT_DATABASE_URL": "sqlite:///o.db", "ORBIT_OUTBOXES": "shop/main=mysql://shop@localhost/shop"}),
+    ],
+)
+def test_a_mysql_database_without_its_driver_names_the_extra(command: str, variables: dict[str, str]) -> None:
     without_driver = "import sys; sys.modules['MySQLdb'] = None; from orbit_project.command import main; main()"
-    environ = {"ORBIT_SECRET_KEY": SECRET, "ORBIT_DATABASE_URL": f"mysql://orbit@localhost/orbit{options}"}
+    environ = {"ORBIT_SECRET_KEY": SECRET, **variables}
 
     done = run_python("-c", without_driver, command, env=environ, cwd=ROOT, timeout=60)
 

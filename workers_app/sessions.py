@@ -8,6 +8,7 @@ attempts are recorded in the task rows until they are released, finish or expire
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from django.db.models import F
 
@@ -105,12 +106,13 @@ def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
 def _held_by(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
     """Returns the session's unexpired attempts in those queues, oldest reservation first."""
     index = dialect.force_index(tx.connection, "task_to_claim")
-    rows = tx.rows(
+    in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
         f"SELECT {TASK_COLUMNS} FROM orbit_task{index} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"  # noqa: S608
-        " AND state IN ('RESERVED', 'RUNNING') AND session_id = %s AND lease_until > %s ORDER BY attempt_id",
-        [*queue_ids, session_id, tx.now_us],
+        " AND state = %s AND session_id = %s AND lease_until > %s"
     )
-    return tuple(map(from_columns, rows))
+    params = [value for state in ("RESERVED", "RUNNING") for value in (*queue_ids, state, session_id, tx.now_us)]
+    rows = tx.rows(dialect.union_all(tx.connection, [in_state, in_state]), params)
+    return tuple(sorted(map(from_columns, rows), key=attrgetter("attempt_id")))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,16 +1,24 @@
 """Running tasks does not scan tables when InnoDB's statistics are out of date."""
 
+import re
 from contextlib import contextmanager
 
 import pytest
 from django.db import connection
 
+from orbit_project.serving.front import long_poll_changes
+from orbit_project.serving.front.long_polls import Wait
 from tasks_app.databases.statistics import StatisticsRefresh
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import attempts, children, claims, descendants, event_feed, reads, steps, wait_reasons
+from tasks_app.domain.upkeep import retention
+from tasks_app.domain.webhooks import deliveries
 from tasks_app.rules.attempt_items import Answer, RenewItem, StepEvent, StepItem
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
+from tests.tasks_app.test_webhooks import make as make_webhook
+from tests.workers_app.test_sessions import open_session
 
 pytestmark = pytest.mark.mariadb_only("SQLite has no statistics unless ANALYZE is run")
 
@@ -22,6 +30,7 @@ GROWING_TABLES = [
     )
 ]
 TABLE_ROWS, BATCH = 1000, 50
+UNHINTED_DELETE = re.compile(r"DELETE FROM orbit_key_backlog|^DELETE FROM .* AND 1 = 1$")  # the latter are retention's
 
 
 @pytest.fixture(autouse=True)
@@ -124,14 +133,36 @@ def run_family(tenant):
     assert f.state(task_ids[0]) is TaskState.CANCELED
 
 
+def poll_and_prune(tenant):
+    task_ids = f.submit_many(tenant, BATCH)
+    attempts.finish([f.report_of(offer) for offer in f.run_all(tenant, BATCH)])
+    waits = [Wait(("task", task_id), seen=1, wait_ms=1000, document={}) for task_id in task_ids]
+    assert len(long_poll_changes.changed(waits)) == BATCH
+    of_tasks, cutoff = retention.kinds()[0], f.now() + 1
+    assert run_transaction(lambda tx: of_tasks.delete(tx, task_ids, cutoff)) == BATCH
+
+
+def resume_session_under_a_start_rate(tenant):
+    f.change_queue(tenant, start_rate=(BATCH, 60_000))
+    session_id = open_session(tenant).session_id
+    f.submit_many(tenant, BATCH)
+    assert len(f.claim(tenant, limit=BATCH, session_id=session_id).offers) == BATCH
+    assert len(open_session(tenant, session_id=session_id).held) == BATCH
+
+
 def scans_of_running_tasks(tenant):
     position = event_feed.head_position(tenant.namespace_id)
+    webhook = make_webhook(tenant, "https://shop.example/hook")  # nothing is sent to it
     with scans() as found:
         run_tasks(tenant, [{}] * BATCH)
         assert len(event_feed.read_feed(tenant.principal, after=position, limit=BATCH).events) == BATCH
         run_tasks(tenant, [{"resource_key": f"new {number}"} for number in range(BATCH)])
         run_tasks(tenant, [{"fairness_key": f"new {number}"} for number in range(BATCH)])
         run_family(tenant)
+        assert [due.webhook_id for due in deliveries.due()] == [webhook.webhook_id]
+        poll_and_prune(tenant)
+        resume_session_under_a_start_rate(tenant)
+    f.execute("DELETE FROM orbit_idempotency_record WHERE task_id NOT IN (SELECT task_id FROM orbit_task)")
     return found
 
 
@@ -147,11 +178,11 @@ def test_after_a_first_backlog_only_the_sweep_scans_until_the_statistics_are_ref
     assert found == []
 
 
-def test_after_a_restart_with_old_statistics_only_the_deletion_of_fairness_keys_scans(tenant):
+def test_after_a_restart_with_old_statistics_only_deletions_scan(tenant):
     """A DELETE takes no index hint. InnoDB recalculates these statistics within seconds, unless that is turned off."""
     fill_tables(tenant, TABLE_ROWS // 10)
     analyze_tables()
     fill_tables(tenant, TABLE_ROWS)
     reload_statistics()
 
-    assert [sql for sql in scans_of_running_tasks(tenant) if "DELETE FROM orbit_key_backlog" not in sql] == []
+    assert [sql for sql in scans_of_running_tasks(tenant) if not UNHINTED_DELETE.search(sql)] == []

@@ -57,7 +57,9 @@ def run() -> Iterator:  # type: ignore[type-arg]
 
 
 def test_time_has_a_loop_for_everything_it_does() -> None:
-    assert {loop.name for loop in loops()} >= {"sweep", "resource keys", "plans", "sessions", "retention"}
+    of_tasks = {"sweep", "children", "resource keys", "fairness keys", "plans", "webhooks"}
+    of_the_database = {"observation", "statistics", "sessions", "retention"}
+    assert {loop.name for loop in loops()} >= of_tasks | of_the_database
     paces = {loop.name: loop.seconds for loop in loops()}
     assert max(paces["sweep"], paces["plans"]) <= 1.0, "what is late shows within 2 s"
 

@@ -155,13 +155,13 @@ def idle_gates(defaults: Defaults, keys: Collection[str], settings: Sequence[Seq
 
 def counts_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
     """Counts the reserved and the running tasks of each key."""
-    sql = (
+    in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
         "SELECT state, fairness_key, COUNT(*)"
         f" FROM orbit_task{dialect.force_index(tx.connection, 'task_of_fairness_key')} WHERE queue_id = %s"
-        f" AND state IN ('RESERVED', 'RUNNING') AND fairness_key IN ({dialect.placeholders(keys)})"
-        " GROUP BY state, fairness_key"
+        f" AND state = %s AND fairness_key IN ({dialect.placeholders(keys)}) GROUP BY state, fairness_key"
     )
-    return sql, [queue_id, *keys]
+    sql = dialect.union_all(tx.connection, [in_state, in_state])
+    return sql, [queue_id, "RESERVED", *keys, queue_id, "RUNNING", *keys]
 
 
 def with_counts(idle: Mapping[str, KeyGate], counts: Sequence[Sequence[Any]]) -> dict[str, KeyGate]:

@@ -84,15 +84,18 @@ def read_first_keys(
 
 def _queue_query(tx: Tx, queue_id: str) -> Query:
     """Selects the queue's round robin, when the next held key opens, the slots held without a key, and the defaults."""
+    keyless_in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
+        f"(SELECT COUNT(*) FROM orbit_task{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
+        " WHERE queue_id = %s AND state = %s AND fairness_key IS NULL)"
+    )
     sql = (
         "SELECT q.key_clock, q.keyless_turn,"
         f" (SELECT opens_at FROM orbit_key_backlog{dialect.force_index(tx.connection, 'key_backlog_in_order')}"
         " WHERE queue_id = %s AND opens_at > %s ORDER BY opens_at LIMIT 1),"
-        f" (SELECT COUNT(*) FROM orbit_task{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
-        " WHERE queue_id = %s AND state IN ('RESERVED', 'RUNNING') AND fairness_key IS NULL),"
+        f" {keyless_in_state} + {keyless_in_state},"
         f" {key_gates.DEFAULT_COLUMNS} FROM orbit_queue q WHERE q.queue_id = %s"
     )
-    return sql, [queue_id, tx.now_us, queue_id, queue_id]
+    return sql, [queue_id, tx.now_us, queue_id, "RESERVED", queue_id, "RUNNING", queue_id]
 
 
 def _backlogs_query(

@@ -77,6 +77,7 @@ def test_a_task_that_kills_every_worker_is_a_dead_letter_after_three_losses_and_
         f.lose(f.run_one(tenant))
         task = f.row(poison)
         assert (task.state, task.losses, task.attempts) == (state, losses, losses)
+        assert ("queued again" in json.loads(task.error)["message"]) == (state is S.READY)
     assert (task.error_code, task.attention) == ("WORKER_LOST", "DEAD")
     assert "worker" in json.loads(task.error)["message"]
     other = f.submit(tenant)

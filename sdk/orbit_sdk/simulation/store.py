@@ -299,6 +299,7 @@ class Store:
         if task.open_step is not None or task.retry["mode"] != "SAFE":
             self.move(task, TaskState.UNKNOWN)
         elif task.attempts < task.max_attempts:
+            task.error = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
             self.move(task, TaskState.READY, "RETRY_SCHEDULED")
         else:
             task.error = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}

@@ -28,6 +28,7 @@ _ERROR_MESSAGES = {
     ATTEMPT_TIMEOUT: "the attempt took longer than attempt_timeout_ms",
     STEP_UNKNOWN: "a step was started, but its outcome is unknown",
 }
+_RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
 
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
@@ -138,7 +139,9 @@ def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tu
     if not own_code or not prefer_own:
         return reported, reported_code
     details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
-    return error_json(own_code, _ERROR_MESSAGES[own_code], details, cause=reported), own_code
+    is_retried_loss = own_code == WORKER_LOST and ending.retry_at is not None
+    message = _RETRIED_LOSS_MESSAGE if is_retried_loss else _ERROR_MESSAGES[own_code]
+    return error_json(own_code, message, details, cause=reported), own_code
 
 
 def _one_priority_lower(row: TaskRow) -> dict[str, int]:

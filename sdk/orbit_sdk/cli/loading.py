@@ -54,6 +54,8 @@ def _import(name: str) -> Any:
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
+        if name.endswith(".py") and error.name in (name, name.removesuffix(".py")):
+            raise BadParameter(f"{name!r} is not a module name: leave out .py") from None
         if error.name and (name == error.name or name.startswith(error.name + ".")):
             raise BadParameter(f"there is no module {error.name!r} in {here} or on the path") from None
         raise

@@ -43,7 +43,10 @@ def lost_worker(task: Task) -> str | None:
     if not attempts or attempts[-1].state != "LOST":
         return None
     last = attempts[-1]
-    return f"worker lost: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"
+    loss = f"worker lost: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"
+    if last.late_report is None:
+        return loss
+    return f"{loss}. It later reported {last.late_report.outcome}: see orbit --json task attempts {task.task_id}"
 
 
 def cancel_reason(task: Task) -> str | None:

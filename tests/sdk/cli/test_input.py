@@ -93,6 +93,7 @@ def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: 
         (f"{SUBMIT} --wait nan", A_TASK, "Invalid value for '--wait'"),
         ("task list --handler caf\udce9", "", "argument 4 is not valid UTF-8"),
         ("worker ./shop.py", "", "is not a module name"),
+        ("worker shop.py:app", "", "leave out .py"),
         ("worker :app", "", "is not a module name"),
     ],
 )

@@ -146,3 +146,17 @@ def test_a_signal_has_the_key_that_the_sdk_derives_unless_one_is_given(
 
     assert orbit(f"task signal {TASK} approved {option}").code == 0
     assert api.seen[0].headers["idempotency-key"] == key
+
+
+def test_show_prints_the_progress(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="RUNNING", progress={"percent": 40, "message": "2 of 5"})
+
+    assert shown(orbit)["progress"] == "40% 2 of 5"
+
+
+def test_show_mentions_the_late_report_of_a_lost_worker(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN", attempts=1, losses=1)
+    api.page()
+    api.page({**attempt(1, "LOST"), "late_report": {"outcome": "SUCCEEDED", "received_at": NOW}})
+
+    assert "It later reported SUCCEEDED" in shown(orbit)["cause"]

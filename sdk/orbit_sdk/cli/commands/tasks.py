@@ -54,6 +54,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "state": task.state,
         "revision": task.revision,
         "attempts": f"{task.attempts} of {task.max_attempts}",
+        "progress": _progress(as_sent.get("progress")),
         "created": task.created_at,
         "available": task.available_at if task.available_at < NEVER else _end_of_wait(task.waiting),
         "deadline": task.deadline_at,
@@ -80,6 +81,10 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
     return "\n".join(f"{name + ':':<18}{cell_text(value)}" for name, value in lines.items() if value is not None)
+
+
+def _progress(reported: dict[str, Any] | None) -> str | None:
+    return None if reported is None else f"{reported['percent']}% {reported.get('message', '')}".rstrip()
 
 
 def _details(error: dict[str, Any]) -> str | None:

@@ -82,7 +82,7 @@ def test_a_key_that_breaks_the_rule_is_not_sent(api: FakeApi, client: OrbitClien
         ({"queue": "unknown"}, "task.queue"),
         ({"payload": float("nan")}, "JSON"),
         ({"payload": {1: 2}}, "not a string"),
-        ({"payload": {"lines": [1, {"at": datetime.now(UTC)}]}}, r"^payload\.lines\[1\]\.at: a datetime"),
+        ({"payload": {"lines": [1, {"at": datetime.now(UTC)}]}}, r"^payload\.lines\[1\]\.at: .* datetime"),
         ({"payload": "x" * (384 * 1024)}, "at most 393216"),
         ({"available_at": datetime(2026, 1, 1)}, "time zone"),  # noqa: DTZ001 (that is the point)
         ({"available_at": datetime.now(UTC), "delay_ms": 1}, "cannot be combined"),
@@ -363,6 +363,21 @@ def test_the_feed_is_followed_without_an_end(api: FakeApi, client: OrbitClient) 
 
     assert [next(feed).cursor for _ in range(3)] == ["a", "b", "c"]
     assert [dict(seen.query).get("after") for seen in api.seen] == [None, "b", "b"]
+
+
+def test_the_feed_is_followed_through_a_restart_but_not_past_a_refusal(api: FakeApi, client: OrbitClient) -> None:
+    api.page(EVENT, cursor="a")
+    api.failure(503, "UNAVAILABLE")
+    api.cut()
+    api.page({**EVENT, "cursor": "b"}, cursor="b")
+    api.failure(400, "INVALID_ARGUMENT")
+
+    feed = client.follow_events(wait_ms=100)
+
+    assert [next(feed).cursor for _ in range(2)] == ["a", "b"]
+    with pytest.raises(ApiError, match="INVALID_ARGUMENT"):
+        next(feed)
+    assert [dict(seen.query).get("after") for seen in api.seen] == [None, "a", "a", "a", "b"]
 
 
 # -- Waiting

@@ -8,7 +8,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.repeating import Script
+from orbit_sdk.client.repeating import Script, until_answered
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport
 from orbit_sdk.driven import adrive
@@ -66,9 +66,9 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     async def _drive(self, script: Script[T]) -> T:
         return await adrive(script, lambda step: self.call(step) if isinstance(step, Call) else asyncio.sleep(step))
 
-    async def _items(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
+    async def _items(self, call: Call[Page[T]] | None, *, through_outages: bool = False) -> AsyncIterator[T]:
         while call is not None:
-            found = await self.call(call)
+            found = await (self._drive(until_answered(call)) if through_outages else self.call(call))
             for item in found.items:
                 yield item
             call = found.following

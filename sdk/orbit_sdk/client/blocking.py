@@ -18,7 +18,7 @@ from orbit_sdk.client import answers
 from orbit_sdk.client.answers import Page, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.cancellations import cancel_all_pages
-from orbit_sdk.client.repeating import Script, until_ended, until_known
+from orbit_sdk.client.repeating import Script, until_answered, until_ended, until_known
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.driven import drive
@@ -89,9 +89,9 @@ class OrbitClient(BaseClient[Transport]):
     def _drive(self, script: Script[T]) -> T:
         return drive(script, lambda step: self.call(step) if isinstance(step, Call) else time.sleep(step))
 
-    def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
+    def _items(self, call: Call[Page[T]] | None, *, through_outages: bool = False) -> Iterator[T]:
         while call is not None:
-            found = self.call(call)
+            found = self._drive(until_answered(call)) if through_outages else self.call(call)
             yield from found.items
             call = found.following
 
@@ -298,8 +298,11 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(answers.events(after, limit, wait_ms))
 
     def follow_events(self, *, after: str | None = None, wait_ms: int = 20_000) -> Iterator[Event]:
-        """Iterate over the event feed indefinitely. To resume, pass the `cursor` of the last event you processed."""
-        return self._items(answers.feed(after, wait_ms))
+        """Iterate over the event feed indefinitely. To resume, pass the `cursor` of the last event you processed.
+
+        If Orbit stops responding, the request is retried for a minute. Then the error is raised.
+        """
+        return self._items(answers.feed(after, wait_ms), through_outages=True)
 
     # -- Queues
 

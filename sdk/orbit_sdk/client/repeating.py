@@ -1,6 +1,6 @@
 """Repeats a request with back-off: a submit until its outcome is known, a long poll until the task ends.
 
-Both loops are generators that yield calls and pauses, so that the blocking and the async client can run them.
+The loops are generators that yield calls and pauses, so that the blocking and the async client can run them.
 """
 
 import math
@@ -66,6 +66,18 @@ def until_known(call: Call[T], seconds: float) -> Script[T]:
             return value
         except OrbitError as error:
             yield repetition.delay_after(error)
+
+
+def until_answered(call: Call[T]) -> Script[T]:
+    """Repeats a read during an outage. The time counts from the first failure, because a long poll may fail late."""
+    outage: Repetition | None = None
+    while True:
+        try:
+            value: T = yield call
+            return value
+        except OrbitError as error:
+            outage = outage or Repetition(INTERRUPTION_SECONDS_MAX)
+            yield outage.delay_after(error)
 
 
 def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | None) -> Script[Task]:

@@ -80,6 +80,10 @@ class WaitTimeout(OrbitError, TimeoutError):
             reason = f", waiting for {waits_for} ({held_back_by})" if waits_for else f" (waiting on: {held_back_by})"
         super().__init__(f"task {task_id} is still {state} after {round(seconds, 2):.10g} s{reason}")
 
+    def _after(self, seconds: float) -> WaitTimeout:
+        """The same error for a longer wait, of which this one was the last part."""
+        return WaitTimeout(self.task_id, self.state, seconds, held_back_by=self.held_back_by, waits_for=self.waits_for)
+
 
 class OutcomeUnknown(OrbitError):
     """The request may or may not have taken effect. Retry it with the same key and content."""

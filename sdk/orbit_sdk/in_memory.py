@@ -1,5 +1,14 @@
 """Holds the in-memory Orbit that replaces the configured one during a test: see `orbit_sdk.testing`."""
 
+from weakref import WeakSet
+
 from orbit_sdk.client.blocking import OrbitClient
 
 orbit: OrbitClient | None = None
+# Tests that never write to a Django project's outbox may have no database, so only these Orbits read it unasked.
+with_outbox_entries: WeakSet[OrbitClient] = WeakSet()
+
+
+def note_outbox_entry() -> None:
+    if orbit is not None:
+        with_outbox_entries.add(orbit)

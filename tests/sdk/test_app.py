@@ -44,6 +44,16 @@ def test_a_function_is_sent_and_run(app: App, orbit: InMemoryOrbit) -> None:
     assert handle.task().payload == {"args": [1], "kwargs": {"b": 2}}
 
 
+@pytest.mark.parametrize("args", [{"n": 21}, "7", 7, iter([7])])
+def test_arguments_that_are_not_a_list_are_refused(app: App, orbit: InMemoryOrbit, args: Any) -> None:
+    double = app.task(name="double")(lambda n: n * 2)
+
+    with pytest.raises(TypeError, match="double: args must be a list or a tuple"):
+        double.apply_async(args)
+
+    assert not list(orbit.list_tasks())
+
+
 def test_coroutines_are_tasks_too(app: App, orbit: InMemoryOrbit) -> None:
     @app.task(name="wait")
     async def wait(n: int) -> int:

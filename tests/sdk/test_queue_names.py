@@ -1,10 +1,10 @@
-"""Looking up a queue by name with a credential that may not list queues."""
+"""Looking up a queue by name."""
 
 import pytest
 
-from orbit_sdk import ConfigError, Credentials, InvalidRequest, OrbitClient, Worker
+from orbit_sdk import App, Config, ConfigError, Credentials, InvalidRequest, OrbitClient, Worker, chain
 from orbit_sdk.client.queue_names import make_missing_queues, with_asked_names
-from tests.sdk.fake_api import OTHER, FakeApi, a_task, failure, queue_object
+from tests.sdk.fake_api import OTHER, FakeApi, a_task, accepted_object, batch_item, failure, queue_object
 
 ADVICE = "'later' cannot be looked up, because the credential lacks the permission queues:read. Use a credential"
 
@@ -45,3 +45,18 @@ def test_a_queue_that_the_list_lacks_is_unknown(api: FakeApi, client: OrbitClien
 
     with pytest.raises(InvalidRequest, match="'later' is not a queue id or a known queue name"):
         client.credentials.queue_id("later")
+
+
+@pytest.mark.parametrize("how", ["task", "flow", "many"])
+def test_an_app_retries_a_lookup_like_a_submit(api: FakeApi, how: str) -> None:
+    app = App(Config(Credentials(api.url, "token"), default_queue="later"))
+    task = app.task(name="t")(lambda: None)
+    send = {"task": task.delay, "flow": chain(task.s()).delay, "many": lambda: task.enqueue_many([((), {})])}[how]
+    api.cut()
+    api.page(queue_object(name="later"))
+    api.success(*(({"items": [batch_item(0)]}, 200) if how == "many" else (accepted_object(), 201)))
+
+    send()
+
+    app.close()
+    assert [seen.method for seen in api.seen] == ["GET", "GET", "POST"]

@@ -8,19 +8,22 @@ from collections.abc import Callable, Iterable
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from orbit_sdk import in_memory
+from orbit_sdk.app import sending
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.schedules import app_schedules, app_source
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import with_asked_names
-from orbit_sdk.credentials import Credentials
-from orbit_sdk.errors import AlreadyExists, ConfigError
+from orbit_sdk.client.queue_names import look_up_queue, with_asked_names
+from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, Credentials
+from orbit_sdk.encoding.names import is_id
+from orbit_sdk.errors import AlreadyExists, ConfigError, NotFound
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.tasks.schedules import ScheduleSync
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
 
@@ -52,6 +55,8 @@ class App:
     """
 
     def __init__(self, config: Config | None = None, *, client: OrbitClient | None = None) -> None:
+        if not isinstance(config, Config | None):
+            raise ConfigError(f"App takes a Config, such as App(Config(default_queue=…)), not {config!r}")
         self.config = config or Config()
         self.config.check()
         self.tasks: dict[str, AppTask[Any, Any]] = {}
@@ -74,11 +79,18 @@ class App:
         """The app's client, created on first use. Inside `orbit_in_memory`, this is the in-memory client."""
         if in_memory.orbit is not None:
             return in_memory.orbit
+        if not self._has_own_credentials and (of_project := sending.project_client(self)):
+            return of_project
         with self._lock:
             if self._client is None:
                 credentials = self.config.credentials or Credentials.from_env()
                 self._client = OrbitClient.from_credentials(with_asked_names(credentials))
             return self._client
+
+    @property
+    def _has_own_credentials(self) -> bool:
+        in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
+        return self._client is not None or self.config.credentials is not None or in_environment
 
     def close(self) -> None:
         with self._lock:
@@ -146,9 +158,29 @@ class App:
 
         return make if function is None else make(function)
 
+    def get_result(self, result_id: str) -> TaskHandle[Any]:
+        """Return the handle of one of this app's tasks or flows, given the `id` of an earlier handle.
+
+        Raises NotFound if there is no such task, or if this app does not define it.
+        """
+        if is_id(result_id):
+            handle, name, version = sending.find(self, result_id)
+            versions = {task.version: task for task in self.tasks.values() if name in task.names}
+            if version in versions:
+                handle._restore = versions[version]._restored_result
+            if versions or name == FLOW_HANDLER:
+                return handle
+        raise NotFound(code="NOT_FOUND", status=404, message=f"this app has no task with the id {result_id!r}")
+
+    async def aget_result(self, result_id: str) -> TaskHandle[Any]:
+        """The async form of `get_result`."""
+        return await sending.in_thread(self, lambda: self.get_result(result_id))
+
     def _submit(self, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
         key = f"app:{secrets.token_hex(16)}" if key is None else key
-        return TaskHandle(self, self.client.submit_task_until_known(key, task, deadline=self.config.submit_seconds))
+        client, seconds = self.client, self.config.submit_seconds
+        look_up_queue(client, task.queue, seconds=seconds)
+        return TaskHandle(self, client.submit_task_until_known(key, task, deadline=seconds))
 
     @property
     def queue_names(self) -> list[str]:

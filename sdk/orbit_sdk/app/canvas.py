@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.handles import TaskHandle
-from orbit_sdk.app.sending import send
-from orbit_sdk.encoding.instants import seconds_of
+from orbit_sdk.app.sending import in_thread, send
+from orbit_sdk.app.start_times import with_start_time
+from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.encoding.values import marked, unmarked
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError
@@ -135,6 +136,7 @@ class Flow:
         key: str | None = None,
         priority: int | None = None,
         delay: float | timedelta | None = None,
+        run_after: datetime | None = None,
         expires_in: float | timedelta | None = None,
         fairness_key: str | None = None,
         debounce: Debounce | None = None,
@@ -145,13 +147,14 @@ class Flow:
 
         Raises TypeError if a part does not accept its arguments. Other errors are as for `AppTask.apply_async`.
         """
-        first = next(self.tasks, None)
-        if first is None:
-            raise ConfigError(f"this {self.kind} contains no tasks")
+        first = self._first_task
         first.app.config.checked_priority(priority, "priority")
         inherits_key = fairness_key is not None
         self._check_arguments(follows=False, inherits_key=inherits_key)
         priority_of = _default_priority if priority is None else lambda task: priority
+        for one in self.tasks:
+            if not one.app.config.outbox:
+                look_up_queue(one.app.client, one.queue, seconds=one.app.config.submit_seconds)
         whole = self.part(priority_of, inherits_key=inherits_key)
         task = SubmitTask(
             first.queue,
@@ -159,12 +162,11 @@ class Flow:
             {"flow": whole},
             FLOW_VERSION,
             priority=self._own_priority(priority_of),
-            delay_ms=None if delay is None else round(seconds_of(delay) * 1000),
             retry=RetryPolicy.safe(),
             fairness_key=_common_fairness_key(whole),
         )
         options = {"expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce}
-        task = TaskOptions.of_call(options).apply(task, (), {})
+        task = TaskOptions.of_call(options).apply(with_start_time(task, delay, run_after), (), {})
 
         def earlier_form() -> SubmitTask:
             flow = unmarked(self.part(lambda one: one.priority, inherits_key=inherits_key))
@@ -173,6 +175,21 @@ class Flow:
         handle = send(first.app, key, task, earlier_form=earlier_form)
         handle._restore = self._restored_result
         return handle
+
+    async def adelay(self, *, priority: int | None = None) -> TaskHandle[Any]:
+        """The async form of `delay`."""
+        return await self.aapply_async(priority=priority)
+
+    async def aapply_async(self, **options: Any) -> TaskHandle[Any]:
+        """The async form of `apply_async`."""
+        return await in_thread(self._first_task.app, lambda: self.apply_async(**options))
+
+    @property
+    def _first_task(self) -> AppTask[Any, Any]:
+        first = next(self.tasks, None)
+        if first is None:
+            raise ConfigError(f"this {self.kind} contains no tasks")
+        return first
 
     def _own_priority(self, priority_of: PriorityOf) -> int | None:
         """The highest priority of any part. None if a part has no priority, because that part would inherit it."""

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
+import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.errors import OrbitError
+from orbit_sdk.client.repeating import INTERRUPTION_SECONDS_MAX, Repetition, jittered
+from orbit_sdk.errors import OrbitError, WaitTimeout
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
@@ -108,9 +112,53 @@ class TaskHandle(Controls, Generic[R]):
             raise TaskOutcomeUnknown(task, "has an unknown outcome, which an operator must reconcile")
         raise TaskFailed(task)
 
+    async def aget(self, timeout: float | None = None) -> R:  # noqa: ASYNC109 (as in `get`)
+        """The async form of `get`. It polls at least once a second, and occupies no thread between polls."""
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        outage: Repetition | None = None
+        polls = 0
+        while True:
+            try:
+                return await self._in_thread(lambda: self.get(0))
+            except WaitTimeout as error:
+                if timeout is not None and time.monotonic() >= deadline:
+                    raise error._after(timeout) from None
+                outage, polls = None, polls + 1
+                pause = jittered(polls, first=0.02, longest=1.0)
+            except OrbitError as error:
+                outage = outage or Repetition(
+                    INTERRUPTION_SECONDS_MAX if timeout is None else deadline - time.monotonic()
+                )
+                pause = outage.delay_after(error)
+            await asyncio.sleep(min(pause, deadline - time.monotonic()))
+
     @property
     def _client(self) -> OrbitClient:
         return self._app.client
 
     def _control(self) -> Control:
         return DirectControl(self._client, self.task_id)
+
+
+class FoundHandle(TaskHandle[Any]):
+    """The handle of a task that was looked up by its ID. It has no receipt."""
+
+    def __init__(self, app: App, task_id: str) -> None:
+        self._app = app
+        self._task_id = task_id
+
+    @property
+    def task_id(self) -> str:
+        return self._task_id
+
+    @property
+    def deduplicated(self) -> bool:
+        return False
+
+
+class Found(NamedTuple):
+    """A task that was looked up by its ID, with its name and version."""
+
+    handle: TaskHandle[Any]
+    name: str
+    version: str

@@ -1,4 +1,4 @@
-"""Sends a task or a flow of an App: directly, or through the outbox of a Django project."""
+"""Sends a task or a flow of an App, and finds it again: directly, or through the outbox of a Django project."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-from orbit_sdk.app.handles import TaskHandle
+from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
@@ -31,6 +32,10 @@ class OutboxWriter(Protocol):
     def write_many(
         self, app: App, submissions: Sequence[Submission], earlier_form: EarlierForm
     ) -> list[TaskHandle[Any]]: ...
+
+    def find(self, app: App, result_id: str) -> Found: ...
+
+    def project_client(self) -> OrbitClient | None: ...
 
     async def in_database_thread(self, function: Callable[[], T]) -> T: ...
 
@@ -78,6 +83,19 @@ def send_many(app: App, submissions: Sequence[Submission], *, earlier_form: Earl
     items = [BatchItem(key or f"app:{secrets.token_hex(16)}", task) for key, task in submissions]
     receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)
     return [TaskHandle(app, accepted) for accepted in receipts]
+
+
+def find(app: App, result_id: str) -> Found:
+    """Look up a task by the `id` of its handle. Raises NotFound."""
+    if app.config.outbox:
+        return _registered_outbox().writer.find(app, result_id)
+    task = app.client.get_task(result_id)
+    return Found(FoundHandle(app, task.task_id), task.handler, task.handler_version)
+
+
+def project_client(app: App) -> OrbitClient | None:
+    """The client of the Django project whose outbox the App uses, if there is one."""
+    return _outbox.writer.project_client() if app.config.outbox and _outbox is not None else None
 
 
 async def in_thread(app: App, function: Callable[[], T]) -> T:

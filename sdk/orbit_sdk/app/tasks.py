@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import cached_property, partial
 from importlib import import_module
 from pathlib import Path
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack
 from orbit_sdk.app.canvas import Signature
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import Submission, in_thread, send, send_many
-from orbit_sdk.encoding.instants import seconds_of
+from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
 from orbit_sdk.encoding.wire import check_key
@@ -98,6 +98,10 @@ class AppTask(Generic[P, R]):
         """
         return self.apply_async(args, kwargs, priority=priority)
 
+    async def adelay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
+        """The async form of `delay`."""
+        return await self.aapply_async(args, kwargs, priority=priority)
+
     def s(self, *args: Any, **kwargs: Any) -> Signature:
         """Return a signature for `chain`, `group` or `chord`. The previous result is passed as the first argument."""
         return Signature(self, args, kwargs)
@@ -113,10 +117,13 @@ class AppTask(Generic[P, R]):
         *,
         priority: int | None = None,
         delay: float | timedelta | None = None,
+        run_after: datetime | None = None,
         queue: str | None = None,
         **options: Unpack[CallOptions],
     ) -> TaskHandle[R]:
-        """Submit the task with options. `delay` is in seconds or a timedelta. A larger `priority` is more urgent.
+        """Submit the task with options. A larger `priority` is more urgent.
+
+        `delay` (seconds or a timedelta) or `run_after` (a datetime with a time zone) postpones the start.
 
         `retry`, `timeout`, `expires_in`, `key`, `resource_key`, `fairness_key` and `debounce` replace the task's own
         options for this call.
@@ -130,11 +137,17 @@ class AppTask(Generic[P, R]):
         given_key = options.get("key")
         if given_key is not None and not callable(given_key):
             check_key(given_key)  # Callers catch InvalidRequest for this, as with the client.
-        task = self.request(args, kwargs, priority=priority, delay=delay, queue=queue, **options)
+        task = self.request(args, kwargs, priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
         key = self._options_for_call(options).key_for(args, kwargs or {})
         handle = send(self.app, key, task, earlier_form=lambda: replace(task, payload=unmarked(task.payload)))
         handle._restore = self._restored_result
         return handle
+
+    async def aapply_async(
+        self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> TaskHandle[R]:
+        """The async form of `apply_async`."""
+        return await in_thread(self.app, lambda: self.apply_async(args, kwargs, **options))
 
     def enqueue_many(self, calls: Calls) -> list[TaskHandle[R]]:
         """Submit the task once for each `(args, kwargs)` in `calls`, and return the handles in the same order.
@@ -164,6 +177,7 @@ class AppTask(Generic[P, R]):
         *,
         priority: int | None = None,
         delay: float | timedelta | None = None,
+        run_after: datetime | None = None,
         queue: str | None = None,
         **options: Unpack[CallOptions],
     ) -> SubmitTask:
@@ -181,12 +195,12 @@ class AppTask(Generic[P, R]):
             handler_version=self.version,
             payload=payload,
             priority=self._default_priority(queue) if priority is None else priority,
-            delay_ms=None if delay is None else round(seconds_of(delay) * 1000),
         )
+        submission = with_start_time(submission, delay, run_after)
         return self._options_for_call(options).apply(submission, args, kwargs or {})
 
     def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
-        return TaskOptions.of_call(given, other_names=("priority", "delay", "queue")).over(self.options)
+        return TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue")).over(self.options)
 
     def _default_priority(self, queue: str) -> int | None:
         config = self.app.config
@@ -195,6 +209,8 @@ class AppTask(Generic[P, R]):
 
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the payload for these arguments. Raises TypeError if the function does not accept them."""
+        if isinstance(args, str | bytes | Mapping | Iterator) or not isinstance(args, Iterable):
+            raise TypeError(f"{self.name}: args must be a list or a tuple, not {type(args).__name__}")
         self._signature.bind(*args, **(kwargs or {}))
         return {"args": marked(list(args)), "kwargs": marked(dict(kwargs or {}))}
 

@@ -1,11 +1,14 @@
 """Looks up queues by name that the credentials file does not list, because they were made later."""
 
+import time
+from contextlib import suppress
 from dataclasses import replace
 
 from orbit_sdk.client.base import DEFAULT_TIMEOUT_SECONDS
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.repeating import Repetition
 from orbit_sdk.credentials import Credentials, LookupDenied, QueueNames
-from orbit_sdk.errors import AlreadyExists, PermissionDenied
+from orbit_sdk.errors import AlreadyExists, InvalidRequest, OrbitError, PermissionDenied
 
 
 def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:
@@ -42,6 +45,18 @@ def make_missing_queues(client: OrbitClient) -> None:
         return found
 
     client.credentials = replace(client.credentials, queues=QueueNames(client.credentials.queues, ask))
+
+
+def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
+    """Make sure that a submit needs no lookup of this name. Retries for `seconds` while Orbit does not respond."""
+    repetition = Repetition(seconds)
+    while True:
+        try:
+            with suppress(InvalidRequest):  # The submit reports an unknown name, with the field that has it.
+                client.credentials.queue_id(name)
+            return
+        except OrbitError as error:
+            time.sleep(repetition.delay_after(error))
 
 
 def _visible_queues(client: OrbitClient) -> dict[str, str] | None:

@@ -237,7 +237,7 @@ def _write(value: Any, level: int) -> str:
     if isinstance(value, Decimal):
         return Decimal.__str__(value) if value.is_finite() else _refuse(value)
     if not isinstance(value, dict | list | tuple):
-        raise InvalidJson(f"a {type(value).__name__} cannot be written as JSON")
+        raise InvalidJson(f"a value of type {type(value).__name__} cannot be written as JSON")
     if level > DEPTH_MAX:
         raise InvalidJson(f"has more than {DEPTH_MAX} levels")
     if isinstance(value, dict):

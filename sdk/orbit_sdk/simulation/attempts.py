@@ -3,7 +3,8 @@
 import asyncio
 import secrets
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any
 
@@ -61,9 +62,12 @@ class LocalAttempt:
         self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:
-        if self._handler.run_in is RunIn.COROUTINE:
+        if self._handler.run_in is not RunIn.COROUTINE:
+            return execute(self._handler, self.context, with_traceback=True)
+        if asyncio._get_running_loop() is None:
             return asyncio.run(self._run_coroutine())
-        return execute(self._handler, self.context, with_traceback=True)
+        with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and its loop is blocked by this call.
+            return thread.submit(copy_context().run, asyncio.run, self._run_coroutine()).result()
 
     async def _run_coroutine(self) -> Report:
         if self.context.cancelled and (task := asyncio.current_task()) is not None:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.client.repeating import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, jittered
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.errors import Exhausted, InvalidRequest, OrbitError
@@ -49,6 +50,8 @@ def submit_many(
     An item that a batch does not get accepted goes to `submit_one`, which returns its receipt or raises the error.
     If a limit refuses an item, it is retried for up to `seconds`.
     """
+    for queue in {item.task.queue for item in items}:
+        look_up_queue(client, queue, seconds=seconds)
     sizes = _checked_sizes(client, items)
     accepted: list[Accepted] = []
     for batch in _batches(items, sizes):

@@ -16,6 +16,7 @@ from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks import cron
+from orbit_sdk.tasks.celery_names import advice_on_option
 
 Duration = float | timedelta
 Key = str | Callable[..., str]
@@ -184,9 +185,11 @@ CALL_NAMES = tuple(CallOptions.__annotations__)
 
 
 def refuse_unknown(given: Iterable[object], known: Sequence[str]) -> None:
-    unknown = [repr(name) for name in given if name not in known]
+    unknown = [name for name in given if name not in known]
     if unknown:
-        raise UnknownOption(f"unknown option {', '.join(unknown)}. Valid options are {', '.join(known)}")
+        advice = "".join(advice_on_option(name, known) for name in unknown)
+        names = ", ".join(map(repr, unknown))
+        raise UnknownOption(f"unknown option {names}. Valid options are {', '.join(known)}{advice}")
 
 
 class UnknownOption(ConfigError, TypeError):

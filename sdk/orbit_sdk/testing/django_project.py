@@ -20,13 +20,28 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
     project = ProjectTasks(next(iter(orbit_backends()), "default"))
     project.register(handlers)
     clock.fire(orbit, partial(find_schedules, project, orbit.credentials.policy))
-    relays = [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]
+    relays = _relays(orbit)
     settled = SettledTasks(orbit)
     ran = 0
     while True:
-        relayed = sum(done.seen - done.later for done in map(Relay.run_once, relays))
+        relayed = _relay_batch(relays)
         now = run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += now
         if not settled.run_once() and not relayed and not now:
             UnknownTasks(orbit).check()
             return ran
+
+
+def relay_outbox(orbit: OrbitClient) -> None:
+    """Send everything that is in the project's outbox, and run nothing."""
+    relays = _relays(orbit)
+    while _relay_batch(relays):
+        pass
+
+
+def _relays(orbit: OrbitClient) -> list[Relay]:
+    return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]
+
+
+def _relay_batch(relays: list[Relay]) -> int:
+    return sum(done.seen - done.later for done in map(Relay.run_once, relays))

@@ -1,11 +1,14 @@
 """An in-memory Orbit for the tests of a program or a Django project."""
 
+import asyncio
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from orbit_sdk import in_memory
 from orbit_sdk.app import App
 from orbit_sdk.client.queue_names import make_missing_queues
+from orbit_sdk.errors import ConfigError
 from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -29,10 +32,28 @@ class InMemoryOrbit(SimulatedOrbit):
         handler stay queued.
         """
         if handlers is None:
+            if not _is_in_a_django_project():
+                raise ConfigError("outside a Django project, pass your App or Worker: run_pending(app)")
             from orbit_sdk.testing.django_project import run_project  # not at the top: it needs Django
 
             return run_project(self, self.run_pending, self._schedule_clock, limit=limit)
         return super().run_pending(handlers, limit=limit)
+
+    def advance(self, seconds: float) -> None:
+        """Advance the clock used for delays, backoff, deadlines and schedules.
+
+        A Django project's outbox is sent first, so that the time also passes for tasks that were just enqueued.
+        """
+        may_query = asyncio._get_running_loop() is None  # Django refuses a query in an event loop.
+        if self in in_memory.with_outbox_entries and may_query:
+            from orbit_sdk.testing.django_project import relay_outbox  # not at the top: it needs Django
+
+            relay_outbox(self)
+        super().advance(seconds)
+
+
+def _is_in_a_django_project() -> bool:
+    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
 
 
 @contextmanager

@@ -36,6 +36,7 @@ from django.utils import timezone
 
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.contrib.django import bulk, compat, results, signals, submissions
 from orbit_sdk.contrib.django.connection import create_client, is_configured
 from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
@@ -244,6 +245,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         call = Call(result.args, result.kwargs, result.task.priority)
         request = self._submission(result.task, call, options)
         client, deadline = self.client, self._submit_seconds()
+        look_up_queue(client, request.queue, seconds=deadline)
         try:
             accepted = client.submit_task_until_known(key, request, deadline=deadline)
         except IdempotencyConflict:

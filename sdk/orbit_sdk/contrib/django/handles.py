@@ -2,17 +2,19 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 
 from orbit_sdk.app import App
-from orbit_sdk.app.handles import TaskHandle, TaskSuperseded
+from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.app.sending import EarlierForm, Submission
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.controls import OutboxControl
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox_batches import NewEntry, add_many
 from orbit_sdk.contrib.django.outbox_keys import keys_of
 from orbit_sdk.encoding.wire import check_key
@@ -34,19 +36,19 @@ class SupersededInOutbox(TaskSuperseded):
 
 
 class OutboxHandle(TaskHandle[Any]):
-    """A task that is sent after the transaction commits. `task_id`, `task` and `state` need it to have been sent."""
+    """A task that is sent after the transaction commits. `task_id` and `task` need it to have been sent."""
 
-    def __init__(self, app: App, key: str, *, was_known: bool) -> None:
+    def __init__(self, app: App, reference: str, *, was_known: bool = False) -> None:
         self._was_known = was_known
         self._app = app
-        self.reference = outbox.reference_of(key)
+        self.reference = reference
 
     @classmethod
     def write(cls, app: App, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
         """Write the task to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
         entry_key = outbox.new_key() if key is None else check_key(key)
         _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
-        return cls(app, entry_key, was_known=not created)
+        return cls(app, outbox.reference_of(entry_key), was_known=not created)
 
     @classmethod
     def write_many(
@@ -64,7 +66,21 @@ class OutboxHandle(TaskHandle[Any]):
             entries.append(NewEntry(key or outbox.new_key(), key is None, request, priority, keys_of(task)))
         written = add_many(entries, lambda index: [earlier_form(submissions[index][1])])
         pairs = zip(entries, written.earlier, strict=True)
-        return [cls(app, entry.key, was_known=earlier is not None) for entry, earlier in pairs]
+        return [cls(app, outbox.reference_of(entry.key), was_known=earlier is not None) for entry, earlier in pairs]
+
+    @classmethod
+    def find(cls, app: App, result_id: str) -> Found:
+        """Look up a task in the outbox, or else in Orbit, which keeps it for longer. Raises NotFound."""
+        handle = cls(app, result_id)
+        entry = outbox.find(result_id)
+        task = handle._client.get_task(result_id) if entry is None else outbox.decode_request(entry.request)
+        return Found(handle, task.handler, task.handler_version)
+
+    @staticmethod
+    def project_client() -> OrbitClient | None:
+        """The client of the main alias in TASKS, whose relay sends the entries of Apps."""
+        main_backend = next(iter(orbit_backends().values()), None)
+        return None if main_backend is None else main_backend.client
 
     @staticmethod
     async def in_database_thread(function: Callable[[], T]) -> T:
@@ -89,7 +105,8 @@ class OutboxHandle(TaskHandle[Any]):
 
     @property
     def state(self) -> TaskState:
-        return TaskState.CANCELED if outbox.superseded_by(self.reference) else super().state
+        entry = outbox.find(self.reference)
+        return (entry and _state_before_sending(entry)) or super().state
 
     def get(self, timeout: float | None = None) -> Any:
         try:
@@ -117,15 +134,23 @@ class OutboxHandle(TaskHandle[Any]):
 
     @property
     def _client(self) -> OrbitClient:
-        """The App's own client if it has one, else that of the main alias in TASKS, whose relay sends the entry."""
-        main_backend = next(iter(orbit_backends().values()), None)
-        if main_backend is None or self._app.config.credentials is not None or self._app._client is not None:
-            return self._app.client
-        client: OrbitClient = main_backend.client
-        return client
+        """The App's own client if it has one, else the project's."""
+        has_own_client = self._app.config.credentials is not None or self._app._client is not None
+        return (None if has_own_client else self.project_client()) or self._app.client
 
     def _control(self) -> Control:
         return OutboxControl(self.reference, lambda: self._client)
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await self.in_database_thread(function)
+
+
+def _state_before_sending(entry: OutboxEntry) -> TaskState | None:
+    """The state of a task that is only in the outbox. None if Orbit has accepted or refused it."""
+    if entry.superseded_by or entry.error_code == CANCELED:
+        return TaskState.CANCELED
+    if entry.state != OutboxState.PENDING and entry.error_code != CANCELING:
+        return None
+    task = outbox.decode_request(entry.request)
+    starts_later = task.available_at is not None and task.available_at > datetime.now(UTC)
+    return TaskState.SCHEDULED if starts_later or task.delay_ms or task.debounce else TaskState.READY

@@ -212,8 +212,9 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
         if entry is not None and entry.state == OutboxState.REFUSED and entry.error_code != CANCELING:
             raise api_error(code=entry.error_code, status=409, message=entry.error_message)
         if transaction.get_connection(database()).in_atomic_block:
+            in_a_test = ". In a test, use orbit_in_memory() and call run_pending() first"
             raise transaction.TransactionManagementError(
-                "cannot wait here: the task is sent when this transaction commits"
+                f"cannot wait here: the task is sent when this transaction commits{in_a_test}"
             )
         if deadline is not None and time.monotonic() >= deadline:
             raise WaitTimeout(reference, "in the outbox", timeout or 0.0, held_back_by="manage.py orbit")
@@ -226,9 +227,7 @@ def reporting_whole_timeout(timeout: float | None) -> Iterator[None]:
     try:
         yield
     except WaitTimeout as error:
-        raise WaitTimeout(
-            error.task_id, error.state, timeout or 0.0, held_back_by=error.held_back_by, waits_for=error.waits_for
-        ) from None
+        raise error._after(timeout or 0.0) from None
 
 
 def retry(entry: OutboxEntry) -> bool:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
+from datetime import datetime
 from typing import Any, Self
 
 from asgiref.sync import sync_to_async
@@ -13,6 +14,7 @@ from orbit_sdk.contrib.django.options import own_options
 from orbit_sdk.contrib.django.task_results import OrbitTaskResult as OrbitTaskResult
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.batches import Calls, for_each_call
+from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
 from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions, UnknownOption, refuse_unknown
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
@@ -73,6 +75,11 @@ class OrbitTask(_DeferrableTask):
         # Not `super()`: a dataclass with slots is not the class that this function was written in.
         Task.__post_init__(self)
 
+    def __getattr__(self, name: str) -> Any:
+        if name in DJANGO_TASK_METHODS:
+            raise AttributeError(f"A Django task has no method {name}(). {DJANGO_TASK_METHODS[name]}.")
+        return DeferredFields.__getattr__(self, name)
+
     def using(self, **changes: Any) -> Any:
         """Return a copy of the task with other options for its calls.
 
@@ -83,6 +90,8 @@ class OrbitTask(_DeferrableTask):
         for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}
         with as_invalid_task(self):
             TaskOptions.of_call(changes, other_names=_DJANGO_CALL_NAMES)
+            if not isinstance(run_after := for_django.get("run_after"), datetime | None):
+                raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
         own = {name: changes[name] for name in CALL_NAMES if changes.get(name) is not None}
         return replace(Task.using(self, **for_django), **own)
 

@@ -19,6 +19,8 @@ from typing import Any
 
 from django.db import connections
 
+from orbit_sdk import in_memory
+
 IS_SUPPORTED = sys.platform == "linux"
 STOP_CHECK_SECONDS = 0.1
 DATAGRAMS_PER_WAKE_UP = 1024  # more than a socket queues by default
@@ -28,6 +30,7 @@ _DEFAULT_PORTS = ("3306", "5432")
 
 def wake_relay_on_commit(using: str, destination: str) -> None:
     """Wake the relay once the current transaction has committed, or now if there is none. Never waits or raises."""
+    in_memory.note_outbox_entry()
     connection = connections[using]
     if not IS_SUPPORTED or not _runs_commit_hooks(connection):
         return

@@ -1,0 +1,43 @@
+"""Checks when an App task or a flow should start. With the outbox, the caller would not see Orbit's refusal."""
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+from orbit_sdk.encoding.instants import seconds_of
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.options import HORIZON
+
+
+def with_start_time(task: SubmitTask, delay: float | timedelta | None, run_after: datetime | None) -> SubmitTask:
+    """Return `task` with that start time. A time in the past starts the task immediately. Raises ConfigError."""
+    if delay is not None and run_after is not None:
+        raise ConfigError("delay cannot be combined with run_after")
+    if delay is not None:
+        return replace(task, delay_ms=_checked_delay_ms(delay))
+    if run_after is not None:
+        return replace(task, available_at=_checked_run_after(run_after))
+    return task
+
+
+def _checked_delay_ms(delay: float | timedelta) -> int:
+    try:
+        delay_ms = round(seconds_of(delay) * 1000)
+    except (TypeError, ValueError, OverflowError):
+        advice = ". For a datetime, use run_after" if isinstance(delay, datetime) else ""
+        raise InvalidStartTime(f"delay must be a number of seconds or a timedelta, not {delay!r}{advice}") from None
+    if delay_ms > HORIZON.total_seconds() * 1000:
+        raise ConfigError(f"delay must be at most {HORIZON.days:,} days, not {delay!r}")
+    return max(delay_ms, 0)
+
+
+def _checked_run_after(run_after: object) -> datetime:
+    if not isinstance(run_after, datetime) or run_after.utcoffset() is None:
+        raise ConfigError(f"run_after must be a datetime with a time zone, not {run_after!r}")
+    if run_after - datetime.now(UTC) > HORIZON:
+        raise ConfigError(f"run_after must be at most {HORIZON.days:,} days ahead, not {run_after!r}")
+    return run_after
+
+
+class InvalidStartTime(ConfigError, TypeError):
+    """Also a TypeError, as for any other argument of the wrong type."""

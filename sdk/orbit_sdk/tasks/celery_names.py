@@ -1,0 +1,34 @@
+"""Names Orbit's replacement in the error for one of Celery's options or methods."""
+
+from collections.abc import Sequence
+
+# The first replacement that the caller accepts is suggested. Django tasks and App tasks differ in a few names.
+_OPTIONS: dict[object, tuple[str, ...]] = {
+    "acks_late": ("retry",),
+    "autoretry_for": ("retry_on",),
+    "bind": ("takes_context",),
+    "countdown": ("delay", "run_after"),
+    "default_retry_delay": ("retry",),
+    "eta": ("run_after",),
+    "expires": ("expires_in",),
+    "max_retries": ("retry",),
+    "queue": ("queue_name",),
+    "retry_backoff": ("retry",),
+    "soft_time_limit": ("timeout",),
+    "task_id": ("key",),
+    "time_limit": ("timeout",),
+}
+_NO_FLOWS = "Flows need App tasks. In a Django task, use context.child() and context.gather()"
+DJANGO_TASK_METHODS = {
+    "delay": "Use enqueue(…)",
+    "apply_async": "Use using(…).enqueue(…)",
+    "s": _NO_FLOWS,
+    "si": _NO_FLOWS,
+}
+
+
+def advice_on_option(name: object, known: Sequence[str]) -> str:
+    """A sentence to append to the error, such as `. Instead of time_limit, use timeout`. Empty if there is none."""
+    if name == "rate_limit":
+        return ". Instead of rate_limit, set start_rate on the queue"
+    return next((f". Instead of {name}, use {option}" for option in _OPTIONS.get(name, ()) if option in known), "")

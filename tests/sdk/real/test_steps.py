@@ -243,3 +243,39 @@ def test_a_signal_that_came_in_time_is_never_taken_for_a_time_out(place: Place) 
         return ctx.wait_for("approved", timeout=0, default="nobody")
 
     assert place.until(place.submit(order), TaskState.SUCCEEDED).result == "yes"
+
+
+def test_a_gather_with_more_children_than_fit_into_the_queue_runs_each_once(place: Place) -> None:
+    place.orbit.update_queue(place.queue.queue_id, place.queue.revision, max_unfinished=4)
+    ran: list[int] = []
+
+    @place.worker.handler("double")
+    def double(ctx: Context, number: int) -> int:
+        ran.append(number)
+        return 2 * number
+
+    def fan_out(ctx: Context, payload: Any) -> Any:
+        return ctx.gather([ctx.child("double", number) for number in range(14)])
+
+    task = place.until(place.submit(fan_out), TaskState.SUCCEEDED)
+
+    assert task.result == [2 * number for number in range(14)]
+    assert sorted(ran) == list(range(14))
+
+
+def test_a_gather_waits_until_other_tasks_leave_room_in_the_queue(place: Place) -> None:
+    place.orbit.update_queue(place.queue.queue_id, place.queue.revision, max_unfinished=2)
+    other = place.orbit.submit_task(secrets.token_hex(8), SubmitTask(place.queue.queue_id, "unserved", None)).task
+    place.worker.handler("echo")(lambda ctx, payload: payload)
+
+    def fan_out(ctx: Context, payload: Any) -> Any:
+        return ctx.gather([ctx.child("echo", 7)])
+
+    task_id = place.submit(fan_out)
+    assert place.until(task_id, TaskState.SCHEDULED).error is None
+
+    place.orbit.cancel_task(other.task_id, other.revision)
+    if isinstance(place.orbit, InMemoryOrbit):
+        place.orbit.advance(5)
+
+    assert place.until(task_id, TaskState.SUCCEEDED).result == [7]

@@ -282,7 +282,7 @@ class Context:
 
     def _require_steps(self) -> Steps:
         if self._steps is None:
-            raise ConfigError(f"{self.task.handler}: register this handler with steps=True")
+            raise ConfigError(f"{self.task.handler}: steps and waits need steps=True in its decorator")
         return self._steps
 
     # -- Children

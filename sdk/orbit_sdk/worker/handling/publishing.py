@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -12,15 +12,24 @@ from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.client.repeating import Repetition
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.values import unmarked
-from orbit_sdk.errors import IdempotencyConflict, InvalidRequest, NotFound, OrbitError, OutcomeUnknown
+from orbit_sdk.errors import (
+    ApiError,
+    BatchItemError,
+    IdempotencyConflict,
+    InvalidRequest,
+    NotFound,
+    OrbitError,
+    OutcomeUnknown,
+)
 from orbit_sdk.limits import BATCH_ITEMS_MAX
-from orbit_sdk.models.batches import BatchItem
-from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
+from orbit_sdk.models.batches import BatchItem, BatchItemResult
+from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
 
 T = TypeVar("T")
 
 REPEAT_SECONDS = 30.0  # how long a request with an unknown outcome is retried; idempotency keys make that safe
+_FULL = ("QUEUE_FULL", "APPLICATION_FULL")
 
 
 @dataclass(frozen=True)
@@ -35,6 +44,14 @@ class ChildOutcome:
     @property
     def succeeded(self) -> bool:
         return self.state == "SUCCEEDED"
+
+
+class NoRoom(Exception):
+    """A queue or the application has reached `max_unfinished`, so only some of the children were submitted."""
+
+    def __init__(self, refusal: OrbitError, *, added_any: bool) -> None:
+        super().__init__(str(refusal))
+        self.added_any = added_any
 
 
 class ChildPublisher:
@@ -79,21 +96,42 @@ class ChildPublisher:
             return _until_known(partial(self.client.submit_task, key, plain))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
-        """Submit any number of tasks and return their ids, in order. Raises the error of one that is refused."""
-        batches = (items[first : first + BATCH_ITEMS_MAX] for first in range(0, len(items), BATCH_ITEMS_MAX))
-        return [task_id for batch in batches for task_id in _until_known(partial(self._publish_batch, batch))]
-
-    def _publish_batch(self, items: Sequence[BatchItem]) -> list[str]:
+        """Submit any number of tasks and return their ids, in order. Raises NoRoom, or the error of another refusal."""
+        receipts: list[Receipt] = []
         try:
-            results = self.client.submit_tasks(items).items
-        except InvalidRequest:  # too large for one batch, or one of them is invalid and raises below
-            return [self.publish(one.key, one.task).task_id for one in items]
-        if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
-            return [self.publish(one.key, one.task).task_id for one in items]
+            for first in range(0, len(items), BATCH_ITEMS_MAX):
+                for receipt in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
+                    receipts.append(receipt)  # noqa: PERF402 (the receipts before a refusal are needed below)
+        except (ApiError, BatchItemError) as error:
+            if error.code not in _FULL:
+                raise
+            raise NoRoom(error, added_any=any(not receipt.deduplicated for receipt in receipts)) from error
+        return [receipt.task_id for receipt in receipts]
+
+    def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[Receipt]:
+        """Yields the receipts up to the first refusal, and then raises it."""
+        results = _until_known(partial(self._submit_together, items))
+        if results is None:
+            yield from (self.publish(one.key, one.task).receipt for one in items)
+            return
         for result in results:
             if result.error is not None:
-                raise OutcomeUnknown(str(result.error)) if result.to_repeat else result.error
-        return [result.receipt.task_id for result in results if result.receipt is not None]
+                raise result.error
+            if result.receipt is not None:
+                yield result.receipt
+
+    def _submit_together(self, items: Sequence[BatchItem]) -> Sequence[BatchItemResult] | None:
+        """Returns None if the items must be submitted one at a time."""
+        try:
+            results = self.client.submit_tasks(items).items
+        except InvalidRequest:  # too large for one batch, or one of them is invalid
+            return None
+        if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
+            return None
+        first_error = next((result for result in results if result.error is not None), None)
+        if first_error is not None and first_error.to_repeat:
+            raise OutcomeUnknown(str(first_error.error))
+        return results
 
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
         """These tasks with their payloads; None if one has been pruned."""

@@ -28,7 +28,7 @@ from orbit_sdk.errors import ConfigError, IdempotencyConflict, WaitTimeout
 from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.handling.fingerprints import Fingerprint, digest, positions
-from orbit_sdk.worker.handling.publishing import ChildOutcome
+from orbit_sdk.worker.handling.publishing import ChildOutcome, NoRoom
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
 
 if TYPE_CHECKING:
@@ -39,6 +39,7 @@ _LIMIT = "STEP_LIMIT"
 SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
 LONGEST_WAIT = timedelta(days=30)  # a longer sleep takes several waits
 REPLAY_POLL = timedelta(seconds=30)  # a replay polls the children of its original: their end does not wake it
+ROOM_POLL_MAX = timedelta(seconds=60)  # between two tries to submit children to a full queue
 NO_DEFAULT: Any = object()
 STEP_CHANGED = "STEP_CHANGED"
 
@@ -131,6 +132,7 @@ class Steps:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
         self._report = report
         self._task_id = task.task_id
+        self._attempt = task.attempt
         # The server woke the task no earlier than this, whatever the local clock says.
         self._woken_at = task.available_at
         self._now = now
@@ -293,6 +295,8 @@ class Steps:
                 submitted = yield Call(gather.submit, blocks=True)
             except IdempotencyConflict as conflict:  # An attempt was lost between submitting and recording.
                 raise _children_changed(name) from conflict
+            except NoRoom as full:
+                raise self._wait_for_room(full) from None
             fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
             yield from self.record(name, {"parent": f"{self._task_id} {fingerprint}", "children": _packed(submitted)})
             raise self._suspended(children=True)  # Orbit wakes the task at once if they have already ended.
@@ -302,6 +306,13 @@ class Steps:
         order = yield from self._match(gather, task_ids, recorded_fingerprint)
         outcomes = yield from self._outcomes(gather, task_ids, is_replay=parent_id != self._task_id)
         return [outcomes[position] for position in order]
+
+    def _wait_for_room(self, full: NoRoom) -> Suspended:
+        """Free the slot, which the children may need. The next attempt submits the rest under the same keys."""
+        if full.added_any:
+            return self._suspended(until=self._now() + ROOM_POLL_MAX, children=True)
+        # Other tasks fill the queue, and their end does not wake this one.
+        return self._suspended(until=self._now() + min(timedelta(seconds=self._attempt), ROOM_POLL_MAX))
 
     def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
         """For each child, its position among the recorded ones. Raises Fail if the children differ."""

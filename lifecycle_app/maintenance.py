@@ -103,9 +103,10 @@ class LifecycleMaintenance:
             self._recovery_failed(error)
 
     def _recovery_failed(self, error: Exception) -> None:
-        telemetry.recovery_failed(str(error))
         if self._order.is_recovered:
+            telemetry.loop_failed("recovery", error)
             return
+        telemetry.recovery_failed(str(error))
         # The public page shows only the exception class. The log has the driver's message.
         self._order.recovery_ended(type(error).__name__)
         try:

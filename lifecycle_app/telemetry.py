@@ -54,7 +54,8 @@ def intents_recovered(*, unknown: int, released: int) -> None:
 
 
 def recovery_failed(error: str) -> None:
-    logger.error("recovery failed: nothing is dispatched until it succeeds", extra={"error": error})
+    if is_news("lifecycle recovery"):
+        logger.error("recovery failed: nothing is sent to storage nodes until it succeeds", extra={"error": error})
 
 
 def loop_failed(name: str, error: Exception) -> None:

@@ -109,7 +109,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, why: Why) -> No
     task = transitions.lock_task(intent)
     current = task.storage_node_id or ""
     if verdict.seen_storage_node_id not in (None, current):
-        raise _changed(intent.operation_id, intent.state)
+        raise _changed(verdict, intent.operation_id, intent.state)
     load = delivery.unfinished_rows(tx, intent.namespace_id)
     load.pop(current, None)
     if not load:
@@ -152,10 +152,10 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
     intent = transitions.lock_intent(verdict.namespace_id, verdict.gid)
     if intent is None:
         if LifecycleTask.objects.of(verdict.namespace_id, verdict.gid).exists():
-            raise _changed(None, IntentState.SUBMITTED.value)  # a row that predates intents has no generation
+            raise _changed(verdict, None, IntentState.SUBMITTED.value)  # a row that predates intents has no generation
         raise NotFound(ABSENT)
     if intent.operation_id != verdict.seen_operation_id or intent.state != verdict.seen_state:
-        raise _changed(intent.operation_id, intent.state)
+        raise _changed(verdict, intent.operation_id, intent.state)
     if verdict.decision not in DECISIONS[verdict.seen_state]:
         allowed = sorted(decision.value for decision in DECISIONS[verdict.seen_state])
         detail = {
@@ -169,10 +169,15 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
     return intent
 
 
-def _changed(operation_id: str | None, state: str) -> RevisionConflict:
+def _changed(verdict: Verdict, operation_id: str | None, state: str) -> RevisionConflict:
     current = {"operation_id": operation_id, "state": state}
+    seen = {"operation_id": verdict.seen_operation_id, "state": verdict.seen_state}
     details = [
-        {"field": name, "reason": "does not match the current value", "current": value}
+        {
+            "field": name,
+            "reason": "is unchanged" if value == seen[name] else "does not match the current value",
+            "current": value,
+        }
         for name, value in current.items()
     ]
     return RevisionConflict("the operation has changed since it was read", details=details)

@@ -19,7 +19,7 @@ from django.conf import settings
 from lifecycle_app import limits
 from tasks_app.errors import InvalidArgument, UpstreamFailed
 from tasks_app.ids import is_id
-from tasks_app.outbound.http_call import Answer, call_once
+from tasks_app.outbound.http_call import Answer, CallFault, call_once
 from tasks_app.wire.strict_json import Node, parse_document
 
 Evidence = dict[str, Any]
@@ -165,15 +165,22 @@ def _document_about(gid: int, step: str, request: str, answer: Answer) -> Node:
     """Returns the upstream's document for the gid. Raises UpstreamFailed if the response is not that document."""
     document = _object_of(answer) if answer.status == 200 else None
     if document is None:
-        reason = (
-            "the upstream did not send a complete response" if answer.fault else "the upstream's response is not valid"
-        )
-        raise _failed(step, reason, evidence_of(request, answer))
+        raise _failed(step, _why_no_document(answer), evidence_of(request, answer))
     named = document.members().get("gid")
     if named is not None and named.kind != "null" and named.raw not in (str(gid), f'"{gid}"'):
         # A response for another gid, perhaps from a cache, must not lead to a side effect.
         raise _failed(step, "the upstream's response is for a different gid", evidence_of(request, answer))
     return document
+
+
+def _why_no_document(answer: Answer) -> str:
+    if answer.fault is CallFault.NOT_CONNECTED:
+        return "Orbit cannot connect to the upstream"
+    if answer.fault:
+        return "the upstream did not send a complete response"
+    if answer.status != 200:
+        return f"the upstream responded with status {answer.status}"
+    return "the upstream's response is not valid"
 
 
 def refusal(outcome: SubmitOutcome) -> UpstreamFailed:

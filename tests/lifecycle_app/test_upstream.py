@@ -128,6 +128,11 @@ class TestSubmit:
         assert outcome.result is SubmitResult.UNKNOWN
         assert outcome.evidence["fault"] == "NOT_CONNECTED"
 
+    def test_a_failed_read_says_that_there_was_no_connection(self):
+        with socket.socket() as unused, pytest.raises(UpstreamFailed, match="cannot connect to the upstream"):
+            unused.bind(("127.0.0.1", 0))
+            HttpUpstream(url=f"http://127.0.0.1:{unused.getsockname()[1]}", timeout_ms=1000).prepare(7)
+
     def test_the_request_carries_the_prepared_object_digit_for_digit(self):
         prepared = '{"gid":7,"price":1.10,"big":9007199254740993,"e":1e400}'
         with serving(b"{}") as upstream:

@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import os
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +19,8 @@ from tasks_app.states import Action
 NONE: Final = "none"
 DEFAULT_ACTIONS: Final = tuple(a for a in Action.values if a.startswith(("tasks:", "queues:", "plans:", "operations:")))
 _NO_SUCH_TABLE: Final = ("no such table", "1146", "doesn't exist")
+_UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+_PERIOD: Final = re.compile(r"(?P<count>[0-9]{1,18})?(?P<unit>ms|[smhd])")
 
 
 def limit(text: str) -> int:
@@ -30,10 +33,13 @@ def limit_or_none(text: str) -> int | str:
 
 
 def start_rate(text: str) -> tuple[int, int]:
-    starts, slash, per_ms = text.partition("/")
+    """Reads `100/1m`, as the `orbit` command does. A period without a unit is in milliseconds."""
+    starts, slash, period = text.partition("/")
     if not slash:
-        raise argparse.ArgumentTypeError("must be STARTS/PER_MS, such as 10/1000")
-    return _whole(starts, 1, START_RATE_STARTS_MAX), _whole(per_ms, 1, START_RATE_PER_MS_MAX)
+        raise argparse.ArgumentTypeError("must be STARTS/PERIOD, such as 10/s or 10/1000")
+    if with_unit := _PERIOD.fullmatch(period.strip()):
+        period = str(int(with_unit["count"] or 1) * _UNIT_MS[with_unit["unit"]])
+    return _whole(starts, 1, START_RATE_STARTS_MAX), _whole(period, 1, START_RATE_PER_MS_MAX)
 
 
 def start_rate_or_none(text: str) -> tuple[int, int] | str:

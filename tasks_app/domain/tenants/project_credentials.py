@@ -39,7 +39,8 @@ def set_up_project(*, application: str, namespace: str, policy: str, tokens: Seq
         namespace_id = applications.ensure_namespace(tx, application_id, namespace, settings, actor=actor)
         actual = Namespace.objects.get(namespace_id=namespace_id).policy
         if actual != policy:
-            raise FailedPrecondition(f'the namespace {namespace} has the policy {actual}; set OPTIONS["POLICY"] to it')
+            advice = 'set OPTIONS["POLICY"] to it, or name a new namespace in NODE["NAMESPACE"]'
+            raise FailedPrecondition(f"the namespace {namespace} has the policy {actual}; {advice}")
         listed = [_credential(tx, namespace_id, token, actor) for token in tokens]
         current = listed[0]
         if current.revoked_at is not None or current.rotated_to is not None:

@@ -25,7 +25,7 @@ class Command(BaseCommand):
             verb.add_argument("--json", action="store_true", help="print a JSON object")
         change.add_argument("--max-unfinished", type=arguments.limit_or_none, metavar="N|none")
         change.add_argument("--max-running", type=arguments.limit_or_none, metavar="N|none")
-        change.add_argument("--start-rate", type=arguments.start_rate_or_none, metavar="STARTS/PER_MS|none")
+        change.add_argument("--start-rate", type=arguments.start_rate_or_none, metavar="STARTS/PERIOD|none")
 
     def handle(self, *args: Any, **options: Any) -> None:
         name = options["application"]

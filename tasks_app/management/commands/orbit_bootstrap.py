@@ -60,7 +60,7 @@ class Command(BaseCommand):
         add(
             "--app-start-rate",
             type=arguments.start_rate,
-            metavar="STARTS/PER_MS",
+            metavar="STARTS/PERIOD",
             help="application's start rate limit (default: none)",
         )
         add("--weekly-limit", type=arguments.limit, metavar="N", help="total size allowed per requester and ISO week")

@@ -28,7 +28,7 @@ def test_shows_quotas_and_what_is_held_of_them(tenant: Tenant) -> None:
 
 
 def test_sets_what_is_named_leaves_the_rest_and_none_lifts_a_quota(tenant: Tenant) -> None:
-    run("set", "shop", "--max-unfinished", "9", "--max-running", "4", "--start-rate", "10/2000")
+    run("set", "shop", "--max-unfinished", "9", "--max-running", "4", "--start-rate", "10/2s")
     members = shown("set", "shop", "--max-running", "5")
     assert (members["max_unfinished"], members["max_running"]) == (9, 5)
     assert members["start_rate"] == {"starts": 10, "per_ms": 2000}
@@ -56,7 +56,10 @@ def test_a_change_is_audited(tenant: Tenant) -> None:
         ("set", "shop"),
         *(("set", "shop", "--max-running", limit) for limit in ("-1", "some")),
         ("set", "shop", "--max-unfinished", "9007199254740992"),
-        *(("set", "shop", "--start-rate", rate) for rate in ("0/1000", "1/0", "1", "1000001/1000")),
+        *(
+            ("set", "shop", "--start-rate", rate)
+            for rate in ("0/1000", "1/0", "1", "1000001/1000", "1/0s", "1/32d", "1/2w")
+        ),
         (),
     ],
 )

@@ -3,18 +3,29 @@
 from pathlib import Path
 from typing import Annotated, Any
 
-from typer import Argument, Option, Typer
+from typer import Argument, BadParameter, Option, Typer
 
 from orbit_sdk.cli.cron_warnings import step_warnings
 from orbit_sdk.cli.documents import read_plan_file
 from orbit_sdk.cli.options import Cursor, Key, Limit, normalized_id
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text
+from orbit_sdk.encoding.names import is_id
 from orbit_sdk.models.plans import Plan
 
 app = Typer(help="Manage plans (schedules that submit tasks).", no_args_is_help=True)
 
-PlanId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The plan ID.")]
+
+def _plan_id(id_or_name: str) -> str:
+    if is_id(normalized_id(id_or_name)):
+        return normalized_id(id_or_name)
+    for plan in session.client.list_plans(page_size=200):
+        if plan.name == id_or_name.strip():
+            return plan.plan_id
+    raise BadParameter(f"there is no plan named {id_or_name!r}; `orbit plan list` shows the plans")
+
+
+PlanId = Annotated[str, Argument(metavar="ID", callback=_plan_id, help="The plan's ID or name.")]
 DefinitionFile = Annotated[
     Path, Option("-f", "--file", help="JSON file with the plan definition; - reads standard input.")
 ]

@@ -5,13 +5,15 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.limits import NAME_LENGTH_MAX
-from orbit_sdk.tasks.schedules import Schedule
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.schedules import Schedule, naming_task
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
+    from orbit_sdk.app.tasks import AppTask
 
 
 def app_schedules(app: App, timezone: str = "UTC") -> list[Schedule]:
@@ -24,10 +26,15 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[Schedule]:
             name=task.name if versions[task.name] == 1 else f"{task.name}@{task.version}",
             when=when,
             timezone=task.options.timezone or timezone,
-            task=task.request(),
+            task=_request_of(task),
         )
         for task, when in scheduled
     ]
+
+
+def _request_of(task: AppTask[Any, Any]) -> SubmitTask:
+    with naming_task(task.name):
+        return task.request()
 
 
 def app_source(app: App, module_name: str) -> str:

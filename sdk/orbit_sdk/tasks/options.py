@@ -161,8 +161,18 @@ class TaskOptions:
     @property
     def depends_on_arguments(self) -> bool:
         """Whether `apply` calls a function with the task's arguments."""
+        return bool(self._key_functions)
+
+    @property
+    def keys_that_need_arguments(self) -> list[str]:
+        """The names of the options that `apply` cannot evaluate for a scheduled run, which has no arguments."""
+        return [name for name, function in self._key_functions.items() if _needs_arguments(function)]
+
+    @property
+    def _key_functions(self) -> dict[str, Callable[..., str]]:
         debounce_key = None if self.debounce is None else self.debounce.key
-        return any(map(callable, (self.resource_key, self.fairness_key, debounce_key)))
+        keys = {"resource_key": self.resource_key, "fairness_key": self.fairness_key, "debounce.key": debounce_key}
+        return {name: key for name, key in keys.items() if callable(key)}
 
     def _start_delay(self, submission: SubmitTask) -> timedelta:
         if self.debounce is not None:
@@ -214,6 +224,16 @@ def _result_of(
     except TypeError as error:
         raise ConfigError(f"the {name} function failed with the task's arguments: {error}") from error
     return check(value, f"the result of the {name} function")
+
+
+def _needs_arguments(function: Callable[..., str]) -> bool:
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        return True
+    except ValueError:  # Some built-in functions have no signature.
+        return False
+    return False
 
 
 def _milliseconds(duration: timedelta | None) -> int | None:

@@ -3,14 +3,15 @@
 import logging
 import secrets
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.errors import ApiError, MethodNotAllowed, NotFound, OrbitError, PermissionDenied
+from orbit_sdk.errors import ApiError, ConfigError, MethodNotAllowed, NotFound, OrbitError, PermissionDenied
 from orbit_sdk.models.plans import PlanSync
 from orbit_sdk.models.tasks import SubmitTask
 
@@ -42,6 +43,15 @@ class Schedule:
         if isinstance(self.when, timedelta):
             return client.plan_definition(task, interval_ms=round(self.when.total_seconds() * 1000))
         return client.plan_definition(task, cron=self.when, timezone=self.timezone)
+
+
+@contextmanager
+def naming_task(name: str) -> Iterator[None]:
+    """Put the task's name into an error in its options. One such error keeps all schedules from being synced."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{name}: {error}") from error
 
 
 class ScheduleSync:

@@ -1,15 +1,19 @@
 """The system checks of the worker and the outbox table, and the worker's background checks."""
 
 import threading
+from types import SimpleNamespace
 
 import pytest
 from django.core.checks import run_checks
 from django.db import connection
 from django.test import override_settings
 
-from orbit_sdk.contrib.django import polling
+from orbit_sdk import App, ConfigError
+from orbit_sdk.contrib.django import OrbitBackend, checks, polling, task
 from orbit_sdk.contrib.django.checks import check_outbox_engine
+from orbit_sdk.contrib.django.compat import task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.schedules import find_schedules
 from orbit_sdk.contrib.django.task_worker import discover, register, task_worker
 from orbit_sdk.errors import api_error
 from orbit_sdk.limits import HELLO_QUEUES_MAX
@@ -25,6 +29,29 @@ def test_check_reports_more_queues_than_a_worker_can_serve():
         messages = [found.msg for found in run_checks() if found.id == "orbit_sdk.W010"]
 
     assert len(messages) == 1 and f"the limit per worker is {HELLO_QUEUES_MAX}" in messages[0]
+
+
+def report(customer=1):
+    return customer
+
+
+@pytest.mark.parametrize("is_django_task", [True, False])
+def test_a_scheduled_task_whose_key_needs_arguments_is_named(is_django_task, settings, monkeypatch):
+    monkeypatch.setattr(OrbitBackend, "known_tasks", {})  # later tests must not find this task
+    settings.TASKS = {"default": {"BACKEND": BACKEND}}
+    project, app = SimpleNamespace(backend=task_backends["default"], tasks={}, apps=[]), App()
+    options = {"schedule": "0 3 * * *", "fairness_key": lambda customer: customer, "resource_key": lambda *args: "r"}
+    if is_django_task:
+        project.tasks["shop.report"] = task(**options)(report)
+    else:
+        app.task(name="shop.report", **options)(report)
+        project.apps.append(app)
+
+    (warning,) = checks._check_schedules(project)
+
+    assert warning.msg.startswith("shop.report: the function in fairness_key needs arguments")
+    with pytest.raises(ConfigError, match=r"^shop\.report: the fairness_key function failed"):
+        find_schedules(project, None)
 
 
 @pytest.mark.database

@@ -28,6 +28,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         project = ProjectTasks(backend.alias)
         yield from _check_worker(project)
         yield from _check_task_options(project)
+        yield from _check_schedules(project)
         yield from _check_execution(project)
 
 
@@ -73,6 +74,18 @@ def _check_task_options(project: Any) -> Iterator[CheckMessage]:
             "outside the `tasks` module of an installed app, import it in one.",
             id="orbit_sdk.W012",
         )
+
+
+def _check_schedules(project: Any) -> Iterator[CheckMessage]:
+    options_by_name = {path: options_of(task, project.backend) for path, task in project.tasks.items()}
+    options_by_name |= {task.name: task.options for app in project.apps for task in app.tasks.values()}
+    for name, options in options_by_name.items():
+        if options.schedule is not None and (keys := options.keys_that_need_arguments):
+            yield Warning(
+                f"{name}: the function in {' and '.join(keys)} needs arguments, but a scheduled run has none.",
+                hint="Give its parameters default values. Until then, workers cannot update any of the schedules.",
+                id="orbit_sdk.W013",
+            )
 
 
 def _check_execution(project: Any) -> Iterator[CheckMessage]:

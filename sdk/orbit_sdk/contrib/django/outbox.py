@@ -34,6 +34,10 @@ from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
+# An entry stores only the code of a refusal. The other codes have the status 409.
+_STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
+_CANCEL_CODES = (CANCELING, CANCELED, CANCEL_REFUSED)
+_ROOM = {"QUEUE_FULL": "room in its queue", "APPLICATION_FULL": "room in its application's quota"}
 
 
 class OutboxConflict(OrbitError):
@@ -210,15 +214,23 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
         if entry is not None and entry.state == OutboxState.SENT:
             return entry.task_id, None if deadline is None else max(0.0, deadline - time.monotonic())
         if entry is not None and entry.state == OutboxState.REFUSED and entry.error_code != CANCELING:
-            raise api_error(code=entry.error_code, status=409, message=entry.error_message)
+            raise api_error(
+                code=entry.error_code, status=_STATUSES.get(entry.error_code, 409), message=entry.error_message
+            )
         if transaction.get_connection(database()).in_atomic_block:
             in_a_test = ". In a test, use orbit_in_memory() and call run_pending() first"
             raise transaction.TransactionManagementError(
                 f"cannot wait here: the task is sent when this transaction commits{in_a_test}"
             )
         if deadline is not None and time.monotonic() >= deadline:
-            raise WaitTimeout(reference, "in the outbox", timeout or 0.0, held_back_by="manage.py orbit")
+            raise _still_in_outbox(reference, entry, timeout or 0.0)
         time.sleep(POLL_SECONDS)
+
+
+def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) -> WaitTimeout:
+    if entry is not None and (room := _ROOM.get(entry.error_code)):
+        return WaitTimeout(reference, "in the outbox", seconds, held_back_by=entry.error_code, waits_for=room)
+    return WaitTimeout(reference, "in the outbox", seconds, held_back_by="manage.py orbit")
 
 
 @contextmanager
@@ -228,6 +240,11 @@ def reporting_whole_timeout(timeout: float | None) -> Iterator[None]:
         yield
     except WaitTimeout as error:
         raise error._after(timeout or 0.0) from None
+
+
+def can_be_resent(entry: OutboxEntry) -> bool:
+    """Whether Orbit refused the entry. A canceled or superseded entry is REFUSED too, but must not be sent."""
+    return entry.state == OutboxState.REFUSED and entry.error_code not in _CANCEL_CODES
 
 
 def retry(entry: OutboxEntry) -> bool:
@@ -242,7 +259,7 @@ def retry(entry: OutboxEntry) -> bool:
 def retry_all(entries: QuerySet[OutboxEntry]) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
-    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
+    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=_CANCEL_CODES)
     return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
 
 

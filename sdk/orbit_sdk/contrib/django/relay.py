@@ -42,6 +42,8 @@ _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
 GATHER_SECONDS = 0.02  # the least time between rounds without a backlog, so that a stream of entries forms batches
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
+ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
+WARNING_SECONDS = 60.0  # between two warnings about postponed entries
 PRUNE_SECONDS = 60.0
 PRUNE_ENTRIES = 500
 BY_PRIORITY = ("-priority", "next_attempt_at", "id")
@@ -91,6 +93,7 @@ class Relay:
         self._batch = batch
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
+        self._warn_at = 0.0
 
     def run(
         self,
@@ -229,6 +232,9 @@ class Relay:
             code, delay = error.code, max(delay, error.retry_after or 0.0)
         due_at = self._table.moment(timezone.now() + timedelta(seconds=delay))
         message = _message(error)
+        if attempts >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
+            self._warn_at = time.monotonic() + WARNING_SECONDS
+            _log.warning("Outbox entries cannot be sent yet, and will be retried: %s: %s", code, message)
         return {"attempts": attempts, "next_attempt_at": due_at, "error_code": code[:64], "error_message": message}
 
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:

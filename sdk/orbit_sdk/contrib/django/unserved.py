@@ -126,7 +126,8 @@ class UnservedTasks:
         """Serve the handler and the queue of `row`. Raises ConfigError."""
         task, queue = project_task(row), self._queue_name(row)
         if task is None:
-            raise ConfigError("its code has no such task. Deploy the code that defines it, and restart the worker")
+            advice = "Deploy the code that defines it, or add this name to the aliases of the renamed task"
+            raise ConfigError(f"its code has no such task. {advice}. Then restart the worker")
         if not self._is_responsible(task, queue):
             raise ConfigError("it belongs to another backend. Start a worker with --backend and that backend's alias")
         if self._worker.handlers.get(row.handler, VERSION) is None:

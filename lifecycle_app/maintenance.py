@@ -5,7 +5,7 @@ Heartbeat and recovery belong to every process that may own an intent; notificat
 """
 
 import threading
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from django.conf import settings
 
@@ -56,10 +56,19 @@ def _beat_and_sweep(owner: Owner) -> None:
 class LifecycleMaintenance:
     """`recover_first()` once, then `start()`; the outcome of recovery goes to `order`."""
 
-    def __init__(self, owner: Owner, order: StartOrder, *, roles: Collection[str], load: Load = UNLOADED) -> None:
+    def __init__(
+        self,
+        owner: Owner,
+        order: StartOrder,
+        *,
+        roles: Collection[str],
+        load: Load = UNLOADED,
+        count_workers: Callable[[], int] = lambda: 0,
+    ) -> None:
         self._owner = owner
         self._order = order
         self._roles = " ".join(sorted(roles))
+        self._count_workers = count_workers
         self._has_name = False  # taken by the first heartbeat that reaches the database, however late
         self._refused: str | None = None  # why a reachable database rejects the heartbeat
         self._loops = [
@@ -115,8 +124,11 @@ class LifecycleMaintenance:
             telemetry.loop_failed("recovery", again)
 
     def _beat(self, state: NodeState = NodeState.SERVING) -> None:
+        workers = self._count_workers()
         try:
-            if ownership.beat(self._owner, roles=self._roles, state=state, take_name=not self._has_name):
+            if ownership.beat(
+                self._owner, roles=self._roles, state=state, connections=workers, take_name=not self._has_name
+            ):
                 self._has_name = True
             else:
                 telemetry.fenced(self._owner.node_id)

@@ -4,7 +4,7 @@ It starts in the order that `startup.py` enforces. All code here runs on the eve
 """
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX
@@ -21,6 +21,7 @@ class LifecyclePart:
     `shares_address` other processes of this node listen there too.
 
     `connections_max`: how many connections of storage nodes the process can hold, if that is less than the limit.
+    `count_workers`: returns the number of worker connections, which the node's heartbeat records.
     """
 
     name = "lifecycle"
@@ -36,13 +37,14 @@ class LifecyclePart:
         shares_address: bool = False,
         connections_max: int = NODE_CONNECTIONS_MAX,
         load: Load = UNLOADED,
+        count_workers: Callable[[], int] = lambda: 0,
     ) -> None:
         self.owner = owner
         self.order = StartOrder()
         self.address: tuple[str, int] | None = None  # where TCP listens, once it does
         self._node_address = node_address
         self._shares_address = shares_address
-        self._maintenance = LifecycleMaintenance(owner, self.order, roles=roles, load=load)
+        self._maintenance = LifecycleMaintenance(owner, self.order, roles=roles, load=load, count_workers=count_workers)
         self.gateway = NodeGateway(owner, self.order, connections_max, load) if NODES in roles else None
         self._tcp: TcpNodeServer | None = None
 

@@ -56,7 +56,9 @@ class StartOrder:
             return None
         if self._recovery_error is None:
             return "the recovery of operation intents has not finished yet"
-        return f"the recovery of operation intents failed ({self._recovery_error}); nothing is dispatched"
+        return (
+            f"the recovery of operation intents failed ({self._recovery_error}); nothing is dispatched to storage nodes"
+        )
 
     def _advance(self, before: Step, after: Step) -> None:
         if self._step is not before:

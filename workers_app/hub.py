@@ -107,11 +107,15 @@ class WorkersHub:
         self.is_draining = True
         self.dispatcher.shut_down()
         for session in self._sessions():
-            session.drains.for_shutdown()
+            session.drain_for_shutdown()
 
     @property
     def is_drained(self) -> bool:
         return not self.dispatcher.claims_running and all(one.is_idle for one in self._connections.values())
+
+    @property
+    def connection_count(self) -> int:
+        return len(self._connections)
 
     @property
     def attempts_running(self) -> int:

@@ -40,7 +40,9 @@ def new_process_owner() -> Owner:
     return Owner(node_id[: _NODE_ID_LENGTH_MAX - len(suffix)] + suffix)
 
 
-def beat(owner: Owner, *, roles: str, state: NodeState = NodeState.SERVING, take_name: bool = False) -> bool:
+def beat(
+    owner: Owner, *, roles: str, state: NodeState = NodeState.SERVING, connections: int = 0, take_name: bool = False
+) -> bool:
     """Records a heartbeat. Returns False if a newer process has taken the node's name, which fences this one.
 
     Pass `take_name` with the first heartbeat after startup, to supersede an older process of the same name.
@@ -48,6 +50,7 @@ def beat(owner: Owner, *, roles: str, state: NodeState = NodeState.SERVING, take
 
     def run(tx: Tx) -> bool:
         columns = {"state": state, "roles": roles, "version": VERSION, "heartbeat_at": tx.now_us}
+        columns["connections"] = connections
         rows = Node.objects.filter(node_id=owner.node_id)
         node = rows.select_for_update().first()
         if node is None or node.incarnation != owner.incarnation:

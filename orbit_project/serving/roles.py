@@ -72,6 +72,9 @@ def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
     relay, throttle = HintRelay(), Throttle(load)
     consumers: dict[str, AsgiApplication] = {}  # of WebSockets, by path
     address = configuration.node_addr
+    hub = None
+    if "workers" in roles:
+        hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim, load=load)
     lifecycle = LifecyclePart(
         owner=Owner(configuration.node_id),
         roles=roles,
@@ -79,14 +82,14 @@ def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
         shares_address=is_one_of_several,
         connections_max=connections_allowed(NODE_CONNECTIONS_MAX, beside=server_limits.CONNECTIONS_MAX),
         load=load,
+        count_workers=lambda: 0 if hub is None else hub.connection_count,
     )
     figures = [counting(load), *([metrics.storing(load)] if settings.METRICS_ARE_SHARED else [])]
     # Parts stop in reverse order, so the last stored counts include the work of all other parts.
     parts: list[Part] = [LoopsPart("figures", figures, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket
-    if "workers" in roles:
-        hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim, load=load)
+    if hub is not None:
         consumers[WORKERS_PATH] = WorkerConsumer.as_asgi(hub=hub)
         parts.append(hub)
     if "maintenance" in roles:

@@ -63,8 +63,8 @@ class Drains:
         self._background = Background()
 
     @property
-    def is_worker_draining(self) -> bool:
-        return self._worker is not WorkerDrain.NONE
+    def has_begun(self) -> bool:
+        return self._worker is not WorkerDrain.NONE or self._server is not ServerDrain.NONE
 
     async def for_worker(self) -> None:
         """Handles the worker's `drain`. Call `worker_was_answered` after sending the answer."""

@@ -150,10 +150,16 @@ class Session:
             self._store_capacity()
         await self.offers.revoke_excess()
 
+    def drain_for_shutdown(self) -> None:
+        was_draining = self.drains.has_begun
+        self.drains.for_shutdown()
+        if self.drains.has_begun and not was_draining:
+            self._store_capacity()  # so that wait reasons no longer count this worker's slots as free
+
     def _store_capacity(self) -> None:
         """Stores the capacity, without the reserve. It runs in the background, because only operators read it."""
         connection_id = self._connection.connection_id
-        capacity, draining = self.offers.capacity.slots, self.drains.is_worker_draining
+        capacity, draining = self.offers.capacity.slots, self.drains.has_begun
         self._background.spawn(
             self._in_db_thread(
                 lambda: sessions.announce(self.session_id, connection_id, capacity=capacity, draining=draining)

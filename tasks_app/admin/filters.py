@@ -15,6 +15,7 @@ from typing import Any
 
 from django.contrib import admin
 from django.db.models import BigIntegerField, Q, QuerySet, Value
+from django.db.models.functions import Lower
 from django.http import HttpRequest
 from django.utils.text import capfirst
 from django.utils.translation import gettext
@@ -26,6 +27,7 @@ from tasks_app.admin.paging import scan_of
 from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, seconds_ago
+from tasks_app.fields import LongTextField
 from tasks_app.ids import id_floor
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Handler
@@ -136,6 +138,16 @@ def json_contains(lookup: str, text: str) -> Q:
     spellings = {text, json.dumps(text, ensure_ascii=False)[1:-1], escaped, upper_case_hex, escaped.replace("/", "\\/")}
     # JSON never contains a raw NUL, and SQLite would cut the pattern there.
     return Q(*((lookup, one) for one in sorted(spellings) if "\0" not in one), _connector=Q.OR)
+
+
+def json_contains_in_any_case(field: str, text: str) -> Q:
+    """`icontains` alone is case-sensitive on MariaDB and MySQL, because Orbit's columns have a binary collation."""
+    # Lowering a column leaves its escapes unchanged, and on SQLite all letters outside ASCII.
+    spellings = {text.lower()} if text.isascii() else {text, text.lower()}
+    return Q(*(json_contains(f"{field}__lower__icontains", one) for one in sorted(spellings)), _connector=Q.OR)
+
+
+LongTextField.register_lookup(Lower)
 
 
 class OnlyFilter(admin.SimpleListFilter):

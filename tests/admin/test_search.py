@@ -19,9 +19,10 @@ from tasks_app.admin.tasks.task_admin import TaskAdmin
 from tasks_app.ids import id_floor
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import IdempotencyRecord, Task
+from tasks_app.rules.endings import Report
 from tests.admin.test_lists import found, ids_of, listed
 from tests.admin.world import TASKS, World, text, url
-from tests.tasks_app.factories import make_tenant, now, submit
+from tests.tasks_app.factories import finish, make_tenant, now, run_one, submit
 
 DAY_US = 86_400_000_000
 
@@ -227,3 +228,13 @@ def test_relative_times(seconds: int, words: str):
     at = to_datetime(0) + timedelta(seconds=seconds)
     with translation.override("en"):
         assert f'title="{at:%Y-%m-%d %H:%M:%S} UTC">{words}<' in columns.relative_time(at, now_us=0)
+
+
+@pytest.mark.each_engine
+@pytest.mark.parametrize("term", ["SMTP down", "smtp DOWN", "Échec", "CAFÉ"])
+def test_the_search_in_errors_ignores_case(world: World, operator, term: str):
+    tenant = make_tenant()
+    task_id = submit(tenant)
+    finish(run_one(tenant), Report.FAILED, error_message="Échec: SMTP down at the café")
+
+    assert found(operator, f"?{urlencode({'q': term})}") == [task_id]

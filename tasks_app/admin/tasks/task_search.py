@@ -94,7 +94,7 @@ def _around(lowest: str | None, highest: str | None) -> Q:
 def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
     condition = Q(error_code=term)
     if _may_read_errors(request):
-        condition |= filters.json_contains("error__icontains", term)
+        condition |= filters.json_contains_in_any_case("error", term)
     return Match(condition)
 
 

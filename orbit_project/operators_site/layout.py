@@ -71,6 +71,7 @@ _TENANTS = [
     _page(_("Namespaces"), "folder", "tasks_app.namespace"),
     _page(_("Credentials"), "key", "tasks_app.credential"),
     _page(_("Webhooks"), "webhook", "tasks_app.webhook"),
+    _page(_("Users"), "person", "auth.user"),
 ]
 _HISTORY = [
     _page(_("Audit log"), "policy", "tasks_app.auditentry"),

@@ -18,6 +18,7 @@ from tasks_app.states import Action
 
 NONE: Final = "none"
 DEFAULT_ACTIONS: Final = tuple(a for a in Action.values if a.startswith(("tasks:", "queues:", "plans:", "operations:")))
+WORKER_ACTIONS: Final = (Action.WORKERS_CONNECT.value, Action.WORKERS_CONSUME.value)
 _NO_SUCH_TABLE: Final = ("no such table", "1146", "doesn't exist")
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _PERIOD: Final = re.compile(r"(?P<count>[0-9]{1,18})?(?P<unit>ms|[smhd])")

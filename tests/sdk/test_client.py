@@ -600,3 +600,10 @@ async def test_a_cancelled_submit_is_resolved_by_the_same_key(api: FakeApi) -> N
     assert again.deduplicated
     first, second = api.seen
     assert (first.body, first.headers["idempotency-key"]) == (second.body, second.headers["idempotency-key"])
+
+
+def test_the_error_page_of_a_proxy_is_recognized(api: FakeApi, client: OrbitClient) -> None:
+    api.raw(503, b"<h1>No server is available</h1>", {"Content-Type": "text/html"})
+
+    with pytest.raises(UnverifiableResponse, match="no Orbit node that is ready"):
+        client.get_task(TASK)

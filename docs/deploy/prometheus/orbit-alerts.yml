@@ -108,8 +108,9 @@ groups:
           summary: '{{ $labels.instance }} is not responding'
           description: 'Prometheus cannot scrape its /metrics endpoint.'
           runbook: docs/production/runbook.md#orbitnodedown
+      # The window is shorter than `for`, so that the 503 responses of one graceful restart cannot fire this alert.
       - alert: OrbitServerErrors
-        expr: 'sum(rate(orbit_http_request_seconds_count{status_class="5xx"}[5m])) / sum(rate(orbit_http_request_seconds_count[5m])) > 0.02'
+        expr: 'sum(rate(orbit_http_request_seconds_count{status_class="5xx"}[2m])) / sum(rate(orbit_http_request_seconds_count[2m])) > 0.02'
         for: 5m
         labels: {severity: page}
         annotations:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.errors import ConfigError
@@ -20,7 +21,7 @@ def with_start_time(task: SubmitTask, delay: float | timedelta | None, run_after
     return task
 
 
-def _checked_delay_ms(delay: float | timedelta) -> int:
+def _checked_delay_ms(delay: Any) -> int:
     try:
         delay_ms = round(seconds_of(delay) * 1000)
     except (TypeError, ValueError, OverflowError):

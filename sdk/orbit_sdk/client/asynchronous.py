@@ -66,9 +66,16 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     async def _drive(self, script: Script[T]) -> T:
         return await adrive(script, lambda step: self.call(step) if isinstance(step, Call) else asyncio.sleep(step))
 
-    async def _items(self, call: Call[Page[T]] | None, *, through_outages: bool = False) -> AsyncIterator[T]:
+    async def _items(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
         while call is not None:
-            found = await (self._drive(until_answered(call)) if through_outages else self.call(call))
+            found = await self.call(call)
+            for item in found.items:
+                yield item
+            call = found.following
+
+    async def _items_through_outages(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
+        while call is not None:
+            found = await self._drive(until_answered(call))
             for item in found.items:
                 yield item
             call = found.following

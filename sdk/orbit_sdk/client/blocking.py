@@ -89,9 +89,15 @@ class OrbitClient(BaseClient[Transport]):
     def _drive(self, script: Script[T]) -> T:
         return drive(script, lambda step: self.call(step) if isinstance(step, Call) else time.sleep(step))
 
-    def _items(self, call: Call[Page[T]] | None, *, through_outages: bool = False) -> Iterator[T]:
+    def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
         while call is not None:
-            found = self._drive(until_answered(call)) if through_outages else self.call(call)
+            found = self.call(call)
+            yield from found.items
+            call = found.following
+
+    def _items_through_outages(self, call: Call[Page[T]] | None) -> Iterator[T]:
+        while call is not None:
+            found = self._drive(until_answered(call))
             yield from found.items
             call = found.following
 
@@ -302,7 +308,7 @@ class OrbitClient(BaseClient[Transport]):
 
         If Orbit stops responding, the request is retried for a minute. Then the error is raised.
         """
-        return self._items(answers.feed(after, wait_ms), through_outages=True)
+        return self._items_through_outages(answers.feed(after, wait_ms))
 
     # -- Queues
 

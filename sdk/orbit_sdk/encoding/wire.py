@@ -23,6 +23,8 @@ T = TypeVar("T")
 Query = tuple[tuple[str, str], ...]
 _KEY = re.compile(r"[\x21-\x7e]{1,128}", re.ASCII)
 
+_GATEWAY_STATUSES = (502, 503, 504)
+
 
 @dataclass(frozen=True)
 class Request:
@@ -102,9 +104,10 @@ def _open_envelope(response: Response, numbers: Numbers) -> Answer:
     status = response.status
     content_type = response.headers.get("content-type", "")
     if content_type.partition(";")[0].strip().lower() != "application/json":
-        raise UnverifiableResponse(
-            f"the content type is {content_type or 'missing'}, not application/json", status=status
-        )
+        reason = f"the content type is {content_type or 'missing'}, not application/json"
+        if status in _GATEWAY_STATUSES:
+            reason += "; a proxy probably found no Orbit node that is ready"
+        raise UnverifiableResponse(reason, status=status)
     try:
         envelope = decode(response.body, numbers=numbers)
     except InvalidJson as error:

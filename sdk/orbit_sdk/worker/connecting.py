@@ -4,6 +4,7 @@ import asyncio
 import base64
 import http.client
 import inspect
+import json
 import socket
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -71,3 +72,13 @@ def _tunnel(proxy: str, url: str, timeout: float) -> socket.socket:
         raise OSError(f"the proxy did not open a tunnel: {error}") from error
     tunnel: socket.socket = connection.sock
     return tunnel
+
+
+def describe_refusal(refusal: exceptions.InvalidStatus) -> str:
+    """The status of a refused handshake, with Orbit's explanation. A proxy's response has none."""
+    status = f"HTTP {refusal.response.status_code}"
+    try:
+        message = json.loads(refusal.response.body or b"")["error"]["message"]
+    except (ValueError, KeyError, TypeError):
+        return status
+    return f"{status}: {message}"

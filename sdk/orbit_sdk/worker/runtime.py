@@ -24,7 +24,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker import stuck
-from orbit_sdk.worker.connecting import open_websocket
+from orbit_sdk.worker.connecting import describe_refusal, open_websocket
 from orbit_sdk.worker.events import EventLog, logger
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.flows import built_in_handler
@@ -251,8 +251,7 @@ class Runtime:
         try:
             return await open_websocket(self._credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
         except InvalidStatus as refusal:
-            status = refusal.response.status_code
-            raise _ConnectionFailure(f"HTTP {status}", status) from refusal
+            raise _ConnectionFailure(describe_refusal(refusal), refusal.response.status_code) from refusal
         except (OSError, TimeoutError, InvalidHandshake) as error:
             raise _ConnectionFailure(str(error) or type(error).__name__) from error
 

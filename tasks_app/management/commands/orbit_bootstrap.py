@@ -111,7 +111,7 @@ class Command(BaseCommand):
 def _order(options: dict[str, Any]) -> BootstrapOrder:
     actions = list(options["actions"] or arguments.DEFAULT_ACTIONS)
     if options["worker_access"]:
-        actions += [Action.WORKERS_CONNECT.value, Action.WORKERS_CONSUME.value]
+        actions += arguments.WORKER_ACTIONS
     if options["node_access"]:
         actions += [Action.NODES_CONNECT.value]
     return BootstrapOrder(

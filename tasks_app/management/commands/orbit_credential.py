@@ -44,6 +44,7 @@ class Command(BaseCommand):
             metavar="A,B",
             help="actions to grant (default: tasks:* queues:* plans:* operations:*)",
         )
+        issue.add_argument("--worker-access", action="store_true", help="allow workers to use the credential")
         issue.add_argument(
             "--expires-in", type=arguments.seconds, metavar="S", help="credential lifetime (default: no expiry)"
         )
@@ -99,6 +100,8 @@ def _issue(options: dict[str, Any]) -> str:
     def issue(tx: Tx) -> dict[str, Any]:
         namespace = find_namespace(options["application"], options["namespace"])
         actions = options["actions"] or arguments.DEFAULT_ACTIONS
+        if options["worker_access"]:
+            actions = (*actions, *(action for action in arguments.WORKER_ACTIONS if action not in actions))
         return issue_for_file(tx, namespace, actions, options["queue_scope"], options["expires_in"], actor=ACTOR)
 
     return _write(options["output"], issue)

@@ -145,3 +145,9 @@ def test_rotate_of_what_is_gone_is_an_error_and_leaves_no_file(tenant: Tenant, t
     for identity in (tenant.credential_id, "0" * 32):
         assert "no such credential" in refusal("rotate", identity, "--overlap", "5", "--output", tmp_path / "new")
     assert not (tmp_path / "new").exists()
+
+
+def test_worker_access_adds_the_actions_of_a_worker(tenant: Tenant, tmp_path: Path) -> None:
+    members = issued(tenant, tmp_path / "c", "--actions", "tasks:read,workers:connect", "--worker-access")
+
+    assert sorted(members["actions"]) == ["tasks:read", "workers:connect", "workers:consume"]

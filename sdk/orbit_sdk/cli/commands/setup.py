@@ -96,7 +96,10 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
         yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
         return
     except httpx2.HTTPError as error:
-        yield Finding("node", f"{credentials.url}: {error}", f"start the node, or set {URL_VARIABLE} to its address")
+        fix = f"start the node, or set {URL_VARIABLE} to its address"
+        if "CERTIFICATE_VERIFY_FAILED" in str(error):
+            fix = "check the node's certificate and host name; for a private CA, set SSL_CERT_FILE to its certificate"
+        yield Finding("node", f"{credentials.url}: {error}", fix)
         return
     if answer.status_code == httpx2.codes.NOT_FOUND:
         fix = f"set {URL_VARIABLE} to the node's base URL, such as http://127.0.0.1:8080"

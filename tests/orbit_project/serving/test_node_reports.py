@@ -47,7 +47,7 @@ def test_a_refused_worker_is_told_which_action_it_lacks(orbit_server, tmp_path):
     tenant = ("--application", "tests", "--namespace", "aged")
     manage(orbit_server.site.database_url, "orbit_credential", "issue", *tenant, "--output", str(path))
     credentials = Credentials.from_file(path, url=orbit_server.url)
-    worker = Worker.from_credentials(credentials, queues=list(credentials.queues)[:1])
+    worker = Worker.from_credentials(credentials, queues=["0" * 32])
     worker.handler("echo")(lambda ctx, payload: payload)
 
     with pytest.raises(WorkerRefused, match="HTTP 403: the credential lacks the action workers:connect"):

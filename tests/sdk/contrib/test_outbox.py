@@ -19,7 +19,7 @@ from django.utils import timezone
 from orbit_sdk import InvalidArgument, InvalidRequest, OrbitClient, RetryPolicy, Unauthenticated, WaitTimeout
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.admin import HELP_TEXTS
-from orbit_sdk.contrib.django.models import CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import OutboxConflict, decode_request, encode_request
 from orbit_sdk.contrib.django.relay import Relay, RoundResult
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
@@ -322,21 +322,6 @@ def test_an_operator_sees_what_was_refused_and_sends_it_again(
     assert 'value="Resend"' not in admin_client.get(f"{pages}{entry.pk}/change/").content.decode()
     chosen = {"action": "send_again", "_selected_action": [entry.pk]}
     assert "Only refused entries can be resent" in admin_client.post(pages, chosen, follow=True).content.decode()
-
-
-def test_an_operator_can_delete_only_what_orbit_refused(command_orbit: InMemoryOrbit, admin_client: Client) -> None:
-    entries = [*write("refused", "canceled", priority=10), *write("sent")]
-    Relay(command_orbit).run_once()
-    OutboxEntry.objects.filter(key="canceled").update(error_code=CANCELING)
-    entries += write("pending")
-    pages = "/admin/orbit_outbox/outboxentry/"
-    links = [f"{pages}{entry.pk}/delete/" for entry in entries]
-    everything = {"action": "delete_selected", "_selected_action": [entry.pk for entry in entries], "post": "yes"}
-
-    assert links[0] in admin_client.get(f"{pages}{entries[0].pk}/change/").content.decode()
-    assert admin_client.post(pages, everything).status_code == 403
-    assert [admin_client.post(link, {"post": "yes"}).status_code for link in links] == [302, 403, 403, 403]
-    assert states().keys() == {"canceled", "sent", "pending"}
 
 
 def test_a_refusal_is_raised_with_its_own_status(orbit: InMemoryOrbit) -> None:

@@ -1,4 +1,4 @@
-"""Lists outbox entries in the project's admin site, where refused ones can be resent or deleted."""
+"""Lists outbox entries in the project's admin site, with an action that resends refused ones."""
 
 from typing import Any
 
@@ -91,5 +91,4 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: OutboxEntry | None = None) -> bool:
-        """Only an entry that Orbit refused can be deleted. Any other still has a task to send, find or cancel."""
-        return (obj is None or outbox.can_be_resent(obj)) and super().has_delete_permission(request, obj)
+        return False

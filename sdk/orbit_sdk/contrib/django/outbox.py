@@ -36,7 +36,6 @@ from orbit_sdk.models.tasks import SubmitTask
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 # An entry stores only the code of a refusal. The other codes have the status 409.
 _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
-_CANCEL_CODES = (CANCELING, CANCELED, CANCEL_REFUSED)
 _ROOM = {"QUEUE_FULL": "room in its queue", "APPLICATION_FULL": "room in its application's quota"}
 
 
@@ -242,11 +241,6 @@ def reporting_whole_timeout(timeout: float | None) -> Iterator[None]:
         raise error._after(timeout or 0.0) from None
 
 
-def can_be_resent(entry: OutboxEntry) -> bool:
-    """Whether Orbit refused the entry. A canceled or superseded entry is REFUSED too, but must not be sent."""
-    return entry.state == OutboxState.REFUSED and entry.error_code not in _CANCEL_CODES
-
-
 def retry(entry: OutboxEntry) -> bool:
     """Requeue a REFUSED entry with the same key and content. Return whether it was still REFUSED.
 
@@ -259,7 +253,7 @@ def retry(entry: OutboxEntry) -> bool:
 def retry_all(entries: QuerySet[OutboxEntry]) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
-    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=_CANCEL_CODES)
+    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
     return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
 
 

@@ -263,19 +263,44 @@ def test_a_gather_with_more_children_than_fit_into_the_queue_runs_each_once(plac
     assert sorted(ran) == list(range(14))
 
 
-def test_a_gather_waits_until_other_tasks_leave_room_in_the_queue(place: Place) -> None:
-    place.orbit.update_queue(place.queue.queue_id, place.queue.revision, max_unfinished=2)
-    other = place.orbit.submit_task(secrets.token_hex(8), SubmitTask(place.queue.queue_id, "unserved", None)).task
+def test_a_gather_waits_until_other_tasks_leave_room_for_the_rest(place: Place) -> None:
+    full = place.orbit.create_queue(f"full-{secrets.token_hex(6)}", max_unfinished=1).queue_id
+    other = place.orbit.submit_task(secrets.token_hex(8), SubmitTask(full, "unserved", None)).task
     place.worker.handler("echo")(lambda ctx, payload: payload)
 
     def fan_out(ctx: Context, payload: Any) -> Any:
-        return ctx.gather([ctx.child("echo", 7)])
+        return ctx.gather([ctx.child("echo", 1), ctx.child("unserved", 2, queue=full)])
 
     task_id = place.submit(fan_out)
-    assert place.until(task_id, TaskState.SCHEDULED).error is None
+    task = place.until(task_id, TaskState.SCHEDULED)
+    eventually(lambda: place.orbit.get_task(task_id).attempts >= 2)  # The second attempt adds no child.
+    assert task.error is None
 
     place.orbit.cancel_task(other.task_id, other.revision)
     if isinstance(place.orbit, InMemoryOrbit):
-        place.orbit.advance(5)
+        place.orbit.advance(60)
+        place.orbit.run_pending(place.worker)
 
-    assert place.until(task_id, TaskState.SUCCEEDED).result == [7]
+    eventually(lambda: len(list(place.orbit.list_tasks(parent_task_id=task_id))) == 2)
+
+
+def test_a_parent_that_fills_the_queue_itself_fails_instead_of_waiting(place: Place) -> None:
+    place.orbit.update_queue(place.queue.queue_id, place.queue.revision, max_unfinished=1)
+    place.worker.handler("parent", steps=True)(lambda ctx, payload: ctx.gather([ctx.child("parent")]))
+    accepted = place.orbit.submit_task(secrets.token_hex(8), SubmitTask(place.queue.queue_id, "parent", None))
+
+    assert "QUEUE_FULL" in place.until(accepted.task_id, TaskState.FAILED).error.message
+
+
+def test_children_that_change_their_order_while_waiting_for_room_do_not_run_twice(place: Place) -> None:
+    place.orbit.update_queue(place.queue.queue_id, place.queue.revision, max_unfinished=4)
+    ran: list[str] = []
+    place.worker.handler("note")(lambda ctx, letter: ran.append(letter))
+
+    def fan_out(ctx: Context, payload: Any) -> Any:
+        return ctx.gather([ctx.child("note", letter) for letter in ("abcdef" if ctx.attempt == 1 else "defabc")])
+
+    task = place.until(place.submit(fan_out), TaskState.FAILED)
+
+    assert task.error.code == "STEP_CHANGED"
+    assert len(list(place.orbit.list_tasks(parent_task_id=task.task_id))) == len(set(ran)) == len(ran)

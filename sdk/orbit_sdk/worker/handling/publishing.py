@@ -47,7 +47,7 @@ class ChildOutcome:
 
 
 class NoRoom(Exception):
-    """A queue or the application has reached `max_unfinished`, so only some of the children were submitted."""
+    """A queue or the application has reached `max_unfinished`, after it accepted some of the children."""
 
     def __init__(self, refusal: OrbitError, *, added_any: bool) -> None:
         super().__init__(str(refusal))
@@ -103,22 +103,22 @@ class ChildPublisher:
                 for receipt in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
                     receipts.append(receipt)  # noqa: PERF402 (the receipts before a refusal are needed below)
         except (ApiError, BatchItemError) as error:
-            if error.code not in _FULL:
+            # Parents that wait before their first child could fill the queue themselves, and wait for each other.
+            if error.code not in _FULL or not receipts:
                 raise
             raise NoRoom(error, added_any=any(not receipt.deduplicated for receipt in receipts)) from error
         return [receipt.task_id for receipt in receipts]
 
     def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[Receipt]:
-        """Yields the receipts up to the first refusal, and then raises it."""
+        """Yields the receipts of the accepted items, and then raises the first refusal."""
         results = _until_known(partial(self._submit_together, items))
         if results is None:
             yield from (self.publish(one.key, one.task).receipt for one in items)
             return
+        yield from (result.receipt for result in results if result.receipt is not None)
         for result in results:
             if result.error is not None:
                 raise result.error
-            if result.receipt is not None:
-                yield result.receipt
 
     def _submit_together(self, items: Sequence[BatchItem]) -> Sequence[BatchItemResult] | None:
         """Returns None if the items must be submitted one at a time."""

@@ -131,8 +131,8 @@ class Steps:
     ) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
         self._report = report
+        self._task = task
         self._task_id = task.task_id
-        self._attempt = task.attempt
         # The server woke the task no earlier than this, whatever the local clock says.
         self._woken_at = task.available_at
         self._now = now
@@ -291,12 +291,7 @@ class Steps:
         self._use_outside(name)
         self.use(f"{name}:ended")
         if name not in self.done:
-            try:
-                submitted = yield Call(gather.submit, blocks=True)
-            except IdempotencyConflict as conflict:  # An attempt was lost between submitting and recording.
-                raise _children_changed(name) from conflict
-            except NoRoom as full:
-                raise self._wait_for_room(full) from None
+            submitted = yield from self._submit_children(gather)
             fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
             yield from self.record(name, {"parent": f"{self._task_id} {fingerprint}", "children": _packed(submitted)})
             raise self._suspended(children=True)  # Orbit wakes the task at once if they have already ended.
@@ -307,12 +302,28 @@ class Steps:
         outcomes = yield from self._outcomes(gather, task_ids, is_replay=parent_id != self._task_id)
         return [outcomes[position] for position in order]
 
+    def _submit_children(self, gather: Gather) -> Work:
+        """Submit the children and return their IDs. If a queue fills up, wait, and submit the rest in a later attempt."""
+        # A child's key is its position. In another order, a child that has already run could be submitted again.
+        order = Fingerprint.of(gather.children, gather.site, 0).ordered
+        order_step = f"order of children {digest([self._task_id, gather.name])}"
+        if self.done.get(order_step, order) != order:
+            raise _children_changed(gather.name)
+        try:
+            return (yield Call(gather.submit, blocks=True))
+        except IdempotencyConflict as conflict:  # An attempt was lost between submitting and recording.
+            raise _children_changed(gather.name) from conflict
+        except NoRoom as full:
+            if order_step not in self.done:
+                yield from self.record(order_step, order)
+            raise self._wait_for_room(full) from None
+
     def _wait_for_room(self, full: NoRoom) -> Suspended:
-        """Free the slot, which the children may need. The next attempt submits the rest under the same keys."""
+        """Waiting frees the worker's slot, which the children may need."""
         if full.added_any:
             return self._suspended(until=self._now() + ROOM_POLL_MAX, children=True)
         # Other tasks fill the queue, and their end does not wake this one.
-        return self._suspended(until=self._now() + min(timedelta(seconds=self._attempt), ROOM_POLL_MAX))
+        return self._suspended(until=self._now() + min(timedelta(seconds=self._task.attempt), ROOM_POLL_MAX))
 
     def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
         """For each child, its position among the recorded ones. Raises Fail if the children differ."""

@@ -380,6 +380,15 @@ def test_the_feed_is_followed_through_a_restart_but_not_past_a_refusal(api: Fake
     assert [dict(seen.query).get("after") for seen in api.seen] == [None, "a", "a", "a", "b"]
 
 
+def test_closing_the_client_ends_the_retries_of_the_feed(api: FakeApi, client: OrbitClient) -> None:
+    api.script.append(lambda seen: client.close())  # and no response
+
+    with pytest.raises(ConnectionLost):
+        next(client.follow_events(wait_ms=100))
+
+    assert len(api.seen) == 1
+
+
 # -- Waiting
 
 

@@ -41,6 +41,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     _http_transport = AsyncHttpTransport
 
     async def close(self) -> None:
+        self._times_closed += 1
         await self._transport.close()
 
     async def __aenter__(self) -> Self:
@@ -74,8 +75,9 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
             call = found.following
 
     async def _items_through_outages(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
+        was_closed = self._closed_from_now_on()
         while call is not None:
-            found = await self._drive(until_answered(call))
+            found = await self._drive(until_answered(call, was_closed))
             for item in found.items:
                 yield item
             call = found.following

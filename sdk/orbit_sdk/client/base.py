@@ -34,6 +34,7 @@ class BaseClient(Generic[TransportT]):
         self._numbers = Numbers.DECIMAL if decimals else Numbers.EXACT
         self._transport = transport or self._http_transport(self.credentials)
         self._rotation = TokenRotation(self.credentials.token)
+        self._times_closed = 0  # A closed client can be used again, but closing it ends the retries that are under way.
 
     @classmethod
     def from_credentials(
@@ -65,6 +66,10 @@ class BaseClient(Generic[TransportT]):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.credentials.url!r}, token=<hidden>)"
+
+    def _closed_from_now_on(self) -> Callable[[], bool]:
+        before = self._times_closed
+        return lambda: self._times_closed > before
 
     def _with_new_token(self, refused: Sending) -> Request | None:
         """Read the credentials file again. Return the request to send if the file has another token."""

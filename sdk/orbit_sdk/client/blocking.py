@@ -64,6 +64,7 @@ class OrbitClient(BaseClient[Transport]):
     _http_transport = HttpTransport
 
     def close(self) -> None:
+        self._times_closed += 1
         self._transport.close()
 
     def __enter__(self) -> Self:
@@ -96,8 +97,9 @@ class OrbitClient(BaseClient[Transport]):
             call = found.following
 
     def _items_through_outages(self, call: Call[Page[T]] | None) -> Iterator[T]:
+        was_closed = self._closed_from_now_on()
         while call is not None:
-            found = self._drive(until_answered(call))
+            found = self._drive(until_answered(call, was_closed))
             yield from found.items
             call = found.following
 

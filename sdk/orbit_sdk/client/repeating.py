@@ -68,7 +68,7 @@ def until_known(call: Call[T], seconds: float) -> Script[T]:
             yield repetition.delay_after(error)
 
 
-def until_answered(call: Call[T]) -> Script[T]:
+def until_answered(call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
     """Repeats a read during an outage. The time counts from the first failure, because a long poll may fail late."""
     outage: Repetition | None = None
     while True:
@@ -76,8 +76,12 @@ def until_answered(call: Call[T]) -> Script[T]:
             value: T = yield call
             return value
         except OrbitError as error:
+            if was_closed():
+                raise
             outage = outage or Repetition(INTERRUPTION_SECONDS_MAX)
             yield outage.delay_after(error)
+            if was_closed():
+                raise
 
 
 def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | None) -> Script[Task]:

@@ -72,7 +72,7 @@ class App:
     @property
     def credentials(self) -> Credentials:
         """The credentials from the configuration or, by default, the environment. Raises ConfigError."""
-        return self.client.credentials
+        return (in_memory.orbit or self._own_client()).credentials
 
     @property
     def client(self) -> OrbitClient:
@@ -81,6 +81,9 @@ class App:
             return in_memory.orbit
         if not self._has_own_credentials and (of_project := sending.project_client(self)):
             return of_project
+        return self._own_client()
+
+    def _own_client(self) -> OrbitClient:
         with self._lock:
             if self._client is None:
                 credentials = self.config.credentials or Credentials.from_env()
@@ -159,9 +162,9 @@ class App:
         return make if function is None else make(function)
 
     def get_result(self, result_id: str) -> TaskHandle[Any]:
-        """Return the handle of one of this app's tasks or flows, given the `id` of an earlier handle.
+        """Return the handle of one of this app's tasks, or of any flow, given the `id` of an earlier handle.
 
-        Raises NotFound if there is no such task, or if this app does not define it.
+        Raises NotFound if there is no such task, or if it is a task that this app does not define.
         """
         if is_id(result_id):
             handle, name, version = sending.find(self, result_id)

@@ -152,9 +152,8 @@ class Flow:
         inherits_key = fairness_key is not None
         self._check_arguments(follows=False, inherits_key=inherits_key)
         priority_of = _default_priority if priority is None else lambda task: priority
-        for one in self.tasks:
-            if not one.app.config.outbox:
-                look_up_queue(one.app.client, one.queue, seconds=one.app.config.submit_seconds)
+        for app, queue in {(one.app, one.queue) for one in self.tasks if not one.app.config.outbox}:
+            look_up_queue(app.client, queue, seconds=app.config.submit_seconds)
         whole = self.part(priority_of, inherits_key=inherits_key)
         task = SubmitTask(
             first.queue,

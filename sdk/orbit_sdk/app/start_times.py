@@ -5,13 +5,13 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from orbit_sdk.encoding.instants import seconds_of
-from orbit_sdk.errors import ConfigError
+from orbit_sdk.errors import ConfigError, InvalidArgument
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import HORIZON
 
 
 def with_start_time(task: SubmitTask, delay: float | timedelta | None, run_after: datetime | None) -> SubmitTask:
-    """Return `task` with that start time. A time in the past starts the task immediately. Raises ConfigError."""
+    """Return `task` with that start time. A time in the past starts the task immediately."""
     if delay is not None and run_after is not None:
         raise ConfigError("delay cannot be combined with run_after")
     if delay is not None:
@@ -28,7 +28,8 @@ def _checked_delay_ms(delay: Any) -> int:
         advice = ". For a datetime, use run_after" if isinstance(delay, datetime) else ""
         raise InvalidStartTime(f"delay must be a number of seconds or a timedelta, not {delay!r}{advice}") from None
     if delay_ms > HORIZON.total_seconds() * 1000:
-        raise ConfigError(f"delay must be at most {HORIZON.days:,} days, not {delay!r}")
+        message = f"delay must be at most {HORIZON.days:,} days, not {delay!r}"
+        raise InvalidArgument(code="INVALID_ARGUMENT", status=400, message=message)  # as Orbit would answer
     return max(delay_ms, 0)
 
 

@@ -209,7 +209,8 @@ class AppTask(Generic[P, R]):
 
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the payload for these arguments. Raises TypeError if the function does not accept them."""
-        if isinstance(args, str | bytes | Mapping | Iterator) or not isinstance(args, Iterable):
+        is_misread = isinstance(args, str | bytes | Mapping | Iterator) and list(args)  # An empty one does no harm.
+        if is_misread or not isinstance(args, Iterable):
             raise TypeError(f"{self.name}: args must be a list or a tuple, not {type(args).__name__}")
         self._signature.bind(*args, **(kwargs or {}))
         return {"args": marked(list(args)), "kwargs": marked(dict(kwargs or {}))}

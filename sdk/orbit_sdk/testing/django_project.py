@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 
+from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.relay import Relay
@@ -40,6 +41,7 @@ def relay_outbox(orbit: OrbitClient) -> None:
 
 
 def _relays(orbit: OrbitClient) -> list[Relay]:
+    in_memory.with_outbox_entries.discard(orbit)
     return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]
 
 

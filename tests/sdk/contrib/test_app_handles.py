@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from orbit_sdk import App, Config, ConfigError, NotFound, TaskState, chain
+from orbit_sdk import App, Config, ConfigError, InvalidArgument, NotFound, TaskState, chain
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
@@ -104,7 +104,10 @@ def test_time_passes_for_a_task_that_was_just_enqueued(orbit, app, task, option)
     assert (handle.state, expiring.state) == (TaskState.SUCCEEDED, TaskState.EXPIRED)
 
 
-def test_time_passes_without_a_query_if_the_outbox_was_not_used(orbit, django_assert_num_queries):
+def test_time_passes_without_a_query_if_nothing_new_is_in_the_outbox(orbit, task, django_assert_num_queries):
+    task.delay(1)
+    orbit.advance(1)
+
     with django_assert_num_queries(0):
         orbit.advance(60)
 
@@ -115,7 +118,6 @@ def test_time_passes_without_a_query_if_the_outbox_was_not_used(orbit, django_as
         ({"delay": datetime.now(UTC)}, "For a datetime, use run_after"),
         ({"delay": "5"}, "delay must be a number of seconds"),
         ({"delay": float("nan")}, "delay must be a number of seconds"),
-        ({"delay": timedelta(days=4000)}, "delay must be at most 3,650 days"),
         ({"run_after": datetime.now(UTC).replace(tzinfo=None)}, "run_after must be a datetime with a time zone"),
         ({"run_after": timedelta(1)}, "run_after must be a datetime with a time zone"),
         ({"run_after": datetime.now(UTC) + timedelta(days=4000)}, "run_after must be at most 3,650 days"),
@@ -128,6 +130,19 @@ def test_an_invalid_start_time_is_refused_at_the_call(orbit, task, start, messag
             send()
 
     assert not OutboxEntry.objects.exists() and not list(orbit.list_tasks())
+
+
+def test_a_delay_above_the_limit_is_refused_at_the_call_as_orbit_refuses_it(orbit, task):
+    with pytest.raises(InvalidArgument, match="delay must be at most 3,650 days"):
+        task.apply_async((1,), delay=timedelta(days=4000))
+
+
+def test_an_empty_dictionary_means_no_positional_arguments(orbit, app, task):
+    handle = task.apply_async({}, {"value": 1})
+
+    run(orbit, app)
+
+    assert handle.get(0) == (1, 1)
 
 
 def test_an_outbox_app_uses_the_projects_client_unless_it_has_credentials(settings, monkeypatch):

@@ -12,6 +12,8 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
+from orbit_sdk import SubmitTask
+from orbit_sdk.worker.handling.gather_parts import GatherParts, new_part
 from orbit_sdk.worker.handling.steps import Gather, Steps, Work, perform
 from orbit_sdk.worker.outcomes import Suspended
 from tasks_app.admin import json_viewer
@@ -87,7 +89,19 @@ class TestTimeline:
         run(steps.sleep("cool down", 600))
         run(steps.wait_for("approved", 600, None))
         run(sdk_steps(offer, woken_at=to_datetime(now() + 900 * SECOND)).wait_for("paid", 1, None))
-        run(steps.gather(Gather("parcels", [], "here", lambda: [child_id], lambda ids: None, lambda ids: None)))
+        run(steps.record(GatherParts("boxes", {}).next_step_name, new_part(child_id, "order", {0: child_id})))
+        run(
+            steps.gather(
+                Gather(
+                    "parcels",
+                    [SubmitTask("q", "h", None)],
+                    "here",
+                    lambda positions: [child_id],
+                    lambda ids: None,
+                    lambda ids: None,
+                )
+            )
+        )
         wait(offer, "approved", children=True)
         assert rows(operator, task(offer.task.task_id))[1:] == [
             ("step", "lookalike", "Completed"),
@@ -100,6 +114,7 @@ class TestTimeline:
         ]
         events = text(operator.get(detail(task(offer.task.task_id)), {"tab": "events"}))
         assert "Signal wait timed out" in events and "paid:over" not in events and "result of step" not in events
+        assert "Waiting for room for more child tasks" in events and "part 1 of gather" not in events
 
     def test_the_timeout_of_a_signal_wait_is_shown_in_utc(self, world: World, viewer):
         offer = world.started()

@@ -91,7 +91,8 @@ class Records:
         return [step for step in own if step.begun_at is None and step.number > first]
 
     def has_children(self) -> bool:
-        return any(entry.kind is Kind.GATHER for entry in self._entries)
+        has_parts = any(step_records.is_gather_part(step.name) for step in self.all)
+        return has_parts or any(entry.kind is Kind.GATHER for entry in self._entries)
 
     def number_of_signal(self, name: str) -> int:
         """The position of the signal among the records, or of the timeout of the wait for it if that came first."""

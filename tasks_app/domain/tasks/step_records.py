@@ -8,6 +8,7 @@ The SDK stores all of them as steps (see `orbit_sdk/worker/handling/steps.py`):
     NAME                      {"parent": ..., "children": ...}, a gather
     NAME:ended                the outcomes of that gather's children
     result of step DIGEST     a step's own result only looks like one of these records
+    part N of gather DIGEST   the children that a gather submitted before it waited for room in a queue
 
 Anything else, such as the records of another SDK, is an ordinary step.
 """
@@ -31,6 +32,7 @@ _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>
 _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
 _GENERATED_NAME: Final = re.compile(r"gather \d+(?: in step [0-9a-f]+)?")
 _RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
+_GATHER_PART: Final = re.compile(r"part \d+ of gather [0-9a-f]{16}")
 _ID_DIGITS: Final = 32
 
 
@@ -65,13 +67,18 @@ def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:
     """Group the records of one task into entries, keeping their order."""
     records = {step.name: step for step in steps}
-    found = [_entry(step, records, awaited_signals) for step in records.values() if not is_result_marker(step.name)]
+    shown = [step for name, step in records.items() if not is_result_marker(name) and not is_gather_part(name)]
+    found = [_entry(step, records, awaited_signals) for step in shown]
     endings = {entry.last.name for entry in found if entry.last is not None and entry.last is not entry.first}
     return [entry for entry in found if entry.first.name not in endings]
 
 
 def is_result_marker(name: str) -> bool:
     return _RESULT_MARKER.fullmatch(name) is not None
+
+
+def is_gather_part(name: str) -> bool:
+    return _GATHER_PART.fullmatch(name) is not None
 
 
 def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Entry:

@@ -9,6 +9,7 @@ import pytest
 
 from orbit_sdk import Context, Fail, OrbitClient, RetryPolicy, SubmitTask, Task, TaskState, Worker
 from orbit_sdk.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
+from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.waiting import eventually
 
@@ -304,3 +305,45 @@ def test_children_that_change_their_order_while_waiting_for_room_do_not_run_twic
 
     assert task.error.code == "STEP_CHANGED"
     assert len(list(place.orbit.list_tasks(parent_task_id=task.task_id))) == len(set(ran)) == len(ran)
+
+
+def test_a_replay_does_not_repeat_the_children_from_before_a_wait_for_room(place: Place) -> None:
+    full = place.orbit.create_queue(f"full-{secrets.token_hex(6)}", max_unfinished=0)
+    ran: list[int] = []
+    place.worker.handler("note")(lambda ctx, number: ran.append(number))
+
+    def fan_out(ctx: Context, payload: Any) -> Any:
+        queues = [place.queue.queue_id, payload if ctx.task.task_id in original else place.queue.queue_id] * 2
+        return ctx.gather([ctx.child("note", number, queue=queue) for number, queue in enumerate(queues)])
+
+    original = [place.submit(fan_out, full.queue_id)]
+    place.until(original[0], TaskState.SCHEDULED)
+    eventually(lambda: sorted(ran) == [0, 2])
+    DirectControl(place.orbit, original[0]).cancel(None)
+    place.until(original[0], TaskState.CANCELED)
+
+    assert place.until(place.replay(original[0]), TaskState.SUCCEEDED).result == [None] * 4
+    assert sorted(ran) == [0, 1, 2, 3]
+
+
+def test_the_exception_of_a_once_step_is_reported_although_another_branch_waits(place: Place) -> None:
+    async def charge() -> None:
+        await asyncio.sleep(0.05)
+        raise TimeoutError("the bank did not answer")
+
+    async def pay(ctx: Context, payload: Any) -> Any:
+        await asyncio.gather(ctx.step("charge", charge, once=True), ctx.wait_for("approved"))
+
+    task = place.until(place.submit(pay), TaskState.UNKNOWN)
+
+    assert (task.error.code, "the bank did not answer" in task.error.message) == ("UNKNOWN", True)
+
+
+@pytest.mark.parametrize(("function", "refused"), [(7, ()), (dict, ("KeyError",)), (lambda: {}["card"], [KeyError])])
+def test_a_mistake_in_the_call_of_a_once_step_is_not_an_unknown_outcome(place: Place, function, refused) -> None:
+    place.worker.handler("pay", steps=True)(
+        lambda ctx, payload: ctx.step("charge", function, once=True, refused=refused)
+    )
+    accepted = place.orbit.submit_task(secrets.token_hex(8), SubmitTask(place.queue.queue_id, "pay", None))
+
+    assert place.until(accepted.task_id, TaskState.FAILED).error.code in ("TypeError", "KeyError")

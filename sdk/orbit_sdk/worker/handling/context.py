@@ -27,7 +27,7 @@ from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
-from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, clean_message
+from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, Unknown, clean_message
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]  # percent and message
@@ -84,6 +84,7 @@ class Context:
         self.started_at = time.time()
         self.args: list[Any] = []  # of a Django task or an App task; middleware can change them
         self.kwargs: dict[str, Any] = {}
+        self._unknown: Unknown | None = None  # raised by a step in one of a coroutine's branches
         self._may_retry = True  # false after an exception that the task's `retry_on` does not list
         self._publisher = publisher
         self._report_progress = on_progress
@@ -216,7 +217,7 @@ class Context:
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: make the handler `async def` and await the step")
-        return self._run(steps.step(name, function, args, kwargs, once=once, refused=refused))
+        return self._run(steps.step(name, function, args, kwargs, once=once, refused=_exception_classes(refused)))
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
         """Suspend the task for a duration (seconds or a timedelta) without holding a worker slot.
@@ -246,6 +247,9 @@ class Context:
         self._running.add(over)
         try:
             return await adrive(work, aperform)
+        except Unknown as unknown:
+            self._unknown = self._unknown or unknown
+            raise
         finally:
             self._running.discard(over)
             over.set_result(None)
@@ -254,8 +258,13 @@ class Context:
         """Await a coroutine handler and the steps that it has started. Raises Fail if it misused one."""
         try:
             result = await handler
-        finally:
-            were_awaited = await self.steps_ended()
+        except BaseException as error:
+            await self.steps_ended()
+            # `asyncio.gather` raises only its first exception, which may be the wait of another branch.
+            if self._unknown is not None and not isinstance(error, Unknown):
+                raise self._unknown from self._unknown.__cause__
+            raise
+        were_awaited = await self.steps_ended()
         self.require_no_wait()
         if not were_awaited:
             raise Fail("NOT_AWAITED", "the handler returned without awaiting a step or a wait: add `await`")
@@ -381,7 +390,7 @@ class Context:
             name=name,
             children=children,
             site=site,
-            submit=partial(self._request, publisher.publish_all, items),
+            submit=lambda positions: self._request(publisher.publish_all, [items[one] for one in positions]),
             read_tasks=partial(self._request, publisher.tasks),
             read_outcomes=partial(self._request, publisher.outcomes),
         )
@@ -417,3 +426,14 @@ class Context:
         with self._lock:
             self._published[step] += 1
             return f"child:{self.task.task_id}:{scope}{self._published[step]}"
+
+
+def _exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
+    """`except` would notice a wrong value only after the step has begun."""
+    if refused is None:
+        return ()
+    if isinstance(refused, tuple | list | set):
+        return tuple(one for member in refused for one in _exception_classes(member))
+    if not (isinstance(refused, type) and issubclass(refused, BaseException)):
+        raise TypeError(f"refused must contain only exception classes, not {refused!r}")
+    return (refused,)

@@ -23,7 +23,7 @@ from orbit_sdk.errors import (
 )
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
-from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, Task, TaskSummary
+from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
 
 T = TypeVar("T")
@@ -47,11 +47,12 @@ class ChildOutcome:
 
 
 class NoRoom(Exception):
-    """A queue or the application has reached `max_unfinished`, after it accepted some of the children."""
+    """A queue or the application has reached `max_unfinished`. `accepted` has the ids of the other items, by index."""
 
-    def __init__(self, refusal: OrbitError, *, added_any: bool) -> None:
+    def __init__(self, refusal: OrbitError, accepted: dict[int, str]) -> None:
         super().__init__(str(refusal))
-        self.added_any = added_any
+        self.refusal = refusal
+        self.accepted = accepted
 
 
 class ChildPublisher:
@@ -97,25 +98,24 @@ class ChildPublisher:
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         """Submit any number of tasks and return their ids, in order. Raises NoRoom, or the error of another refusal."""
-        receipts: list[Receipt] = []
+        task_ids: dict[int, str] = {}
         try:
             for first in range(0, len(items), BATCH_ITEMS_MAX):
-                for receipt in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
-                    receipts.append(receipt)  # noqa: PERF402 (the receipts before a refusal are needed below)
+                for index, task_id in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
+                    task_ids[first + index] = task_id
         except (ApiError, BatchItemError) as error:
-            # Parents that wait before their first child could fill the queue themselves, and wait for each other.
-            if error.code not in _FULL or not receipts:
-                raise
-            raise NoRoom(error, added_any=any(not receipt.deduplicated for receipt in receipts)) from error
-        return [receipt.task_id for receipt in receipts]
+            if error.code in _FULL:
+                raise NoRoom(error, task_ids) from error
+            raise
+        return list(task_ids.values())
 
-    def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[Receipt]:
-        """Yields the receipts of the accepted items, and then raises the first refusal."""
+    def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[tuple[int, str]]:
+        """Yields the index and the id of each accepted item, and then raises the first refusal."""
         results = _until_known(partial(self._submit_together, items))
         if results is None:
-            yield from (self.publish(one.key, one.task).receipt for one in items)
+            yield from enumerate(self.publish(one.key, one.task).task_id for one in items)
             return
-        yield from (result.receipt for result in results if result.receipt is not None)
+        yield from ((index, one.receipt.task_id) for index, one in enumerate(results) if one.receipt is not None)
         for result in results:
             if result.error is not None:
                 raise result.error

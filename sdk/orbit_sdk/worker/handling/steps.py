@@ -11,7 +11,6 @@ import inspect
 import re
 import threading
 import time
-from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future
@@ -28,6 +27,7 @@ from orbit_sdk.errors import ConfigError, IdempotencyConflict, WaitTimeout
 from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.handling.fingerprints import Fingerprint, digest, positions
+from orbit_sdk.worker.handling.gather_parts import GatherParts, new_part, packed, unpacked
 from orbit_sdk.worker.handling.publishing import ChildOutcome, NoRoom
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
 
@@ -52,16 +52,6 @@ _PARENT = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")
 
 # Reports (name, event, result as JSON text). The future resolves on commit, or raises the attempt's error.
 ReportStep = Callable[[str, str, str | None], Future[None]]
-
-
-def _packed(task_ids: Sequence[str]) -> str:
-    """Ids as base64, so that ten thousand fit into the step results of a task."""
-    return b64encode(bytes.fromhex("".join(task_ids))).decode("ascii")
-
-
-def _unpacked(packed: str) -> list[str]:
-    text = b64decode(packed).hex()
-    return [text[first : first + 32] for first in range(0, len(text), 32)]
 
 
 def _changed(name: str) -> Fail:
@@ -95,7 +85,7 @@ class Gather:
     name: str
     children: Sequence[SubmitTask]
     site: str
-    submit: Callable[[], Sequence[str]]
+    submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
     read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]
     read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]
 
@@ -226,6 +216,10 @@ class Steps:
         self._use_outside(name)
         if name in self.done:
             return self._result_of(name)
+        if not callable(call.function):  # Once the step is open, any error makes the task UNKNOWN.
+            raise TypeError(
+                f"step {name!r} needs a function, not {type(call.function).__name__}: do not call it yourself"
+            )
         over: Future[None] = Future()
         with self._lock:
             before, self._once_over = self._once_over, over
@@ -291,39 +285,41 @@ class Steps:
         self._use_outside(name)
         self.use(f"{name}:ended")
         if name not in self.done:
-            submitted = yield from self._submit_children(gather)
-            fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
-            yield from self.record(name, {"parent": f"{self._task_id} {fingerprint}", "children": _packed(submitted)})
+            yield from self._submit_children(gather)
             raise self._suspended(children=True)  # Orbit wakes the task at once if they have already ended.
         recorded = self._recorded(name, "parent", "children")
         parent_id, _, recorded_fingerprint = recorded["parent"].partition(" ")
-        task_ids = _unpacked(recorded["children"])
+        task_ids = unpacked(recorded["children"])
         order = yield from self._match(gather, task_ids, recorded_fingerprint)
         outcomes = yield from self._outcomes(gather, task_ids, is_replay=parent_id != self._task_id)
         return [outcomes[position] for position in order]
 
     def _submit_children(self, gather: Gather) -> Work:
-        """Submit the children and return their IDs. If a queue fills up, wait, and submit the rest in a later attempt."""
-        # A child's key is its position. In another order, a child that has already run could be submitted again.
-        order = Fingerprint.of(gather.children, gather.site, 0).ordered
-        order_step = f"order of children {digest([self._task_id, gather.name])}"
-        if self.done.get(order_step, order) != order:
+        """Submit the children and record the gather. If a queue fills up, wait for room instead."""
+        fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
+        parts = GatherParts(gather.name, self.done)
+        if not parts.have_order(fingerprint.ordered):
             raise _children_changed(gather.name)
+        task_ids = parts.task_ids
+        missing = [position for position in range(len(gather.children)) if position not in task_ids]
         try:
-            return (yield Call(gather.submit, blocks=True))
+            submitted = yield Call(gather.submit, (missing,), blocks=True)
         except IdempotencyConflict as conflict:  # An attempt was lost between submitting and recording.
             raise _children_changed(gather.name) from conflict
         except NoRoom as full:
-            if order_step not in self.done:
-                yield from self.record(order_step, order)
-            raise self._wait_for_room(full) from None
-
-    def _wait_for_room(self, full: NoRoom) -> Suspended:
-        """Waiting frees the worker's slot, which the children may need."""
-        if full.added_any:
-            return self._suspended(until=self._now() + ROOM_POLL_MAX, children=True)
-        # Other tasks fill the queue, and their end does not wake this one.
-        return self._suspended(until=self._now() + min(timedelta(seconds=self._task.attempt), ROOM_POLL_MAX))
+            accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
+            if accepted:
+                yield from self.record(parts.next_step_name, new_part(self._task_id, fingerprint.ordered, accepted))
+                raise self._suspended(until=self._now() + ROOM_POLL_MAX, children=True) from None
+            if task_ids:  # Other tasks fill the queue, and their end does not wake this one.
+                pause = min(timedelta(seconds=self._task.attempt), ROOM_POLL_MAX)
+                raise self._suspended(until=self._now() + pause) from None
+            # Parents that waited before their first child could fill the queue themselves, and wait for each other.
+            raise full.refusal from None
+        task_ids.update(zip(missing, submitted, strict=True))
+        children = packed([task_ids[position] for position in sorted(task_ids)])
+        parent_id = parts.first_parent_id or self._task_id
+        yield from self.record(gather.name, {"parent": f"{parent_id} {fingerprint}", "children": children})
 
     def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
         """For each child, its position among the recorded ones. Raises Fail if the children differ."""

@@ -199,3 +199,14 @@ def test_an_app_that_exists_already_is_given_an_orbit_in_memory() -> None:
         assert handle.get(timeout=1) == 8
     with pytest.raises(ConfigError):
         double.delay(4)  # nothing says where Orbit is
+
+
+def test_a_retry_without_a_message_names_its_cause() -> None:
+    def call(ctx: Context, message: str) -> None:
+        try:
+            raise ConnectionError("refused")
+        except ConnectionError as error:
+            raise Retry(message) from error
+
+    assert run_handler(call, "").error.message == "the handler requested a retry after ConnectionError: refused"
+    assert run_handler(call, "busy").error.message == "busy"

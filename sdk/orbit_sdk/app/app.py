@@ -221,7 +221,7 @@ class App:
         """Return a worker for the app's tasks. It consumes all of the app's queues unless you name some.
 
         `prefetch` is the number of attempts the worker holds at once (default: `concurrency`, plus a small reserve
-        while tasks are short). Of these, `normal_reserved_slots` (default: from the configuration) are reserved for
+        while tasks are short). `normal_reserved_slots` (default: from the configuration) of its slots are kept for
         tasks with priority 0 or lower. Raises ConfigError.
         """
         if not self.tasks:

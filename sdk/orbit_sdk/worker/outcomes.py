@@ -19,6 +19,7 @@ from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
 
 # How deep a result and the details of an error are nested in a `finish` message.
+_RETRY_REQUESTED = "the handler requested a retry"
 _RESULT_LEVEL = 4
 _DETAILS_LEVEL = 5
 _TRACEBACK_BYTES_MAX = 16 * 1024
@@ -38,7 +39,7 @@ class Retry(HandlerExit):
             raise ConfigError(f"Retry: after must be 0 to {limits.HORIZON_MS_MAX // 1000} seconds")
         self.after_ms = None if seconds is None else round(seconds * 1000)
         self.code = checked_code(code)
-        self.message = _given_text(message) or "the handler requested a retry"
+        self.message = _given_text(message) or _RETRY_REQUESTED
         super().__init__(self.message)
 
 
@@ -197,7 +198,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
         code, message = _clean_code(error.code), clean_message(error.message)
         return Report("UNKNOWN", code=code, message=message, details=_details(known or None))
     if isinstance(error, Retry):
-        code, message = _clean_code(error.code), clean_message(error.message)
+        code, message = _clean_code(error.code), clean_message(_retry_message(error))
         after_ms = None if error.after_ms is None else int(error.after_ms)
         return Report("FAILED", code=code, message=message, retry_after_ms=after_ms)
     if isinstance(error, Fail):
@@ -206,6 +207,14 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
     details = {"traceback": cut_traceback(error)} if with_traceback else None
     # A failed child and a time-out are recorded as steps: a retry would fail in the same way.
     return failure(code, text_of(error), details=details, retryable=not isinstance(error, ChildFailed | WaitTimeout))
+
+
+def _retry_message(retry: Retry) -> str:
+    """Without a message of its own, a Retry names the exception that it handles, which would otherwise be lost."""
+    cause = retry.__cause__ or retry.__context__
+    if cause is None or retry.message != _RETRY_REQUESTED:
+        return retry.message
+    return f"{retry.message} after {type(cause).__name__}: {text_of(cause)}"
 
 
 def failure(code: str, message: str, *, retryable: bool, details: Any = None) -> Report:

@@ -254,6 +254,11 @@ class Worker:
             with suppress(RuntimeError):  # The loop has just been closed.
                 runtime.loop.call_soon_threadsafe(method, runtime, *args)
 
+    def _places_for_normal_tasks(self) -> int:
+        """Orbit limits the urgent tasks that a worker holds. Prefetched ones would take the reserved slots too."""
+        reserved = self.normal_reserved_slots
+        return reserved + self.prefetch - self.concurrency if 0 < reserved < self.concurrency else reserved
+
     def _profile(self) -> Profile:
         if not len(self.handlers):
             raise ConfigError("a worker needs a handler: use @worker.handler(…)")
@@ -270,7 +275,7 @@ class Worker:
             queue_ids=self.queue_ids,
             handlers=[(handler.name, handler.version) for handler in self.handlers],
             resource_keys=self.resource_keys,
-            normal_reserved_slots=self.normal_reserved_slots,
+            normal_reserved_slots=self._places_for_normal_tasks(),
             steps=any(handler.steps for handler in self.handlers),
             max_starts=None if self._recycling is None else self._recycling.max_tasks,
             keeps_reserve=self._keeps_reserve and self.prefetch == self.concurrency,

@@ -61,6 +61,12 @@ def is_spawned_child() -> bool:
     return bool(getattr(multiprocessing.current_process(), "_inheriting", False))
 
 
+def _how_it_ended(exit_code: int | None) -> str:
+    if exit_code is not None and exit_code < 0:
+        return f"was killed by signal {-exit_code}"
+    return f"exited with status {exit_code}"
+
+
 class _NotStarted(Exception):
     """The child failed to start, so no handler ran."""
 
@@ -149,6 +155,8 @@ class ProcessHandlers:
             report = Report("CANCELED") if context.cancelled else self._supervise(child, job, context, attempt)
         except (EOFError, OSError):
             self._forget(child)
+            if not self._stopped:
+                context.log.error("the process that ran the task %s", _how_it_ended(child.process.exitcode))
             return None
         except BaseException:
             self._forget(child)

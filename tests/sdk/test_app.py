@@ -10,7 +10,7 @@ from orbit_sdk import App, Config, Context, Credentials, Policy, Priority, Queue
 from orbit_sdk.app import TaskCanceled, TaskExpired, TaskFailed, TaskOutcomeUnknown
 from orbit_sdk.errors import ConfigError, ConnectionLost, FailedPrecondition, InvalidRequest, WaitTimeout
 from orbit_sdk.states import TaskState
-from orbit_sdk.testing import InMemoryOrbit
+from orbit_sdk.testing import InMemoryOrbit, run_handler
 from tests.sdk.fake_api import QUEUE, FakeApi, queue_object
 
 
@@ -386,3 +386,18 @@ def test_the_configuration_comes_from_the_environment(monkeypatch: pytest.Monkey
 
     assert (config.credentials.url, config.default_priority) == ("http://h", 3)
     assert "secret" not in repr(config)
+
+
+def test_one_attempt_of_a_task_can_be_run_as_a_handler(app: App) -> None:
+    cleaned = []
+
+    @app.task
+    def export(ctx: Context, pages: int) -> None:
+        try:
+            ctx.raise_if_cancelled()
+        finally:
+            cleaned.append(pages)
+
+    done = run_handler(export.handler(), export.payload(args=(3,)), cancel_reason="ATTEMPT_TIMEOUT")
+
+    assert (done.outcome, cleaned) == ("CANCELED", [3])

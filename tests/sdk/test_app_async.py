@@ -32,6 +32,7 @@ async def test_tasks_and_flows_are_sent_run_and_awaited(app, orbit):
     orbit.run_pending(app)
 
     assert await waiting == [2, 4, 12]
+    assert (await handles[0].astate(), (await handles[0].atask()).result) == ("SUCCEEDED", 2)
 
 
 async def test_aget_raises_what_get_raises(app, orbit):

@@ -616,3 +616,17 @@ def test_the_error_page_of_a_proxy_is_recognized(api: FakeApi, client: OrbitClie
 
     with pytest.raises(UnverifiableResponse, match="no Orbit node that is ready"):
         client.get_task(TASK)
+
+
+def test_a_wait_gives_a_silent_server_little_more_than_its_own_timeout() -> None:
+    timeouts = []
+
+    class Silent:
+        def send(self, request, *, timeout):
+            timeouts.append(timeout)
+            raise ConnectionLost("timed out")
+
+    with pytest.raises(ConnectionLost):
+        OrbitClient("http://orbit.invalid", "token", transport=Silent()).wait_task(TASK, timeout=0)
+
+    assert timeouts == [5]

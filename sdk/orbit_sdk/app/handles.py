@@ -93,6 +93,14 @@ class TaskHandle(Controls, Generic[R]):
     def state(self) -> TaskState:
         return self.task().state
 
+    async def atask(self) -> Task:
+        """The async form of `task`."""
+        return await self._in_thread(self.task)
+
+    async def astate(self) -> TaskState:
+        """The async form of `state`."""
+        return await self._in_thread(lambda: self.state)
+
     def get(self, timeout: float | None = None) -> R:
         """Wait for the result, at most `timeout` seconds.
 

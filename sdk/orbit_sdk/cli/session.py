@@ -20,6 +20,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.encoding.terminal_text import escape_line, escape_text, escape_to_ascii
 from orbit_sdk.encoding.wire import Call, Request, Response
+from orbit_sdk.errors import OrbitError
 
 T = TypeVar("T")
 Rows = Iterable[Sequence[object]]
@@ -58,6 +59,20 @@ class Session:
     def credentials(self) -> Credentials:
         """The credentials from the environment. Unknown queue names are looked up in Orbit."""
         return with_asked_names(Credentials.from_env(), timeout=self.timeout)
+
+    def queue_name(self, queue_id: str) -> str:
+        """The name of a queue for display, or its id if the credential cannot find it out."""
+        name = self.credentials.queue_name(queue_id)
+        return name if name != queue_id or self.json else self._names_in_orbit.get(queue_id, queue_id)
+
+    @cached_property
+    def _names_in_orbit(self) -> dict[str, str]:
+        # Not `self.client`, whose last response the command may still print.
+        with OrbitClient.from_credentials(self.credentials, timeout=self.timeout) as client:
+            try:
+                return {queue.queue_id: queue.name for queue in client.list_queues(page_size=200)}
+            except OrbitError:  # The ids identify the queues just as well.
+                return {}
 
     @cached_property
     def _transport(self) -> _RecordingTransport:

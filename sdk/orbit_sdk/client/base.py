@@ -91,6 +91,9 @@ class BaseClient(Generic[TransportT]):
         overlap: str = "ALLOW",
     ) -> dict[str, Any]:
         """The document of a plan: `cron` (five fields) with `timezone`, or `interval_ms` (at least 1000)."""
+        if not hasattr(task, "as_json"):
+            advice = "For an App task, pass task.request(args)"
+            raise InvalidRequest("definition.task", f"must be a SubmitTask, not {type(task).__name__}. {advice}")
         if task.debounce is not None:
             raise InvalidRequest("definition.task.debounce", "is not allowed in a plan")
         return {

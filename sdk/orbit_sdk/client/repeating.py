@@ -24,6 +24,7 @@ FIRST_DELAY_SECONDS = 0.1
 LONGEST_DELAY_SECONDS = 5.0
 SHORTEST_TIMEOUT_SECONDS = 0.5
 INTERRUPTION_SECONDS_MAX = 60.0  # how long a wait without a time limit tolerates a server that does not answer
+OVERRUN_SECONDS_MAX = 5.0  # how long the last request of a wait may take after the wait's time limit
 POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
 
 
@@ -92,8 +93,10 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
         asked_at = time.monotonic()
         # The first request does not wait: the task may have ended long ago.
         wait_ms = None if revision is None else int(min(WAIT_MS_MAX, max(0.0, deadline - asked_at) * 1000))
+        call = poll(task_id, wait_ms=wait_ms, revision=revision)
+        seconds_after_wait = deadline - asked_at - call.request.wait_seconds
         try:
-            task: Task = yield poll(task_id, wait_ms=wait_ms, revision=revision)
+            task: Task = yield replace(call, seconds_max=max(OVERRUN_SECONDS_MAX, seconds_after_wait))
         except OrbitError as error:
             left = INTERRUPTION_SECONDS_MAX if timeout is None else deadline - time.monotonic()
             repetition = repetition or Repetition(left)

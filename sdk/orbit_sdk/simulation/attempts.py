@@ -2,10 +2,12 @@
 
 import asyncio
 import secrets
+import sys
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import UTC, datetime
+from importlib import import_module
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
@@ -64,10 +66,13 @@ class LocalAttempt:
     def run(self) -> Report:
         if self._handler.run_in is not RunIn.COROUTINE:
             return execute(self._handler, self.context, with_traceback=True)
-        if asyncio._get_running_loop() is None:
-            return asyncio.run(self._run_coroutine())
-        with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and its loop is blocked by this call.
-            return thread.submit(copy_context().run, asyncio.run, self._run_coroutine()).result()
+        if asyncio._get_running_loop() is not None:  # The test is a coroutine, and this call blocks its loop.
+            with ThreadPoolExecutor(1) as thread:
+                return thread.submit(copy_context().run, asyncio.run, self._run_coroutine()).result()
+        if is_in_a_django_project():  # The async ORM must use this thread's connection, with the test's transaction.
+            report: Report = import_module("asgiref.sync").async_to_sync(self._run_coroutine)()
+            return report
+        return asyncio.run(self._run_coroutine())
 
     async def _run_coroutine(self) -> Report:
         if self.context.cancelled and (task := asyncio.current_task()) is not None:
@@ -88,3 +93,7 @@ class LocalAttempt:
         self.has_died |= is_due
         if self.has_died:
             raise Died
+
+
+def is_in_a_django_project() -> bool:
+    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)

@@ -11,11 +11,9 @@ _OPTIONS: dict[object, tuple[str, ...]] = {
     "default_retry_delay": ("retry",),
     "eta": ("run_after",),
     "expires": ("expires_in",),
-    "max_retries": ("retry",),
     "queue": ("queue_name",),
     "retry_backoff": ("retry",),
     "soft_time_limit": ("timeout",),
-    "task_id": ("key",),
     "time_limit": ("timeout",),
 }
 _NO_FLOWS = "Flows need App tasks. In a Django task, use context.child() and context.gather()"
@@ -31,4 +29,6 @@ def advice_on_option(name: object, known: Sequence[str]) -> str:
     """A sentence to append to the error, such as `. Instead of time_limit, use timeout`. Empty if there is none."""
     if name == "rate_limit":
         return ". Instead of rate_limit, set start_rate on the queue"
+    if name == "max_retries" and "retry" in known:
+        return ". Instead of max_retries=N, use retry=N+1, which includes the first attempt"
     return next((f". Instead of {name}, use {option}" for option in _OPTIONS.get(name, ()) if option in known), "")

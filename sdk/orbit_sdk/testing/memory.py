@@ -1,7 +1,6 @@
 """An in-memory Orbit for the tests of a program or a Django project."""
 
 import asyncio
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -9,6 +8,7 @@ from orbit_sdk import in_memory
 from orbit_sdk.app import App
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.simulation.attempts import is_in_a_django_project
 from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -32,7 +32,7 @@ class InMemoryOrbit(SimulatedOrbit):
         handler stay queued.
         """
         if handlers is None:
-            if not _is_in_a_django_project():
+            if not is_in_a_django_project():
                 raise ConfigError("outside a Django project, pass your App or Worker: run_pending(app)")
             from orbit_sdk.testing.django_project import run_project  # not at the top: it needs Django
 
@@ -50,10 +50,6 @@ class InMemoryOrbit(SimulatedOrbit):
 
             relay_outbox(self)
         super().advance(seconds)
-
-
-def _is_in_a_django_project() -> bool:
-    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import pytest
 
 from orbit_sdk.tasks.controls import signal_key
 from tests.sdk.cli.conftest import Orbit
-from tests.sdk.fake_api import NOW, TASK, FakeApi, task_object
+from tests.sdk.fake_api import NOW, TASK, FakeApi, queue_object, task_object
 
 NEVER = "9999-12-31T00:00:00Z"
 PRICE = {"name": "price", "state": "DONE", "attempt": 1, "result": 5}
@@ -160,3 +160,10 @@ def test_show_mentions_the_late_report_of_a_lost_worker(api: FakeApi, orbit: Orb
     api.page({**attempt(1, "LOST"), "late_report": {"outcome": "SUCCEEDED", "received_at": NOW}})
 
     assert "It later reported SUCCEEDED" in shown(orbit)["cause"]
+
+
+def test_show_looks_up_the_name_of_a_queue_that_the_credentials_file_lacks(api: FakeApi, orbit: Orbit) -> None:
+    api.task(queue_id="7" * 32)
+    api.page(queue_object(name="later", queue_id="7" * 32))
+
+    assert shown(orbit)["queue"] == "later"

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from orbit_sdk import App, Config, ConfigError, InvalidArgument, NotFound, TaskState, chain
+from orbit_sdk import App, Config, ConfigError, InvalidArgument, InvalidRequest, NotFound, TaskState, chain
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
@@ -160,3 +160,21 @@ def test_an_outbox_app_uses_the_projects_client_unless_it_has_credentials(settin
 
     assert app.client.credentials.url == "http://orbit.invalid"
     app.close()
+
+
+def test_an_async_task_sees_the_uncommitted_rows_of_its_test(orbit):
+    app = App(Config(outbox=True))
+
+    @app.task
+    async def count():
+        return await OutboxEntry.objects.acount()
+
+    handle = count.delay()
+    run(orbit, app)
+
+    assert handle.get(0) == 1
+
+
+def test_an_argument_that_is_not_json_is_named(orbit, task):
+    with pytest.raises(InvalidRequest, match=r"payload\.kwargs\.value: a value of type timedelta"):
+        task.delay(value=timedelta(1))

@@ -21,7 +21,7 @@ def orbit_backend(settings):
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: App().task(max_retries=3)(add), "Instead of max_retries, use retry$"),
+        (lambda: App().task(max_retries=3)(add), r"Instead of max_retries=N, use retry=N\+1"),
         (lambda: App().task(rate_limit="1/s")(add), "set start_rate on the queue$"),
         (lambda: App().task(add).apply_async((1, 2), countdown=5), "Instead of countdown, use delay$"),
         (lambda: App().task(eta=5)(add), r"Valid options are [\w, ]+$"),

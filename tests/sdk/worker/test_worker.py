@@ -377,3 +377,16 @@ def test_a_handlers_name_is_printable(worker: Worker, name: str) -> None:
 
 def test_no_representation_shows_the_token() -> None:
     assert "secret" not in repr(Worker("http://127.0.0.1:1", "secret", queues=[QUEUE]))
+
+
+@pytest.mark.parametrize(("prefetch", "places"), [(4, 1), (10, 7)])
+def test_a_worker_holds_no_more_urgent_tasks_than_it_has_unreserved_slots(
+    node: FakeNode, make_worker: MakeWorker, prefetch: int, places: int
+) -> None:
+    worker = make_worker(concurrency=4, prefetch=prefetch, normal_reserved_slots=1)
+    worker.handler("h")(lambda ctx, payload: None)
+
+    with worker:
+        node.wait(lambda: node.hellos)
+
+    assert (node.hellos[0].capacity, node.hellos[0].normal_reserved_slots) == (prefetch, places)

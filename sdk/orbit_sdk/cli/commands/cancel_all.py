@@ -28,7 +28,7 @@ def cancel_all(
             help="SCHEDULED, READY, RESERVED or RUNNING. Can be repeated.",
         ),
     ] = None,
-    handler: Annotated[str | None, Option(help="Only tasks of this handler.")] = None,
+    handler: Annotated[str | None, Option(help="Only tasks with this name, without @VERSION.")] = None,
     priority: Annotated[int | None, Option(help="Only tasks with this priority.")] = None,
     resource_key: Annotated[str | None, Option(help="Only tasks with this resource key.")] = None,
     fairness_key: FairnessKeyFilter = None,

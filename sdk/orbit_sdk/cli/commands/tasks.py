@@ -48,7 +48,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
     loss = task_history.lost_worker(task) if explain_unknown else None
     lines = {
         "task": task.task_id,
-        "queue": session.credentials.queue_name(task.queue_id),
+        "queue": session.queue_name(task.queue_id),
         "handler": f"{task.handler}@{task.handler_version}",
         "priority": task.priority,
         "state": task.state,
@@ -108,7 +108,7 @@ def _why_it_waits(waiting: Waiting) -> str:
 def summary_row(task: TaskSummary) -> tuple[object, ...]:
     return (
         task.task_id,
-        session.credentials.queue_name(task.queue_id),
+        session.queue_name(task.queue_id),
         f"{task.handler}@{task.handler_version}",
         task.priority,
         task.state,
@@ -130,7 +130,7 @@ def list_(
     state: Annotated[
         list[TaskState] | None, Option(case_sensitive=False, help="Filter by state. Can be repeated.")
     ] = None,
-    handler: str | None = None,
+    handler: Annotated[str | None, Option(help="Filter by the task's name, without @VERSION.")] = None,
     priority: int | None = None,
     fairness_key: FairnessKeyFilter = None,
     limit: Limit = 50,

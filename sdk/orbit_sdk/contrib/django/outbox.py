@@ -25,7 +25,7 @@ from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING,
 from orbit_sdk.contrib.django.outbox_content import is_same_content
 from orbit_sdk.contrib.django.outbox_keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, place_of_fault
 from orbit_sdk.encoding.references import reference_of as reference_of
 from orbit_sdk.encoding.typed_json import Misfit, read
 from orbit_sdk.encoding.wire import check_key
@@ -264,7 +264,8 @@ def encode_request(task: SubmitTask) -> str:
             raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
         return encode_text(task.members())
     except InvalidJson as error:
-        raise InvalidRequest("task", str(error)) from None
+        place = place_of_fault({"payload": task.payload})
+        raise InvalidRequest("task", f"{place}: {error}" if place else str(error)) from None
 
 
 def decode_request(text: str) -> SubmitTask:

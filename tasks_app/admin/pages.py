@@ -32,7 +32,7 @@ class CredentialQueueAdmin(OrbitModelAdmin):
 
 @admin.register(models.Handler)
 class HandlerAdmin(OrbitModelAdmin):
-    list_display = ("handler", "handler_version", "namespace")
+    list_display = ("handler", "handler_version", "with_steps", "namespace")
     search_fields = ("^handler",)
     search_help_text = _("The start of a handler name")
 

@@ -4,6 +4,7 @@ import html
 import json
 import re
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -14,10 +15,11 @@ from tasks_app.admin.dashboard.charts import wait_text
 from tasks_app.admin.dashboard.trend import Count, trend
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.reports import throughput
+from tasks_app.domain.reports import attention, throughput
 from tasks_app.domain.reports.throughput import Figures
 from tasks_app.domain.upkeep.checks import record_run
-from tasks_app.models import OperatorTenant
+from tasks_app.instants import from_datetime
+from tasks_app.models import OperatorTenant, Task
 from tasks_app.observability import tallies
 from tasks_app.states import EventType
 from tests.admin.world import START, World, detail, text, url
@@ -244,3 +246,12 @@ class TestFairness:
         record_run(faults=2, notes=0, repaired=1, seconds=0.5, actor=SYSTEM)
         page = text(viewer.get(url("fairness")))
         assert "Problems found</dt><dd>2<" in page and "Problems repaired</dt><dd>1<" in page
+
+
+def test_the_last_failure_of_dead_letters_is_not_their_last_change(world: World):
+    failed = world.failed()
+    Task.objects.filter(pk=failed.pk).update(updated_at=failed.updated_at + timedelta(hours=1))
+
+    (group,), _ = attention.dead_groups()
+
+    assert group.last_at == from_datetime(failed.finished_at)

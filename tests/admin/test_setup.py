@@ -15,6 +15,7 @@ from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import NamespaceSettings, set_namespace_limits
+from tasks_app.domain.tenants.project_credentials import set_up_project
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import NotFound, PermissionDenied
 from tasks_app.models import Application, AuditEntry, Credential, Namespace, Queue, ResourceKey
@@ -205,3 +206,14 @@ def test_shortened_lists_show_the_total_and_link_to_the_rest(world: World, viewe
     for owner in (world.application(), world.namespace(), ResourceKey.objects.get(resource_key="printer")):
         (link,) = re.findall(r'Showing the first 1 of 2\. <a href="([^"]+)"', text(viewer.get(detail(owner))))
         assert len(viewer.get(html.unescape(link)).context["cl"].result_list) == 2, owner
+
+
+@pytest.mark.parametrize("action", ["credential.rotate", "credential.revoke"])
+def test_ending_the_credential_of_a_django_project_has_a_warning(world: World, administrator, action: str):
+    for token in ("orbit_" + "a" * 43, "orbit_" + "b" * 43):
+        set_up_project(application="django", namespace="production", policy="AGED", tokens=[token], actor=SYSTEM)
+    earlier, current = Credential.objects.filter(name="manage.py orbit").order_by("created_at")
+
+    pages = [text(administrator.get(address(action, one))) for one in (current, earlier, world.credential())]
+
+    assert ["deploy a new SECRET_KEY" in page for page in pages] == [True, False, False]

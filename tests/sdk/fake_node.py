@@ -68,6 +68,7 @@ class FakeNode:
         self.recorded: list[wire.StepItem] = []
         self.close_at_hello: deque[int] = deque()  # the next hellos are answered with these close codes
         self.resume = True
+        self.policy = Policy.AGED  # only for checking hellos
         self.requeues_released = False  # A released task is offered again, under the same attempt id.
         self.log_bytes_max: int | None = 64 * 1024
         self.logs: dict[str, str] = {}
@@ -173,7 +174,7 @@ class FakeNode:
                 self.received.append(message)
 
     async def _hello(self, websocket: ServerConnection, hello: wire.Hello) -> None:
-        hello.check_policy(Policy.AGED)
+        hello.check_policy(self.policy)
         self.hellos.append(hello)
         if self.close_at_hello:
             await websocket.close(self.close_at_hello.popleft())

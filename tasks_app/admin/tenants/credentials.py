@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
 from tasks_app.admin import columns, fields
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, Words
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, ReasonForm, Words
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.pages import NAMESPACE_ACTIONS
@@ -19,6 +19,7 @@ from tasks_app.admin.tenants import credential_presets as presets
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.domain.tenants import project_credentials
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Expiry, IssuedCredential, file_members, scope_of
 from tasks_app.ids import new_id
@@ -100,7 +101,24 @@ class AddCredentialForm(CreateForm, CredentialForm):
         return sorted({queue_ids[name] for name in names})
 
 
-class RotateForm(ActionForm):
+class WithdrawForm(ActionForm):
+    """The form of an action that ends a credential."""
+
+    def prepare(self) -> None:
+        super().prepare()
+        if project_credentials.is_in_use_by_project(self.target):
+            self.caution = _(
+                "A Django project derives this token from its SECRET_KEY, and cannot use another one. When the token "
+                "stops working, “manage.py orbit” exits and this site goes offline. To replace the token, deploy a new "
+                "SECRET_KEY instead."
+            )
+
+
+class RevokeForm(WithdrawForm, ReasonForm):
+    """Asks for the reason."""
+
+
+class RotateForm(WithdrawForm):
     overlap_seconds = fields.Integer(
         label=_("Overlap (seconds)"),
         min_value=0,
@@ -166,6 +184,7 @@ def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outco
     "revoke",
     _("Revoke"),
     _("The token stops working immediately, and its workers are disconnected. This cannot be undone."),
+    form=RevokeForm,
     fits=lambda credential: credential.revoked_at is None,
     is_dangerous=True,
 )

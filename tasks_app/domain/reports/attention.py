@@ -253,8 +253,8 @@ def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
         for namespace_id, application, namespace in namespaces.values_list("namespace_id", "application__name", "name"):
             rows = tx.rows(
                 "SELECT t.queue_id, q.name, h.handler, t.error_code, COUNT(*), MIN(t.task_id),"
-                " MIN(t.updated_at), MAX(t.updated_at) FROM"
-                " (SELECT task_id, queue_id, handler_ref, error_code, updated_at FROM orbit_task"
+                " MIN(t.finished_at), MAX(t.finished_at) FROM"
+                " (SELECT task_id, queue_id, handler_ref, error_code, finished_at FROM orbit_task"
                 f" WHERE namespace_id = %s AND attention = 'DEAD' ORDER BY task_id LIMIT {GROUPED_MAX}) t"
                 " JOIN orbit_queue q ON q.queue_id = t.queue_id JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
                 " GROUP BY t.queue_id, q.name, h.handler, t.error_code",

@@ -56,6 +56,12 @@ def set_up_project(*, application: str, namespace: str, policy: str, tokens: Seq
     run_creating(run)
 
 
+def is_in_use_by_project(credential: Credential) -> bool:
+    """Whether a project derives this credential from a key that it still lists. That of a removed key expires."""
+    is_rotation = Credential.objects.filter(namespace_id=credential.namespace_id, rotated_to=credential.pk)
+    return credential.name == CREDENTIAL_NAME and credential.expires_at is None and not is_rotation.exists()
+
+
 def _credential(tx: Tx, namespace_id: str, token: str, actor: Actor) -> Credential:
     rows = Credential.objects.filter(token_digest=token_digest(token))
     if not rows.exists():

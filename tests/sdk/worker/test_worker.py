@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk import Cancelled, ConfigError, Context, Fail, Retry, Worker
+from orbit_sdk import Cancelled, ConfigError, Context, Fail, Policy, Retry, Worker
 from tests.sdk.fake_node import QUEUE, FakeNode
 from tests.sdk.worker.running import MakeWorker, holding, run
 from tests.support import wire
@@ -383,6 +383,7 @@ def test_no_representation_shows_the_token() -> None:
 def test_a_worker_holds_no_more_urgent_tasks_than_it_has_unreserved_slots(
     node: FakeNode, make_worker: MakeWorker, prefetch: int, places: int
 ) -> None:
+    node.policy = Policy.STRICT
     worker = make_worker(concurrency=4, prefetch=prefetch, normal_reserved_slots=1)
     worker.handler("h")(lambda ctx, payload: None)
 

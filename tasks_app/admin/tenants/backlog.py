@@ -20,7 +20,7 @@ _RETAINED: Final = {
     "task logs": _("Task logs"),
     "receipts": _("Idempotency keys"),
     "firings": _("Plan runs"),
-    "bursts": _("Debounce keys of finished tasks"),
+    "bursts": _("Debounce keys"),
     "audit": _("Audit log"),
     "bulk": _("Bulk operations"),
     "throughput": _("Chart data"),

@@ -37,4 +37,5 @@ INBOUND_FRAMES_IN_FLIGHT_MAX = 64
 SIGNAL_PREFIX = "signal:"  # marks the step names under which signals are stored
 SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)
 WAIT_SIGNALS_MAX = 16  # that one wait may name
+STEPS_MAX = 1000
 STEP_RESULTS_BYTES_MAX = 512 * KIB  # of all steps of a task together

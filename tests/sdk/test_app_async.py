@@ -1,10 +1,13 @@
 """An App can be used and tested from coroutines."""
 
 import asyncio
+import threading
+from contextlib import suppress
+from contextvars import ContextVar
 
 import pytest
 
-from orbit_sdk import App, Config, ConfigError, Fail, WaitTimeout, chain
+from orbit_sdk import App, Config, ConfigError, ConnectionLost, Fail, Unknown, WaitTimeout, chain
 from orbit_sdk.app import TaskFailed
 from tests.sdk.fake_api import accepted_object
 from tests.support.python import run_python
@@ -72,3 +75,45 @@ def test_run_pending_asks_for_the_app_outside_django(tmp_path):
     done = run_python("-c", program, env={}, cwd=tmp_path, timeout=60)
 
     assert f"{ConfigError.__name__}: outside a Django project, pass your App" in done.stderr
+
+
+async def test_aget_gives_up_on_a_silent_server_soon_after_its_timeout(api, client, monkeypatch):
+    monkeypatch.setattr("orbit_sdk.app.handles.OVERRUN_SECONDS_MAX", 0.0)
+    api.success(accepted_object(), 201)
+    handle = await App(Config(default_queue="reports"), client=client).task(double).adelay(1)
+    released = threading.Event()
+    api.always = lambda seen: released.wait() and None
+
+    try:
+        with pytest.raises(ConnectionLost, match="before the timeout"):
+            await handle.aget(0.05)
+    finally:
+        released.set()
+
+
+def test_an_async_task_leaves_no_context_variable_behind(app, orbit):
+    tenant = ContextVar("tenant", default=None)
+
+    @app.task
+    async def enter():
+        tenant.set("shop")
+
+    enter.delay()
+
+    assert (orbit.run_pending(app), tenant.get()) == (1, None)
+
+
+def test_an_unknown_that_the_task_caught_does_not_replace_its_wait(app, orbit):
+    def lookup():
+        raise Unknown("no answer")
+
+    @app.task(steps=True)
+    async def check(ctx):
+        with suppress(Unknown):
+            await ctx.step("lookup", lookup)
+        await ctx.sleep("later", 60)
+
+    handle = check.delay()
+    orbit.run_pending(app)
+
+    assert handle.state == "SCHEDULED"

@@ -627,6 +627,6 @@ def test_a_wait_gives_a_silent_server_little_more_than_its_own_timeout() -> None
             raise ConnectionLost("timed out")
 
     with pytest.raises(ConnectionLost):
-        OrbitClient("http://orbit.invalid", "token", transport=Silent()).wait_task(TASK, timeout=0)
+        OrbitClient("http://orbit.invalid", "token", transport=Silent()).wait_task(TASK, timeout=0.01)
 
-    assert timeouts == [5]
+    assert set(timeouts) == {5}

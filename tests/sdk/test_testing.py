@@ -208,5 +208,12 @@ def test_a_retry_without_a_message_names_its_cause() -> None:
         except ConnectionError as error:
             raise Retry(message) from error
 
+    def hide(ctx: Context, payload: None) -> None:
+        try:
+            raise ValueError("a secret")
+        except ValueError:
+            raise Retry from None
+
+    assert run_handler(hide, None).error.message == "the handler requested a retry"
     assert run_handler(call, "").error.message == "the handler requested a retry after ConnectionError: refused"
     assert run_handler(call, "busy").error.message == "busy"

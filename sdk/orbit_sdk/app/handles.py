@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.repeating import INTERRUPTION_SECONDS_MAX, Repetition, jittered
-from orbit_sdk.errors import OrbitError, WaitTimeout
+from orbit_sdk.client.repeating import INTERRUPTION_SECONDS_MAX, OVERRUN_SECONDS_MAX, Repetition, jittered
+from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
@@ -127,7 +127,7 @@ class TaskHandle(Controls, Generic[R]):
         polls = 0
         while True:
             try:
-                return await self._in_thread(lambda: self.get(0))
+                return await self._poll(None if timeout is None else deadline - time.monotonic())
             except WaitTimeout as error:
                 if timeout is not None and time.monotonic() >= deadline:
                     raise error._after(timeout) from None
@@ -139,6 +139,16 @@ class TaskHandle(Controls, Generic[R]):
                 )
                 pause = outage.delay_after(error)
             await asyncio.sleep(min(pause, deadline - time.monotonic()))
+
+    async def _poll(self, seconds_left: float | None) -> R:
+        limit = asyncio.timeout(None if seconds_left is None else max(seconds_left, OVERRUN_SECONDS_MAX))
+        try:
+            async with limit:
+                return await self._in_thread(lambda: self.get(0))
+        except TimeoutError:
+            if limit.expired():
+                raise ConnectionLost(f"no response about task {self.id} before the timeout") from None
+            raise
 
     @property
     def _client(self) -> OrbitClient:

@@ -94,9 +94,11 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
         # The first request does not wait: the task may have ended long ago.
         wait_ms = None if revision is None else int(min(WAIT_MS_MAX, max(0.0, deadline - asked_at) * 1000))
         call = poll(task_id, wait_ms=wait_ms, revision=revision)
-        seconds_after_wait = deadline - asked_at - call.request.wait_seconds
+        if timeout:  # A timeout of 0 asks for one ordinary request.
+            seconds_after_wait = deadline - asked_at - call.request.wait_seconds
+            call = replace(call, seconds_max=max(OVERRUN_SECONDS_MAX, seconds_after_wait))
         try:
-            task: Task = yield replace(call, seconds_max=max(OVERRUN_SECONDS_MAX, seconds_after_wait))
+            task: Task = yield call
         except OrbitError as error:
             left = INTERRUPTION_SECONDS_MAX if timeout is None else deadline - time.monotonic()
             repetition = repetition or Repetition(left)

@@ -70,7 +70,7 @@ class LocalAttempt:
             with ThreadPoolExecutor(1) as thread:
                 return thread.submit(copy_context().run, asyncio.run, self._run_coroutine()).result()
         if is_in_a_django_project():  # The async ORM must use this thread's connection, with the test's transaction.
-            report: Report = import_module("asgiref.sync").async_to_sync(self._run_coroutine)()
+            report: Report = copy_context().run(import_module("asgiref.sync").async_to_sync(self._run_coroutine))
             return report
         return asyncio.run(self._run_coroutine())
 

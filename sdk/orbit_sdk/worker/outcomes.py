@@ -211,7 +211,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
 
 def _retry_message(retry: Retry) -> str:
     """Without a message of its own, a Retry names the exception that it handles, which would otherwise be lost."""
-    cause = retry.__cause__ or retry.__context__
+    cause = retry.__cause__ if retry.__suppress_context__ else retry.__context__
     if cause is None or retry.message != _RETRY_REQUESTED:
         return retry.message
     return f"{retry.message} after {type(cause).__name__}: {text_of(cause)}"

@@ -339,7 +339,10 @@ def test_the_exception_of_a_once_step_is_reported_although_another_branch_waits(
     assert (task.error.code, "the bank did not answer" in task.error.message) == ("UNKNOWN", True)
 
 
-@pytest.mark.parametrize(("function", "refused"), [(7, ()), (dict, ("KeyError",)), (lambda: {}["card"], [KeyError])])
+@pytest.mark.parametrize(
+    ("function", "refused"),
+    [(7, ()), (dict, ("KeyError",)), (lambda: {}["card"], [KeyError]), (lambda: {}["card"], KeyError | ValueError)],
+)
 def test_a_mistake_in_the_call_of_a_once_step_is_not_an_unknown_outcome(place: Place, function, refused) -> None:
     place.worker.handler("pay", steps=True)(
         lambda ctx, payload: ctx.step("charge", function, once=True, refused=refused)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
-from typing import Any, TypeVar, Unpack
+from typing import Any, TypeVar, Unpack, get_args
 
 from orbit_sdk.driven import adrive, drive
 from orbit_sdk.encoding.instants import parse_instant, seconds_of
@@ -27,7 +27,7 @@ from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
-from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, Unknown, clean_message
+from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, Suspended, clean_message
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]  # percent and message
@@ -84,7 +84,6 @@ class Context:
         self.started_at = time.time()
         self.args: list[Any] = []  # of a Django task or an App task; middleware can change them
         self.kwargs: dict[str, Any] = {}
-        self._unknown: Unknown | None = None  # raised by a step in one of a coroutine's branches
         self._may_retry = True  # false after an exception that the task's `retry_on` does not list
         self._publisher = publisher
         self._report_progress = on_progress
@@ -247,9 +246,6 @@ class Context:
         self._running.add(over)
         try:
             return await adrive(work, aperform)
-        except Unknown as unknown:
-            self._unknown = self._unknown or unknown
-            raise
         finally:
             self._running.discard(over)
             over.set_result(None)
@@ -261,8 +257,9 @@ class Context:
         except BaseException as error:
             await self.steps_ended()
             # `asyncio.gather` raises only its first exception, which may be the wait of another branch.
-            if self._unknown is not None and not isinstance(error, Unknown):
-                raise self._unknown from self._unknown.__cause__
+            unknown = None if self._steps is None else self._steps.open_step_error
+            if unknown is not None and isinstance(error, Suspended):
+                raise unknown from unknown.__cause__
             raise
         were_awaited = await self.steps_ended()
         self.require_no_wait()
@@ -432,7 +429,8 @@ def _exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
     """`except` would notice a wrong value only after the step has begun."""
     if refused is None:
         return ()
-    if isinstance(refused, tuple | list | set):
+    refused = get_args(refused) or refused  # a union such as `KeyError | ValueError`
+    if isinstance(refused, tuple | list | set | frozenset):
         return tuple(one for member in refused for one in _exception_classes(member))
     if not (isinstance(refused, type) and issubclass(refused, BaseException)):
         raise TypeError(f"refused must contain only exception classes, not {refused!r}")

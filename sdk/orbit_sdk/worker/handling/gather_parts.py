@@ -5,10 +5,14 @@ so does a replay, whose own idempotency keys would run them again.
 """
 
 from base64 import b64decode, b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from orbit_sdk.encoding.jsoncodec import encode_text
+from orbit_sdk.limits import STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from orbit_sdk.worker.handling.fingerprints import digest
+
+_RECORD_BYTES = 200  # of a gather's record, without the ids
 
 
 def packed(task_ids: Sequence[str]) -> str:
@@ -40,7 +44,7 @@ class GatherParts:
         return {
             position: task_id
             for part in self._parts
-            for position, task_id in zip(part["positions"], unpacked(part["ids"]), strict=True)
+            for position, task_id in zip(_expanded(part["positions"]), unpacked(part["ids"]), strict=True)
         }
 
     @property
@@ -48,10 +52,37 @@ class GatherParts:
         """The task that submitted the first part. In a replay, that is the original."""
         return self._parts[0]["task"] if self._parts else None
 
+    def has_part_of(self, parent_id: str) -> bool:
+        return any(part["task"] == parent_id for part in self._parts)
+
     def have_order(self, order: str) -> bool:
         """Whether the positions still refer to the same children. `order` is their `Fingerprint.ordered`."""
         return all(part["order"] == order for part in self._parts)
 
 
 def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:
-    return {"task": parent_id, "order": order, "positions": list(task_ids), "ids": packed(list(task_ids.values()))}
+    """`task_ids` has the children by position, in ascending order."""
+    return {"task": parent_id, "order": order, "positions": _ranges(task_ids), "ids": packed(list(task_ids.values()))}
+
+
+def has_room_for(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
+    """Whether the task's step limits allow this part, and after it the record of the whole gather."""
+    gather_bytes = len(packed(["0" * 32] * children)) + _RECORD_BYTES
+    used_bytes = sum(len(encode_text(result).encode()) for result in (part, *done.values()))
+    steps = len(done) + 3  # with the part, the gather and its outcomes
+    return steps <= STEPS_MAX and used_bytes + gather_bytes <= STEP_RESULTS_BYTES_MAX
+
+
+def _ranges(positions: Iterable[int]) -> list[list[int]]:
+    """Consecutive positions as `[start, stop]`."""
+    ranges: list[list[int]] = []
+    for position in positions:
+        if ranges and ranges[-1][1] == position:
+            ranges[-1][1] += 1
+        else:
+            ranges.append([position, position + 1])
+    return ranges
+
+
+def _expanded(ranges: Iterable[Sequence[int]]) -> list[int]:
+    return [position for start, stop in ranges for position in range(start, stop)]

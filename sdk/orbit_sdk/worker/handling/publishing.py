@@ -128,7 +128,8 @@ class ChildPublisher:
             return None
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
-        first_error = next((result for result in results if result.error is not None), None)
+        # An item with an unknown outcome may have been accepted, so it matters even after one that found no room.
+        first_error = next((one for one in results if one.error is not None and one.error.code not in _FULL), None)
         if first_error is not None and first_error.to_repeat:
             raise OutcomeUnknown(str(first_error.error))
         return results

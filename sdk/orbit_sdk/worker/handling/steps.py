@@ -27,7 +27,7 @@ from orbit_sdk.errors import ConfigError, IdempotencyConflict, WaitTimeout
 from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.handling.fingerprints import Fingerprint, digest, positions
-from orbit_sdk.worker.handling.gather_parts import GatherParts, new_part, packed, unpacked
+from orbit_sdk.worker.handling.gather_parts import GatherParts, has_room_for, new_part, packed, unpacked
 from orbit_sdk.worker.handling.publishing import ChildOutcome, NoRoom
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
 
@@ -129,6 +129,7 @@ class Steps:
         self.in_coroutine = in_coroutine
         self._numbers = numbers
         self.wait: dict[str, Any] = {}  # what the task waits for, once the attempt is suspended
+        self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._deadline_texts: dict[datetime, str] = {}  # a wait is reported as it was recorded
         self._named: set[str] = set()
         self._once_over: Future[None] | None = None  # ends with the latest once step
@@ -247,6 +248,9 @@ class Steps:
                 return (yield from self._record_result(name, result))
             except (InvalidJson, Fail) as error:
                 raise Unknown(f"the result of step {name!r} cannot be recorded: {error}", step=name) from error
+        except Unknown as unknown:
+            self.open_step_error = self.open_step_error or unknown
+            raise
         finally:
             over.set_result(None)
 
@@ -308,18 +312,24 @@ class Steps:
             raise _children_changed(gather.name) from conflict
         except NoRoom as full:
             accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
-            if accepted:
-                yield from self.record(parts.next_step_name, new_part(self._task_id, fingerprint.ordered, accepted))
-                raise self._suspended(until=self._now() + ROOM_POLL_MAX, children=True) from None
-            if task_ids:  # Other tasks fill the queue, and their end does not wake this one.
-                pause = min(timedelta(seconds=self._task.attempt), ROOM_POLL_MAX)
-                raise self._suspended(until=self._now() + pause) from None
-            # Parents that waited before their first child could fill the queue themselves, and wait for each other.
+            yield from self._wait_for_room(gather, parts, new_part(self._task_id, fingerprint.ordered, accepted))
             raise full.refusal from None
         task_ids.update(zip(missing, submitted, strict=True))
         children = packed([task_ids[position] for position in sorted(task_ids)])
         parent_id = parts.first_parent_id or self._task_id
         yield from self.record(gather.name, {"parent": f"{parent_id} {fingerprint}", "children": children})
+
+    def _wait_for_room(self, gather: Gather, parts: GatherParts, part: Mapping[str, Any]) -> Work:
+        """Record the children that this attempt added, and suspend the task. Returns only if the task must not wait."""
+        if part["ids"]:
+            if has_room_for(part, self.done, len(gather.children)):
+                yield from self.record(parts.next_step_name, part)
+                raise self._suspended(until=self._now() + ROOM_POLL_MAX, children=True) from None
+        # Parents that waited before their first child could fill the queue themselves, and wait for each other.
+        elif parts.has_part_of(self._task_id):
+            # Other tasks fill the queue, and their end does not wake this one.
+            pause = min(timedelta(seconds=self._task.attempt), ROOM_POLL_MAX)
+            raise self._suspended(until=self._now() + pause) from None
 
     def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
         """For each child, its position among the recorded ones. Raises Fail if the children differ."""

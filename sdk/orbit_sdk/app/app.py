@@ -55,7 +55,7 @@ class App:
     """
 
     def __init__(self, config: Config | None = None, *, client: OrbitClient | None = None) -> None:
-        if not isinstance(config, Config | None):
+        if config and not isinstance(config, Config):
             raise ConfigError(f"App takes a Config, such as App(Config(default_queue=…)), not {config!r}")
         self.config = config or Config()
         self.config.check()

@@ -18,8 +18,8 @@ from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
 
-# How deep a result and the details of an error are nested in a `finish` message.
 _RETRY_REQUESTED = "the handler requested a retry"
+# How deep a result and the details of an error are nested in a `finish` message.
 _RESULT_LEVEL = 4
 _DETAILS_LEVEL = 5
 _TRACEBACK_BYTES_MAX = 16 * 1024

@@ -61,6 +61,7 @@ def _action(decision: Decision, effect: Words, *, check: Words = "", is_dangerou
         form=type("DecisionForm", (DecisionForm,), {"decision": decision, "check": check}),
         fits=lambda intent: decision in DECISIONS[IntentState(intent.state)],
         seen=lambda intent: f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}",
+        is_seen_readable=True,
         is_dangerous=is_dangerous,
     )
 

@@ -15,6 +15,7 @@ import structlog
 from django import forms
 from django.http import HttpRequest
 from django.utils.functional import Promise
+from django.utils.translation import gettext
 
 from tasks_app.admin import error_messages, fields
 from tasks_app.admin.tenant_scope import application_ids
@@ -100,7 +101,7 @@ Run = Callable[[Operator, Any, FormData], Outcome]
 
 @dataclass(frozen=True)
 class AdminAction:
-    """`run(operator, target, cleaned data)` calls the domain. `seen(target)` is the guarded state, as readable text."""
+    """`run(operator, target, cleaned data)` calls the domain. `seen(target)` is the guarded state, as text."""
 
     name: str
     title: Words
@@ -110,6 +111,7 @@ class AdminAction:
     form: type[ActionForm] = ReasonForm
     fits: Callable[[Any], bool] = field(default=lambda target: True)
     seen: Callable[[Any], str] = field(default=lambda target: "")
+    is_seen_readable: bool = False  # `seen` means something to an operator, unlike a revision number
     is_dangerous: bool = False
     is_at_once: bool = False  # a button without a confirmation page, for an action that can be undone
     is_global: bool = False  # refused to operators who are tied to applications
@@ -117,6 +119,15 @@ class AdminAction:
 
     def is_open_to(self, operator: Operator) -> bool:
         return operator.may(self.right) and not (self.is_global and operator.application_ids is not None)
+
+    def stale_message(self, seen: str, target: Any) -> str:
+        """Explains that the object has changed since the form was rendered."""
+        if self.is_seen_readable:
+            changed = gettext("The action was not performed, because the object changed from “%(seen)s” to “%(now)s”.")
+            return changed % {"seen": seen, "now": self.seen(target)}
+        return gettext(
+            "The action was not performed, because the object changed while the form was open. Check it and try again."
+        )
 
 
 class AdminActions(list[AdminAction]):

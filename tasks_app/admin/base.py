@@ -288,8 +288,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:
         """Shows the form again, with the operator's input, if the object changed after the form was rendered."""
-        changed = _("The action was not performed, because the object changed from “%(seen)s” to “%(now)s”.")
-        messages.warning(request, changed % {"seen": form.cleaned_data["seen"], "now": action.seen(current)})
+        messages.warning(request, action.stale_message(form.cleaned_data["seen"], current))
         typed = {name: value for name, value in form.cleaned_data.items() if name not in ("seen", "key")}
         return self._action_page(request, action, self._fresh_form(request, action, current, typed))
 

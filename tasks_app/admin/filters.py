@@ -126,8 +126,10 @@ def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
 
 
 def handlers_named(request: HttpRequest, name: str) -> list[int]:
-    """Returns every version of a handler, in every namespace that the user may see."""
-    handlers = Handler.objects.filter(namespace_id__in=namespace_ids(request), handler=name)
+    """Returns every version of a handler, or one for `name@version`, in every namespace that the user may see."""
+    handler, at, version = name.rpartition("@")
+    named = Q(handler=name) | (Q(handler=handler, handler_version=version) if at else Q())
+    handlers = Handler.objects.filter(named, namespace_id__in=namespace_ids(request))
     return list(handlers.values_list("handler_ref", flat=True))
 
 

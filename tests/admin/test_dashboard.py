@@ -175,6 +175,10 @@ class TestTrend:
     def test_only_significant_changes_count(self, latest: Figures, before: Figures, label: str):
         assert trend(latest, before, (Count(), Count()))["label"] == label
 
+    def test_a_long_wait_has_not_doubled_if_nothing_started_before(self):
+        (reason,) = trend(half_hour(100, 100, 0, slow=50), half_hour(0, 0, 0), (Count(), Count()))["reasons"]
+        assert reason.startswith("Queue wait (p95) is ")
+
     def test_new_unknown_outcomes_make_it_worse_and_a_capped_count_is_marked(self, world: World, viewer, monkeypatch):
         world.unknown()
         found = viewer.get(START, {"period": "week"}).context["trend"]

@@ -2,6 +2,7 @@
 
 from django.urls import reverse
 
+from tasks_app.models import Attempt
 from tests.admin import workflows
 from tests.admin.world import World, detail, text
 
@@ -20,3 +21,10 @@ def test_the_dashboard_explains_its_checks_and_a_worsening_trend(world: World, o
     response = operator.get(reverse("admin:index"))
     assert [need["name"] for need in response.context["needs"] if not need["explanation"]] == []
     assert "Failures and unknown outcomes rose from 0 to 1." in text(response)
+
+
+def test_an_attempt_shows_no_empty_result(world: World, administrator):
+    attempt = Attempt.objects.get(task_id=world.failed().task_id)
+    page = administrator.get(reverse("admin:tasks_app_attempt_change", args=[attempt.pk]))
+    fields = page.context["adminform"].readonly_fields
+    assert "error" in fields and "result" not in fields

@@ -238,3 +238,11 @@ def test_the_search_in_errors_ignores_case(world: World, operator, term: str):
     finish(run_one(tenant), Report.FAILED, error_message="Échec: SMTP down at the café")
 
     assert found(operator, f"?{urlencode({'q': term})}") == [task_id]
+
+
+def test_a_handler_is_found_with_or_without_its_version(world: World, viewer):
+    first, second = (world.ready(handler="report", handler_version=version).task_id for version in ("v1", "v2"))
+
+    assert set(on_all_pages(viewer, "?q=report")) == {first, second}
+    assert on_all_pages(viewer, "?q=report%40v2") == on_all_pages(viewer, "?handler_name=report%40v2") == [second]
+    assert on_all_pages(viewer, "?handler_name=report%40版本") == []

@@ -67,7 +67,9 @@ def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> t
     reasons = []
     if is_stalled:
         reasons.append(str(_("Tasks are submitted, but none start.")))
-    if is_slower:
+    if is_slower and before.waited_ms(95) is None:  # No task started, so there is nothing to compare with.
+        reasons.append(_("Queue wait (p95) is %(wait)s.") % {"wait": wait_text(waited)})
+    elif is_slower:
         reasons.append(str(_("Queue wait (p95) has more than doubled.")))
     if errors_changed and errors > errors_before:
         counts = {"now": Count(errors, unknown[0].is_minimum), "before": Count(errors_before, unknown[1].is_minimum)}

@@ -58,6 +58,11 @@ class AttemptAdmin(_TaskRecordAdmin):
     started = columns.time_column("started_at", _("started at"))
     finished = columns.time_column("finished_at", _("finished at"))
 
+    def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
+        """Omits an empty result, which would suggest that the attempt returned nothing. The task has the result."""
+        has_no_result = obj is not None and obj.result is None
+        return [name for name in super().get_fields(request, obj) if not (name == "result" and has_no_result)]
+
     @admin.display(description=_("attempt"))
     def attempt(self, row: Attempt) -> str:
         return _("Attempt %(number)d") % {"number": row.number}

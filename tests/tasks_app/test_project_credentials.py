@@ -1,6 +1,7 @@
 """The credentials that a Django project's own nodes register, across deploys that change its secret key."""
 
 import pytest
+from django.core.management import call_command
 
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import audit
@@ -71,3 +72,17 @@ def test_another_policy_is_refused():
 
     with pytest.raises(FailedPrecondition, match="has the policy STRICT"):
         start_node("key")
+
+
+@pytest.mark.parametrize("verb", ["rotate", "revoke"])
+def test_the_command_warns_only_about_a_credential_that_the_project_still_uses(verb, tmp_path, capsys):
+    start_node("old")
+    start_node("new")
+    warned = {}
+
+    for token in ("old", "new"):
+        options = ["--overlap", "60", "--output", str(tmp_path / token)] if verb == "rotate" else []
+        call_command("orbit_credential", verb, authenticate(token).credential_id, *options)
+        warned[token] = "deploy a new SECRET_KEY" in capsys.readouterr().err
+
+    assert warned == {"old": False, "new": True}

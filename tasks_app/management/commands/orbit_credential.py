@@ -9,9 +9,10 @@ from django.core.management.base import BaseCommand, CommandParser
 
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
-from tasks_app.domain.tenants import credentials
+from tasks_app.domain.tenants import credentials, project_credentials
 from tasks_app.domain.tenants.applications import find_namespace
 from tasks_app.domain.tenants.credentials import Expiry, issue_for_file, revoke_credential, rotate_credential
+from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.management import arguments, tables
 from tasks_app.management.credential_files import write_credential_file
@@ -19,6 +20,10 @@ from tasks_app.models import Credential
 
 ACTOR = audit.command("orbit_credential")
 HEADINGS = ("CREDENTIAL", "TOKEN", "APPLICATION", "NAMESPACE", "STATUS", "EXPIRES", "LAST USED", "QUEUES", "ACTIONS")
+PROJECT_WARNING = (
+    "Warning: a Django project derives this token from its SECRET_KEY, and cannot use another one. When the token "
+    "stops working, `manage.py orbit` exits. To give the project a new token, deploy a new SECRET_KEY."
+)
 
 
 class Command(BaseCommand):
@@ -93,7 +98,15 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         verb = {"issue": _issue, "list": _list, "revoke": _revoke, "rotate": _rotate}[options["verb"]]
         with arguments.as_command_errors():
+            is_projects = "credential_id" in options and _is_in_use_by_project(options["credential_id"])
             self.stdout.write(verb(options))
+        if is_projects:
+            self.stderr.write(PROJECT_WARNING)
+
+
+def _is_in_use_by_project(credential_id: str) -> bool:
+    credential = Credential.objects.filter(pk=credential_id).first() if is_id(credential_id) else None
+    return credential is not None and project_credentials.is_in_use_by_project(credential)
 
 
 def _issue(options: dict[str, Any]) -> str:

@@ -56,6 +56,8 @@ from tasks_app.wire.strict_json import parse_document
 ENTRIES: Final = 32
 POLL_SECONDS: Final = 0.2
 KEPT: Final = timedelta(days=30)
+ATTEMPTS_BEFORE_WARNING: Final = 3  # a queue that is full for a moment is not worth a warning
+WARNING_SECONDS: Final = 60.0  # between two warnings about postponed entries
 PRUNE_SECONDS: Final = 60.0
 PRUNE_ENTRIES: Final = 500
 DUE_INDEX: Final = "orbit_outbox_due"  # from migration 0001
@@ -113,6 +115,7 @@ class Outbox:
         self._databases = ConnectionHandler({"default": database})
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
+        self._warn_at = 0.0
         self._schema = Schema.FIRST
         self._commands = Commands(self, self._principal)
         self._rotation = KeyRotation(self)
@@ -284,6 +287,9 @@ class Outbox:
             changes = {"state": "REFUSED", "error_code": outcome.code, "error_message": outcome.message}
         else:
             telemetry.outbox_entry("later")
+            if attempts + 1 >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
+                self._warn_at = time.monotonic() + WARNING_SECONDS
+                telemetry.outbox_entries_postponed(self._place.namespace, outcome.code, outcome.message)
             backoff = min(2**attempts, LONGEST_DELAY_SECONDS)
             later = self.moment(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
             changes = {"attempts": attempts + 1, "next_attempt_at": later}

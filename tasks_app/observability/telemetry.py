@@ -122,6 +122,10 @@ def outbox_entry(result: str, *, entry: str = "", code: str = "") -> None:
         logger.error("outbox entry rejected", extra={"entry": entry, "code": code})
 
 
+def outbox_entries_postponed(namespace: str, code: str, reason: str) -> None:
+    logger.warning("outbox entries cannot be sent yet", extra={"namespace": namespace, "code": code, "reason": reason})
+
+
 def credential_use_not_recorded(error: BaseException) -> None:
     logger.info("could not record the use of a credential", extra={"error": type(error).__name__})
 

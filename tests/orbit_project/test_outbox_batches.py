@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from django.db import connection, connections, transaction
 from django.db.backends.utils import CursorWrapper
+from django.utils import timezone
 
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django import outbox
@@ -144,3 +145,14 @@ def test_a_transaction_of_the_project_delays_only_the_entries_that_it_has_locked
         sending.result(WAIT_SECONDS)
 
     assert outcomes() == {**dict.fromkeys(ids, ("SENT", "")), "uncommitted": ("PENDING", "")}
+
+
+def test_entries_that_keep_waiting_cause_one_warning_with_the_reason(send: SendBatch, caplog) -> None:
+    write(*(f"k{number}" for number in range(QUEUE_LIMIT + 2)), queue="main")
+
+    for _ in range(6):
+        OutboxEntry.objects.update(next_attempt_at=timezone.now())
+        send()
+
+    (warning,) = [record for record in caplog.records if "cannot be sent yet" in record.getMessage()]
+    assert "QUEUE_FULL" in str(vars(warning))

@@ -1,5 +1,6 @@
 """`on_settled` of App tasks, and a direct handle's signal and progress, without Django."""
 
+import threading
 from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
@@ -107,3 +108,25 @@ def test_a_repeated_signal_may_have_its_keys_in_another_order(orbit: InMemoryOrb
 
     orbit.run_pending(app)
     assert list(handle.get(0)) == ["by", "at"]
+
+
+@pytest.mark.parametrize(
+    ("original", "follower", "problem"),
+    [
+        (lambda ctx, amount: 0, lambda amount, outcome, result: 0, None),
+        (lambda amount, note="": 0, lambda amount, note, outcome: 0, None),
+        (lambda *amounts: 0, lambda *amounts, outcome: 0, None),
+        (lambda amount: 0, lambda amount: 0, "unexpected keyword argument 'outcome'"),
+        (lambda *amounts: 0, lambda *amounts: 0, "unexpected keyword argument 'outcome'"),
+        (lambda amount: 0, lambda amount, currency, outcome: 0, "missing a required argument: 'currency'"),
+    ],
+)
+def test_a_worker_warns_about_a_follower_that_cannot_take_the_arguments(original, follower, problem, caplog):
+    app, stopped = App(), threading.Event()
+    app.task(name="charge", on_settled="record")(original)
+    app.task(name="record")(follower)
+    stopped.set()
+
+    SettledAppTasks(app).run(stopped)
+
+    assert [problem in message for message in caplog.messages] == ([] if problem is None else [True])

@@ -11,6 +11,7 @@ import hashlib
 import logging
 import secrets
 import threading
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.tasks import AppTask
@@ -19,7 +20,15 @@ from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, O
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.tasks.controls import DirectControl
-from orbit_sdk.tasks.settled import follower_key, follower_kwargs, pause_after, read_feed, settled_task
+from orbit_sdk.tasks.settled import (
+    SIGNATURE_WARNING,
+    follower_key,
+    follower_kwargs,
+    pause_after,
+    read_feed,
+    settled_task,
+    signature_problem,
+)
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
@@ -50,6 +59,8 @@ class SettledAppTasks:
 
     def run(self, stopping: threading.Event) -> None:
         """Read events until `stopping` is set. A lasting failure is logged once, and retried."""
+        for warning in signature_warnings(self._app):
+            _log.warning("%s", warning)
         pause, last_failure = 0.0, None
         while self._followers and not stopping.wait(pause):
             try:
@@ -113,6 +124,14 @@ class SettledAppTasks:
         )
         accepted = client.submit_task(f"settled:{secrets.token_hex(16)}", checkpoint)
         DirectControl(client, accepted.task_id).cancel("This task only records how far on_settled has read the events.")
+
+
+def signature_warnings(app: App) -> Iterator[str]:
+    """Describe each `on_settled` task that could not be called. Raises ConfigError if one names no task."""
+    for task in app.tasks.values():
+        follower = None if task.options.on_settled is None else _follower_of(task)
+        if follower is not None and (problem := signature_problem(task._signature, follower._signature)):
+            yield SIGNATURE_WARNING.format(task=task.name, follower=follower.name, problem=problem)
 
 
 def _follower_of(task: AppTask[Any, Any]) -> AppTask[Any, Any]:

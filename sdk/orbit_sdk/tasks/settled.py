@@ -2,7 +2,7 @@
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
@@ -14,6 +14,7 @@ from orbit_sdk.states import ENDS, EventType
 
 _log = logging.getLogger("orbit_sdk.settled")
 CAUGHT_UP_SECONDS = 0.5
+SIGNATURE_WARNING = "{task}: its on_settled task {follower} cannot take its arguments and `outcome`: {problem}."
 
 
 def read_feed(client: OrbitClient, cursor: str | None, *, wait_ms: int | None) -> tuple[EventPage, bool]:
@@ -70,3 +71,38 @@ def follower_kwargs(
     except TypeError:
         return with_outcome
     return {**with_outcome, "result": settled.result} if "result" in signature.parameters else with_outcome
+
+
+def signature_problem(original: inspect.Signature, follower: inspect.Signature) -> str | None:
+    """Why no call of a task would fit its `on_settled` task, or None. Neither signature includes the context."""
+    parameters = list(original.parameters.values())
+    if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
+        return _binding_error(follower.bind_partial, 0, ["outcome"])  # The other arguments are unknown.
+    added = [["outcome"], ["outcome", "result"]] if "result" in follower.parameters else [["outcome"]]
+    errors = [
+        _binding_error(follower.bind, positional, [*keywords, *more])
+        for positional, keywords in _possible_calls(parameters)
+        for more in added
+    ]
+    return None if None in errors else errors[-1]
+
+
+def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspect.Signature:
+    """The signature of a task's function as its callers see it."""
+    signature = inspect.signature(function)
+    return signature.replace(parameters=list(signature.parameters.values())[1:]) if takes_context else signature
+
+
+def _possible_calls(parameters: Sequence[inspect.Parameter]) -> Iterator[tuple[int, list[str]]]:
+    """The number of positional arguments and the names of the others, without and with the optional arguments."""
+    for passed in ([one for one in parameters if one.default is one.empty], parameters):
+        for positional in range(sum(one.kind is not one.KEYWORD_ONLY for one in passed) + 1):
+            yield positional, [one.name for one in passed[positional:]]
+
+
+def _binding_error(bind: Callable[..., object], positional: int, keywords: Sequence[str]) -> str | None:
+    try:
+        bind(*[None] * positional, **dict.fromkeys(keywords))
+    except TypeError as error:
+        return str(error)
+    return None

@@ -349,3 +349,35 @@ def test_check_reports_names_in_the_settings_that_refer_to_no_task():
         (unknown,), (unused,) = messages("orbit_sdk.E002"), messages("orbit_sdk.W012")
 
     assert "'shop.nothing'" in unknown and "'wagtial.*'" in unused
+
+
+def shipped(order, outcome, result=None):
+    return order
+
+
+def without_outcome(order):
+    return order
+
+
+def without_order(outcome):
+    return outcome
+
+
+def with_context(context, number, *, outcome):
+    return number
+
+
+@pytest.mark.parametrize(
+    ("follower", "problem"),
+    [
+        (shipped, None),
+        (with_context, None),
+        (without_outcome, "too many"),
+        (without_order, "'outcome'"),
+        (purge, "too many"),
+    ],
+)
+def test_check_reports_an_on_settled_task_that_cannot_take_the_arguments(follower, problem):
+    task(on_settled=task(takes_context=follower is with_context)(follower))(ship)
+
+    assert [problem in message for message in messages("orbit_sdk.W014")] == ([] if problem is None else [True])

@@ -1,6 +1,7 @@
 """Registers Orbit's system checks for `manage.py check`."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from django.apps import apps
@@ -8,10 +9,12 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.db import connections, router
 
+from orbit_sdk.app.settled import signature_warnings
 from orbit_sdk.contrib.django.options import options_of, setting_errors, unused_patterns
 from orbit_sdk.contrib.django.payloads import known_task
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
+from orbit_sdk.tasks.settled import SIGNATURE_WARNING, signature_of, signature_problem
 
 
 @register
@@ -28,6 +31,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         project = ProjectTasks(backend.alias)
         yield from _check_worker(project)
         yield from _check_task_options(project)
+        yield from _check_on_settled_signatures(project)
         yield from _check_schedules(project)
         yield from _check_execution(project)
 
@@ -74,6 +78,23 @@ def _check_task_options(project: Any) -> Iterator[CheckMessage]:
             "outside the `tasks` module of an installed app, import it in one.",
             id="orbit_sdk.W012",
         )
+
+
+def _check_on_settled_signatures(project: Any) -> Iterator[CheckMessage]:
+    """Without this check, the mistake would show only after an operator has reconciled a task."""
+    warnings = []
+    for path, task in project.tasks.items():
+        on_settled = options_of(task, project.backend).on_settled
+        follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
+        if hasattr(follower, "enqueue"):
+            signatures = [signature_of(one.func, takes_context=one.takes_context) for one in (task, follower)]
+            if problem := signature_problem(*signatures):
+                warnings.append(SIGNATURE_WARNING.format(task=path, follower=follower.module_path, problem=problem))
+    for app in project.apps:
+        with suppress(ConfigError):  # W010 reports an `on_settled` that names no task.
+            warnings += signature_warnings(app)
+    for warning in warnings:
+        yield Warning(warning, hint="Give it the same parameters, followed by `outcome`.", id="orbit_sdk.W014")
 
 
 def _check_schedules(project: Any) -> Iterator[CheckMessage]:

@@ -251,6 +251,17 @@ def run_idempotent_transaction(fn: Callable[[Tx], T]) -> T:
     return run_transaction(fn, on_unknown=lambda: run_transaction(fn))
 
 
+def run_verified_transaction(fn: Callable[[Tx], T], *, verify: Callable[[T], T]) -> T:
+    """Like `run_transaction`. After an unknown commit, `verify` gets the result of `fn` and returns the true one."""
+    results: list[T] = []
+
+    def run(tx: Tx) -> T:
+        results.append(fn(tx))
+        return results[-1]
+
+    return run_transaction(run, on_unknown=lambda: verify(results[-1]))
+
+
 def _resolve(on_unknown: Callable[[], T] | None, cause: Exception) -> T:
     if on_unknown is None:
         raise CommitOutcomeUnknown(str(cause)) from cause

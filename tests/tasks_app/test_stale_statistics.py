@@ -101,7 +101,7 @@ def run_tasks(tenant, tasks):
     """Takes tasks through a release, a start, a renewal, a step, a retry and a finish that starts the next one."""
     f.submit_together(tenant, *({"retry": f.SAFE_AT_ONCE, **task} for task in tasks))
     reserved = f.claim(tenant, limit=BATCH).offers
-    assert len(claims.recover_offers(reserved).offers) == BATCH
+    assert len(claims.committed_part(claims.ClaimOutcome(reserved)).offers) == BATCH
     f.release(*reserved)
 
     running, waiting = f.run_all(tenant, BATCH // 2), f.claim(tenant, limit=BATCH // 2).offers

@@ -202,7 +202,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
         actor=SYSTEM,
         operation=Operation.PLAN_FIRE,
         plan_id=plan.plan_id,
-        before_rows=lambda tx, task: _record_fired(tx, plan, at, task, then),
+        before_insert=lambda tx, task: _record_fired(tx, plan, at, task, then),
     )
     try:
         return accept(principal, submission).task
@@ -294,7 +294,7 @@ def trigger(
             action=Action.PLANS_MANAGE,
             plan_id=plan_id,
             traceparent=traceparent,
-            before_rows=partial(_record_triggered, plan),
+            before_insert=partial(_record_triggered, plan),
         )
         try:
             return accept(principal, submission)

@@ -113,8 +113,8 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     parent = _require_running_parent(tx, snapshot, request)
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), _fairness_key(request, parent), burst)
-    if submission.before_rows is not None:
-        submission.before_rows(tx, task)
+    if submission.before_insert is not None:
+        submission.before_insert(tx, task)
     if burst is None:  # Otherwise the task takes the place of the one that it replaces.
         _raise_if_error(queue.quota_error())
     return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task)

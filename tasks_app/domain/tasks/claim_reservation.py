@@ -12,13 +12,49 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.attempt_start import authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claim_capacity import Capacity
-from tasks_app.domain.tasks.claim_types import Candidate, ClaimRequest, Offer
+from tasks_app.domain.tasks.claim_types import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, principal_query
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules.attempt_items import Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
+
+
+class Reservation:
+    """The tasks that one claim has assigned to its session so far."""
+
+    def __init__(self, ledger: Ledger, request: ClaimRequest, capacity: Capacity, *, wait: bool) -> None:
+        self.offers: list[Offer] = []
+        self.tried: set[str] = set()  # the ids of the chosen tasks, assigned or not
+        self._ledger = ledger
+        self._request = request
+        self._capacity = capacity
+        self._permits = _ResourcePermits(ledger.tx, wait=wait)
+
+    @property
+    def skipped_a_task(self) -> bool:
+        return len(self.offers) < len(self.tried)
+
+    def add(self, chosen: Sequence[Candidate]) -> None:
+        """Assigns the tasks and subtracts them from the capacity. Skips one that is locked, expired or blocked."""
+        self.tried.update(candidate.task_id for candidate in chosen)
+        locked = lock_tasks(self._ledger.tx, self._request, chosen)
+        self._permits.lock(locked.unassigned)
+        self.offers += assign_tasks(self._ledger, self._request, locked, self._capacity, self._permits)
+
+    def outcome(self) -> ClaimOutcome:
+        """Returns the offers, with what the scheduler needs in order to decide when to claim again."""
+        capacity = self._capacity
+        reason_if_empty = EmptyReason.KEY_LIMIT if capacity.has_fairness_limits else EmptyReason.NO_WORK
+        return ClaimOutcome(
+            offers=tuple(self.offers),
+            reason=None if self.offers else reason_if_empty,
+            retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
+            may_have_more=capacity.may_have_more or self._permits.skipped_a_resource_key,
+            needs_free_slot=capacity.needs_free_slot,
+            is_unlimited=not capacity.has_any_limit and not self._permits.has_resource_keys,
+        )
 
 
 class LockedCandidates(NamedTuple):
@@ -54,7 +90,7 @@ def _offer_from(row: Sequence[Any]) -> Offer:
     return Offer(from_columns(task_columns), payload, payload_version, resource_key, traceparent, parent_queue_id)
 
 
-class ResourcePermits:
+class _ResourcePermits:
     """The free permits of the resource keys that one claim has locked."""
 
     def __init__(self, tx: Tx, *, wait: bool) -> None:
@@ -97,7 +133,7 @@ class ResourcePermits:
 
 
 def assign_tasks(
-    ledger: Ledger, request: ClaimRequest, locked: LockedCandidates, capacity: Capacity, permits: ResourcePermits
+    ledger: Ledger, request: ClaimRequest, locked: LockedCandidates, capacity: Capacity, permits: _ResourcePermits
 ) -> list[Offer]:
     """Expires, skips, starts or reserves each locked task. Returns those that the session now holds."""
     assigned: list[Offer] = []

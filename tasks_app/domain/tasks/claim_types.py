@@ -77,6 +77,11 @@ class ClaimRequest:
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
 
     @property
+    def is_empty(self) -> bool:
+        """Whether no task could match, so that the database need not be asked."""
+        return not self.claimant.handler_refs or not self.queue_ids or self.limit < 1
+
+    @property
     def max_urgent(self) -> int:
         return self.limit if self.urgent_limit is None else self.urgent_limit
 

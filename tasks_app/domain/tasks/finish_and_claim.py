@@ -7,10 +7,10 @@ separate finish and claim. If the shared transaction fails they run separately, 
 from collections.abc import Sequence
 
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, run_transaction
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, run_verified_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks import attempts, claims
-from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest, EmptyReason, Offer
+from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest, EmptyReason
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, FinishItem, Result
@@ -35,22 +35,19 @@ def finish_and_claim(items: Sequence[FinishItem], request: ClaimRequest) -> tupl
 
 
 def _in_one_transaction(items: Sequence[FinishItem], request: ClaimRequest) -> tuple[list[Result], ClaimOutcome]:
-    unconfirmed: Sequence[Offer] = ()  # looked up if COMMIT gets no reply
-
     def run(tx: Tx) -> tuple[list[Result], ClaimOutcome]:
-        nonlocal unconfirmed
         ledger = Ledger(tx)
         results = attempts.finish_in(ledger, items, wait=False)
         outcome = _claim_freed_slots(ledger, request, results)
-        unconfirmed = outcome.offers
         ledger.flush()
         crash_points.point("finish.before_commit")
         return results, outcome
 
-    def recover() -> tuple[list[Result], ClaimOutcome]:
-        return attempts.finish(items, wait=False), claims.recover_offers(unconfirmed)
+    def verify(unconfirmed: tuple[list[Result], ClaimOutcome]) -> tuple[list[Result], ClaimOutcome]:
+        _, claimed = unconfirmed
+        return attempts.finish(items, wait=False), claims.committed_part(claimed)
 
-    results, outcome = run_transaction(run, on_unknown=recover)
+    results, outcome = run_verified_transaction(run, verify=verify)
     crash_points.point("finish.committed")
     return results, outcome
 

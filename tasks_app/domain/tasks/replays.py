@@ -106,8 +106,8 @@ def replay(
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
         traceparent=traceparent,
-        before_rows=lambda tx, task: _mark_replayed(tx, principal, source, task, author, reason, changes),
-        after_rows=inherit,
+        before_insert=lambda tx, task: _mark_replayed(tx, principal, source, task, author, reason, changes),
+        after_insert=inherit,
         handler_ref=handler_ref,
     )
     try:

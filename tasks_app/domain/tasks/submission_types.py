@@ -1,6 +1,6 @@
 """The values that the steps of `submission.py` take and return."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -26,10 +26,10 @@ class Submission:
     replayed_from: str | None = None
     plan_id: str | None = None
     traceparent: str | None = None
-    # Hooks that run in the same transaction, except for a duplicate. `before_rows` runs while only the key is locked.
-    # An error that it raises refuses the submission.
-    before_rows: Callable[[Tx, TaskView], None] | None = None
-    after_rows: Callable[[Tx, TaskView], None] | None = None
+    # With these hooks, a replay marks its original and a plan records its firing in the same transaction. They do not
+    # run for a duplicate. `before_insert` runs while only the key is locked, and refuses the submission if it raises.
+    before_insert: Callable[[Tx, TaskView], None] | None = None
+    after_insert: Callable[[Tx, TaskView], None] | None = None
     handler_ref: int | None = None  # overrides the handler's reference, for a replay that inherits recorded steps
 
 
@@ -53,6 +53,10 @@ class Accepted:
 
 
 Outcome = Accepted | OrbitError
+
+
+def any_accepted(outcomes: Iterable[Outcome]) -> bool:
+    return any(isinstance(outcome, Accepted) for outcome in outcomes)
 
 
 class Candidate(NamedTuple):

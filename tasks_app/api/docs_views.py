@@ -3,6 +3,7 @@
 import functools
 import hashlib
 import json
+import threading
 from typing import Final
 
 from django.http import HttpRequest, HttpResponse
@@ -64,9 +65,17 @@ _GUIDE: Final = {
 }
 
 
-@functools.cache
+_generating = threading.Lock()  # drf-spectacular's generator changes shared state, and is not thread-safe
+
+
 def openapi_document() -> bytes:
     """The OpenAPI 3.1 document of this process; its URLs never change while it runs."""
+    with _generating:
+        return _generate_document()
+
+
+@functools.cache
+def _generate_document() -> bytes:
     document = SchemaGenerator().get_schema(request=None, public=True)
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
 

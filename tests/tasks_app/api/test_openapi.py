@@ -1,11 +1,13 @@
 """The OpenAPI document says what the views do."""
 
 import re
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from drf_spectacular.validation import validate_schema
 from jsonschema import Draft202012Validator
 
+from tasks_app.api import docs_views
 from tasks_app.domain.tenants.queues import QUEUE_SETTINGS
 from tasks_app.rules import submission_request
 from tests.support.in_turn import in_turn
@@ -76,3 +78,14 @@ def test_the_shape_of_a_request_has_the_members_that_are_read():
     assert set(shapes["QueueChange"]["properties"]) == {"revision", *QUEUE_SETTINGS}
     for name in ("TaskRequest", "Retry", "BatchRequest", "QueueRequest", "QueueChange", "CancelRequest"):
         assert shapes[name]["additionalProperties"] is False
+
+
+def test_concurrent_first_requests_generate_the_document_once(monkeypatch):
+    calls, real = [], docs_views.SchemaGenerator
+    monkeypatch.setattr(docs_views, "SchemaGenerator", lambda: calls.append(1) or real())
+    docs_views._generate_document.cache_clear()
+
+    with ThreadPoolExecutor(8) as pool:
+        documents = set(pool.map(lambda _: docs_views.openapi_document(), range(8)))
+
+    assert (len(documents), len(calls)) == (1, 1)

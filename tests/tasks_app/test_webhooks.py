@@ -85,6 +85,19 @@ def test_an_ending_is_delivered_once_signed_and_without_payload_or_result(tenant
     }  # fmt: skip
 
 
+def test_a_late_message_about_an_unknown_task_has_the_facts_of_that_moment(tenant: Tenant, receiver: Receiver):
+    make(tenant, receiver.url)
+    task_id = submit(tenant)
+    finish(run_one(tenant), Report.UNKNOWN, error_code="NO_REPLY")
+    factories.reconcile(tenant, task_id, Decision.RETRY)
+    finish(run_one(tenant))
+
+    deliver_due()
+
+    facts = [(body["data"]["attempts"], body["data"]["error_code"]) for body in receiver.bodies]
+    assert facts == [(1, "NO_REPLY"), (2, None)]
+
+
 def test_the_signature_is_that_of_the_specification():
     """The example of the libraries of standardwebhooks.com."""
     secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"

@@ -205,9 +205,18 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
         facts = {task_id: dict(zip(names, values, strict=True)) for task_id, *values in rows}
         for event in wanted:
             data = {"task_id": event.task_id, "state": event.state, "queue_id": event.queue_id}
-            yield event.position or 0, event, data | owner_names(hook) | facts.get(event.task_id, {})
+            about_task = facts.get(event.task_id, {}) | _facts_when_unknown(event)
+            yield event.position or 0, event, data | owner_names(hook) | about_task
         position, is_last = page.next_position, not page.events
         yield position, None, {}
+
+
+def _facts_when_unknown(event: Event) -> dict[str, Any]:
+    """UNKNOWN is the only reported state that a task can leave, so its row may no longer have these values."""
+    recorded = json.loads(event.data or "{}") if event.state == TaskState.UNKNOWN else {}
+    if "attempt" not in recorded:
+        return {}
+    return {"attempts": recorded["attempt"], "error_code": recorded.get("error_code")}
 
 
 def owner_names(hook: Webhook) -> dict[str, str]:

@@ -70,7 +70,8 @@ class WorkerConsumer(AsyncConsumer):
     async def _admit(self) -> Principal:
         """Checks the handshake in the order in which the HTTP API checks a request."""
         if handshakes.has_foreign_origin(self.scope):
-            raise _Refused(REFUSED_ACTION, "WebSocket connections from this origin are not allowed")
+            reason = "WebSocket connections from this origin are not allowed: omit the Origin header"
+            raise _Refused(REFUSED_ACTION, reason)
         if not (token := handshakes.bearer_token(self.scope)):
             raise _Refused(REFUSED_TOKEN, "a bearer token is required")
         try:

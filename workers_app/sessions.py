@@ -99,7 +99,7 @@ def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
     known = set(queues.values_list("pk", flat=True))
     for queue_id in queue_ids:
         if queue_id not in known:
-            raise NotFound("no such queue")  # the same error for a queue of another namespace
+            raise NotFound(f"no such queue: {queue_id}")  # the same error for a queue of another namespace
         principal.require_queue(queue_id)
 
 

@@ -276,4 +276,5 @@ class Generation:
 
 def _already_exists(**facts: str) -> AlreadyExists:
     detail = {"field": "gid", "reason": "already has an active generation", **facts}
-    return AlreadyExists("the gid already has an active generation", details=[detail])
+    advice = "; reconcile it" if facts["state"] == IntentState.UNKNOWN else ""
+    return AlreadyExists(f"the gid already has an operation, whose state is {facts['state']}{advice}", details=[detail])

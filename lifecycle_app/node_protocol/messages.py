@@ -112,8 +112,9 @@ class _Members:
     def __init__(self, node: Node, *known: str) -> None:
         self._members = node.members()
         if unknown := self._members.keys() - known:
-            if {_spelling(key) for key in unknown} & {_spelling(name) for name in known}:
-                raise _Invalid("has a field whose name is a different spelling of a known field")
+            spellings = {_spelling(key) for key in unknown}
+            if misspelled := [name for name in known if _spelling(name) in spellings]:
+                raise _Invalid(f"has a field whose name is a different spelling of {misspelled[0]}")
 
     def has(self, key: str) -> bool:
         """Serialisers of other languages write optional members that are not set as null."""

@@ -87,7 +87,8 @@ class HttpUpstream:
             return Prepared(document.raw, QUANTITY_DEFAULT)
         is_integer = size.raw.isdigit() and len(size.raw) <= len(str(limits.QUANTITY_MAX))
         if not is_integer or int(size.raw) > limits.QUANTITY_MAX:
-            raise _failed("prepare", "size is not an integer that can be metered", evidence_of(request, answer))
+            fault = f"the size that the upstream returned is not an integer from 0 to {limits.QUANTITY_MAX}"
+            raise _failed("prepare", fault, evidence_of(request, answer))
         return Prepared(document.raw, int(size.raw))
 
     def submit(self, prepared: Prepared, *, gid: int, operation_id: str) -> SubmitOutcome:

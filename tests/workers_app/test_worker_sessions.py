@@ -65,7 +65,8 @@ def test_frame_that_is_no_message_is_4400(node: Node, frame: bytes | str) -> Non
 
 def test_unknown_and_foreign_queue_are_4403_with_the_same_words(node: Node, foreign: Node) -> None:
     for queue_id in ("0" * 32, foreign.queue_id):
-        assert say_hello(node.socket(), queue_id).assert_closed(4403, "PERMISSION_DENIED")["message"] == "no such queue"
+        error = say_hello(node.socket(), queue_id).assert_closed(4403, "PERMISSION_DENIED")
+        assert error["message"] == f"no such queue: {queue_id}"
 
 
 def test_queue_out_of_scope_is_4403(node: Node) -> None:

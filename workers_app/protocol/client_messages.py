@@ -366,7 +366,7 @@ def _finish_item(node: Node) -> FinishItem:
 
 def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
     if not wait.names():
-        return None, InvalidArgument.field("wait", "must specify what to wait for")
+        return None, InvalidArgument.field("wait", "must specify what to wait for: until, signals or children")
     until, signals = wait.instant("until"), wait.node_of("signals")
     names: tuple[str, ...] = ()
     if signals is not None:

@@ -78,7 +78,7 @@ def test_run_pending_asks_for_the_app_outside_django(tmp_path):
 
 
 async def test_aget_gives_up_on_a_silent_server_soon_after_its_timeout(api, client, monkeypatch):
-    monkeypatch.setattr("orbit_sdk.app.handles.OVERRUN_SECONDS_MAX", 0.0)
+    monkeypatch.setattr("orbit_sdk.client.async_polling.OVERRUN_SECONDS_MAX", 0.0)
     api.success(accepted_object(), 201)
     handle = await App(Config(default_queue="reports"), client=client).task(double).adelay(1)
     released = threading.Event()

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import math
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
+from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.repeating import INTERRUPTION_SECONDS_MAX, OVERRUN_SECONDS_MAX, Repetition, jittered
-from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout
+from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
@@ -122,33 +119,7 @@ class TaskHandle(Controls, Generic[R]):
 
     async def aget(self, timeout: float | None = None) -> R:  # noqa: ASYNC109 (as in `get`)
         """The async form of `get`. It polls at least once a second, and occupies no thread between polls."""
-        deadline = math.inf if timeout is None else time.monotonic() + timeout
-        outage: Repetition | None = None
-        polls = 0
-        while True:
-            try:
-                return await self._poll(None if timeout is None else deadline - time.monotonic())
-            except WaitTimeout as error:
-                if timeout is not None and time.monotonic() >= deadline:
-                    raise error._after(timeout) from None
-                outage, polls = None, polls + 1
-                pause = jittered(polls, first=0.02, longest=1.0)
-            except OrbitError as error:
-                outage = outage or Repetition(
-                    INTERRUPTION_SECONDS_MAX if timeout is None else deadline - time.monotonic()
-                )
-                pause = outage.delay_after(error)
-            await asyncio.sleep(min(pause, deadline - time.monotonic()))
-
-    async def _poll(self, seconds_left: float | None) -> R:
-        limit = asyncio.timeout(None if seconds_left is None else max(seconds_left, OVERRUN_SECONDS_MAX))
-        try:
-            async with limit:
-                return await self._in_thread(lambda: self.get(0))
-        except TimeoutError:
-            if limit.expired():
-                raise ConnectionLost(f"no response about task {self.id} before the timeout") from None
-            raise
+        return await poll_task(self.id, lambda: self._in_thread(lambda: self.get(0)), timeout)
 
     @property
     def _client(self) -> OrbitClient:

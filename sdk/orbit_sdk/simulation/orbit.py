@@ -97,6 +97,8 @@ class SimulatedOrbit(OrbitClient):
 
     def become_unknown(self, task_id: str) -> None:
         """Simulate losing the worker during a task that is not safe to repeat."""
+        if task_id not in self.store.tasks:
+            task_id = self.get_task(task_id).task_id  # This resolves a reference, or raises NotFound.
         with self.store.lock:
             task = self.store.task(task_id)
             if not task.attempts:

@@ -44,12 +44,20 @@ class InMemoryOrbit(SimulatedOrbit):
 
         A Django project's outbox is sent first, so that the time also passes for tasks that were just enqueued.
         """
+        self._send_outbox()
+        super().advance(seconds)
+
+    def become_unknown(self, task_id: str) -> None:
+        """Simulate losing the worker during a task that is not safe to repeat. `task_id` can be a result's `id`."""
+        self._send_outbox()
+        super().become_unknown(task_id)
+
+    def _send_outbox(self) -> None:
         may_query = asyncio._get_running_loop() is None  # Django refuses a query in an event loop.
         if self in in_memory.with_outbox_entries and may_query:
             from orbit_sdk.testing.django_project import relay_outbox  # not at the top: it needs Django
 
             relay_outbox(self)
-        super().advance(seconds)
 
 
 @contextmanager

@@ -35,6 +35,14 @@ def test_succeeding_a_task_with_an_open_step_warns(api: FakeApi, orbit: Orbit) -
     assert "ended the whole task" in done.err and "'charge'" in done.err and "CONTINUE" in done.err
 
 
+def test_continuing_without_a_result_warns(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="READY")
+
+    done = orbit(SUCCEED.replace("SUCCEEDED", "CONTINUE --step charge"))
+
+    assert done.code == 0 and "the step 'charge' returns None" in done.err
+
+
 def test_the_warning_leaves_the_json_output_unchanged(api: FakeApi, orbit: Orbit) -> None:
     api.task(state="SUCCEEDED")
     api.page(CHARGE)

@@ -1,6 +1,7 @@
 """The `TASKS` backend against the reference of `django.tasks`: enqueued into the project's database, run on an Orbit in
 memory."""
 
+import asyncio
 import importlib
 import logging
 from collections.abc import Iterator
@@ -113,6 +114,28 @@ async def test_the_coroutine_forms(orbit: InMemoryOrbit, tasks: Any) -> None:
     again = await tasks.add.aget_result(result.id)
 
     assert result.return_value == again.return_value == 3
+
+
+@pytest.mark.django_db(transaction=True)
+async def test_waiting_in_a_coroutine_leaves_the_database_thread_free(orbit: InMemoryOrbit, tasks: Any) -> None:
+    result = await tasks.add.aenqueue(1, 2)
+    with pytest.raises(WaitTimeout):
+        await result.wait_async(timeout=0.05)
+
+    waited, _ = await asyncio.gather(result.wait_async(timeout=30), sync_to_async(orbit.run_pending)())
+
+    assert waited is result and result.return_value == 3
+
+
+def test_a_replayed_result_leads_to_the_new_task(orbit: InMemoryOrbit, tasks: Any) -> None:
+    result = tasks.add.enqueue(1, 2)
+    orbit.become_unknown(result.id)
+    orbit.reconcile_task(result.id, orbit.get_task(result.id).revision, "FAILED", "It did not run.")
+    orbit.replay_task("again", result.id)
+
+    replay_id = finished(orbit, result).metadata["replayed_as"]
+
+    assert tasks.add.get_result(replay_id).return_value == 3
 
 
 def test_coroutine_tasks_run(orbit: InMemoryOrbit, tasks: Any) -> None:

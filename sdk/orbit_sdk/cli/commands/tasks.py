@@ -267,6 +267,8 @@ def reconcile(
     value = None if result is None else parse_json(result, "--result")
     task = session.client.reconcile_task(task_id, revision, decision, reason, result=value, step=step)
     session.show(f"{task.task_id} {task.state}")
+    if decision is Decision.CONTINUE and result is None:
+        session.warn(f"without --result, the step {step!r} returns None to the task.")
     if decision is Decision.SUCCEEDED and (left_open := task_history.open_step(task)):
         session.warn(
             f"SUCCEEDED ended the whole task, so its code after the open step {left_open!r} will not run. "

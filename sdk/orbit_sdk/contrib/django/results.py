@@ -193,6 +193,8 @@ def read_state(result: Any, row: Task) -> None:
     )
     if row.superseded_by:
         result.metadata.update(superseded_by=row.superseded_by)
+    if row.replayed_as:
+        result.metadata.update(replayed_as=row.replayed_as)
     result._set(
         status=STATUS[row.state],
         finished_at=row.finished_at and project_time(row.finished_at),

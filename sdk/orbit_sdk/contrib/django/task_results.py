@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 
+from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.contrib.django.compat import TaskResult
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.destinations import destination_of
@@ -25,6 +26,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):
     `metadata["orbit_state"]` is PENDING until the task reaches Orbit, and then its Orbit state. If Orbit rejects the
     task, it is REFUSED and `metadata["refusal"]` holds the reason. `metadata["task_id"]` is the Orbit task ID.
     If a newer call of a debounced task replaced this one, `metadata["superseded_by"]` is an ID for `get_result`.
+    So is `metadata["replayed_as"]`, if the task was replayed.
     """
 
     metadata: dict[str, Any] = field(default_factory=dict)
@@ -55,6 +57,10 @@ class OrbitTaskResult(Controls, _DeferrableResult):
         self.task.get_backend().wait_for(self.id, timeout)
         self.refresh()
         return self
+
+    async def wait_async(self, timeout: float | None = None) -> Any:  # noqa: ASYNC109 (as in `wait`)
+        """The async form of `wait`. It polls at least once a second, and occupies no thread between polls."""
+        return await poll_task(self.id, lambda: self._in_thread(lambda: self.wait(0)), timeout)
 
     def _control(self) -> Control:
         backend = self.task.get_backend()

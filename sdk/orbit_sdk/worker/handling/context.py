@@ -190,6 +190,9 @@ class Context:
         ids = {"task_id": self.task.task_id, "attempt_id": self.attempt_id, **result_id_field(self.task.payload)}
         return ContextLog(self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler})
 
+    def _warn(self, message: str) -> None:
+        self.log.warning("%s", message)
+
     # -- Steps
 
     def step(
@@ -210,6 +213,8 @@ class Context:
         Use `once=True` for work that must not run twice, such as charging a card. The start is recorded first. If the
         worker is then lost or the function raises, the task is UNKNOWN until an operator reconciles it. `refused` lists
         exceptions that mean the step had no effect: they propagate, and the step can be retried.
+
+        An exception is never recorded. To branch on a failure, catch it inside `function` and return a value.
 
         Raises DuplicateStep if this attempt has already used `name`.
         """

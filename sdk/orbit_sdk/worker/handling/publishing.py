@@ -47,12 +47,16 @@ class ChildOutcome:
 
 
 class NoRoom(Exception):
-    """A queue or the application has reached `max_unfinished`. `accepted` has the ids of the other items, by index."""
+    """A queue or the application has reached `max_unfinished`. `accepted` has the ids of the other items, by index.
 
-    def __init__(self, refusal: OrbitError, accepted: dict[int, str]) -> None:
+    `queue_id` is the full queue, or None if the application is full.
+    """
+
+    def __init__(self, refusal: OrbitError, accepted: dict[int, str], queue_id: str | None) -> None:
         super().__init__(str(refusal))
         self.refusal = refusal
         self.accepted = accepted
+        self.queue_id = queue_id
 
 
 class ChildPublisher:
@@ -104,9 +108,11 @@ class ChildPublisher:
                 for index, task_id in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
                     task_ids[first + index] = task_id
         except (ApiError, BatchItemError) as error:
-            if error.code in _FULL:
-                raise NoRoom(error, task_ids) from error
-            raise
+            if error.code not in _FULL:
+                raise
+            refused = next(item.task for index, item in enumerate(items) if index not in task_ids)
+            queue_id = self.client.credentials.queue_id(refused.queue) if error.code == "QUEUE_FULL" else None
+            raise NoRoom(error, task_ids, queue_id) from error
         return list(task_ids.values())
 
     def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[tuple[int, str]]:

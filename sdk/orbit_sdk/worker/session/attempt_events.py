@@ -3,6 +3,7 @@
 import json
 from typing import Any, NamedTuple
 
+from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.models.waits import describe_wait
 from orbit_sdk.worker.session.attempts import Attempt
 
@@ -28,7 +29,9 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
     if report is not None and report.wait is not None and runs_again:
         wait = json.loads(report.wait)
         signals, children = wait.get("signals", ()), wait.get("children", False)
-        fields["waits_for"] = describe_wait(signals, children=children, until=wait.get("until"))
+        # The reported time has a UTC offset that encodes the kind of wait.
+        until = format_instant(parse_instant(wait["until"])) if "until" in wait else None
+        fields["waits_for"] = describe_wait(signals, children=children, until=until)
     return Event("task_ended", fields)
 
 

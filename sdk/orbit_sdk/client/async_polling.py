@@ -1,0 +1,42 @@
+"""Waits for a task in a coroutine, with a blocking check that runs in a thread only for as long as one request."""
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from orbit_sdk.client.repeating import INTERRUPTION_SECONDS_MAX, OVERRUN_SECONDS_MAX, Repetition, jittered
+from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout
+
+T = TypeVar("T")
+
+
+async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: float | None) -> T:
+    """Repeat `check` at least once a second while it raises WaitTimeout, and return its result."""
+    deadline = math.inf if seconds is None else time.monotonic() + seconds
+    outage: Repetition | None = None
+    polls = 0
+    while True:
+        try:
+            return await _check_in_time(task_id, check, None if seconds is None else deadline - time.monotonic())
+        except WaitTimeout as error:
+            if seconds is not None and time.monotonic() >= deadline:
+                raise error._after(seconds) from None
+            outage, polls = None, polls + 1
+            pause = jittered(polls, first=0.02, longest=1.0)
+        except OrbitError as error:
+            outage = outage or Repetition(INTERRUPTION_SECONDS_MAX if seconds is None else deadline - time.monotonic())
+            pause = outage.delay_after(error)
+        await asyncio.sleep(min(pause, deadline - time.monotonic()))
+
+
+async def _check_in_time(task_id: str, check: Callable[[], Awaitable[T]], seconds_left: float | None) -> T:
+    limit = asyncio.timeout(None if seconds_left is None else max(seconds_left, OVERRUN_SECONDS_MAX))
+    try:
+        async with limit:
+            return await check()
+    except TimeoutError:
+        if limit.expired():
+            raise ConnectionLost(f"no response about task {task_id} before the timeout") from None
+        raise

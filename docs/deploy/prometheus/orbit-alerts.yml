@@ -125,8 +125,9 @@ groups:
           summary: 'Thread pool {{ $labels.pool }} on {{ $labels.instance }} is saturated'
           description: 'All threads are busy. At a value of 2, requests are rejected.'
           runbook: docs/production/runbook.md#orbitpoolsaturated
+      # The window is shorter than `for`, so that a database failover cannot fire this alert after it has ended.
       - alert: OrbitMaintenanceFails
-        expr: 'sum by (loop) (increase(orbit_maintenance_errors_total[10m])) > 3'
+        expr: 'sum by (loop) (increase(orbit_maintenance_errors_total[3m])) > 0'
         for: 5m
         labels: {severity: page}
         annotations:

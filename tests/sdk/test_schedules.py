@@ -4,6 +4,7 @@ import json
 import logging
 import threading
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -134,3 +135,13 @@ def test_a_failed_sync_is_retried_and_logged_once_if_there_are_schedules(
     assert [body["stopping"] for body in transport.bodies] == [False, False, False, True]
     assert [record.levelname for record in caplog.records] == (["ERROR", "INFO"] if has_schedules else [])
     assert (explanation in caplog.text) == has_schedules
+
+
+def test_a_removed_schedule_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    sync = schedules.ScheduleSync(Credentials("http://orbit.invalid", "token"), "shop", list)
+
+    sync._log_result(SimpleNamespace(created=[], updated=[], removed=["purge"], conflicts=[], in_effect=True))
+
+    assert [(record.levelname, "purge was removed" in record.message) for record in caplog.records] == [
+        ("WARNING", True)
+    ]

@@ -93,7 +93,8 @@ class Session:
         except Exception as error:
             telemetry.failed(kind, error)
             if telemetry.is_busy(error):
-                answer = server_messages.error(code="UNAVAILABLE", message="retry the same message", re=message.seq)
+                reason = "the node is busy or cannot reach its database; the message can be sent again"
+                answer = server_messages.error(code="UNAVAILABLE", message=reason, re=message.seq)
             else:
                 answer = server_messages.error(code="INTERNAL", message="internal server error", re=message.seq)
         await self._connection.send(answer)

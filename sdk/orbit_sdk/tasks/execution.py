@@ -110,7 +110,15 @@ def _load(item: object, setting: str) -> Middleware:
         raise ConfigError(f"{setting}: {item!r} cannot be imported: {error}") from error
     if (fault := _fault_of(factory)) is not None:
         raise ConfigError(f"{setting}: {item!r} {fault}")
-    middleware: Middleware = factory if _takes_context(factory) else lambda context: factory()
+    takes_context = _takes_context(factory)
+
+    def middleware(context: Any) -> Any:
+        manager = factory(context) if takes_context else factory()
+        if not (hasattr(manager, "__enter__") and hasattr(manager, "__exit__")):  # Only a call can show this.
+            advice = "decorate a generator function with @contextmanager"
+            raise ConfigError(f"{setting}: {item!r} returned {type(manager).__name__}, not a context manager: {advice}")
+        return manager
+
     return middleware
 
 

@@ -108,14 +108,17 @@ class ScheduleSync:
             _log.debug("Orbit will notice within a minute that this worker has stopped: %s", error)
 
     def _log_result(self, result: PlanSync) -> None:
-        for change, names in (("created", result.created), ("updated", result.updated), ("removed", result.removed)):
+        for change, names in (("created", result.created), ("updated", result.updated)):
             for name in names:
                 _log.info("The schedule of %s was %s.", name, change)
+        for name in result.removed:  # This may be unintended: the task's module may no longer be imported.
+            _log.warning("The schedule of %s was removed, because this worker's code does not declare it.", name)
         if result.conflicts:
             taken = ", ".join(result.conflicts)
-            self._report(logging.ERROR, f"are incomplete: plans that were made in another way have the names {taken}")
+            advice = "`orbit plan show NAME` prints a plan's source. If you renamed the source, restore its name"
+            self._report(logging.ERROR, f"are incomplete: plans of another owner have the names {taken}. {advice}")
         elif not result.in_effect and self._schedules:
-            self._report(logging.WARNING, "are not in effect while workers with newer schedules are running")
+            self._report(logging.WARNING, "take effect once the workers with newer schedules have stopped")
         elif self._problem is not None:
             self._problem = None
             _log.info("The schedules of %s are in sync.", self._source)

@@ -25,7 +25,7 @@ from tasks_app.states import AttemptState, EventType, RetryPriority, TaskState
 
 _ERROR_MESSAGES = {
     WORKER_LOST: "the worker was lost and the task has no retries left",
-    ATTEMPT_TIMEOUT: "the attempt took longer than attempt_timeout_ms",
+    ATTEMPT_TIMEOUT: "the attempt took longer than its timeout (attempt_timeout_ms)",
     STEP_UNKNOWN: "a step was started, but its outcome is unknown",
 }
 _RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"

@@ -54,7 +54,7 @@ def test_the_order_of_keys_is_no_conflict_and_the_first_order_is_sent(orbit: InM
 def test_numbers_and_lists_are_compared_as_written(enqueue: Enqueue, other: list[Any]) -> None:
     enqueue(a=1, b=[1, 2])
 
-    with pytest.raises(outbox.OutboxConflict):
+    with pytest.raises(outbox.OutboxConflict, match=r"different content: payload$"):
         enqueue(b=other, a=1)
 
 

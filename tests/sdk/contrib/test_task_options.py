@@ -381,3 +381,16 @@ def test_check_reports_an_on_settled_task_that_cannot_take_the_arguments(followe
     task(on_settled=task(takes_context=follower is with_context)(follower))(ship)
 
     assert [problem in message for message in messages("orbit_sdk.W014")] == ([] if problem is None else [True])
+
+
+def test_a_priority_that_is_no_number_is_named():
+    with pytest.raises(InvalidTaskError, match="priority must be a whole number from -100 to 100, not 'high'"):
+        task(priority="high")(purge)
+
+
+def test_middleware_that_returns_no_context_manager_is_named(orbit):
+    with configured(MIDDLEWARE=[f"{__name__}.ship"]):
+        result = task(purge).enqueue()
+        orbit.run_pending()
+
+        assert "MIDDLEWARE[0]" in orbit.get_task(result.id).error.message

@@ -38,7 +38,7 @@ def _show(plan: Plan) -> None:
     lines = {
         "plan": plan.plan_id,
         "name": plan.name,
-        "version": f"{plan.active_version} of {plan.versions}",
+        "version": f"{plan.active_version} of {plan.versions} is active",
         "schedule": f"every {schedule['interval_ms']} ms" if is_interval else " ".join(map(str, schedule.values())),
         "paused": ("yes" if plan.paused else "no") + (f" ({plan.note})" if plan.note else ""),
         "revision": plan.revision,

@@ -22,7 +22,7 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox_content import is_same_content
+from orbit_sdk.contrib.django.outbox_content import different_members, is_same_content
 from orbit_sdk.contrib.django.outbox_keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, place_of_fault
@@ -122,8 +122,8 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
     """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
     if stored.destination != entry.destination:
         raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
-    if not is_same_content(stored.request, entry.request, stored.destination):
-        conflict = OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content")
+    if different := ", ".join(different_members(stored.request, entry.request, stored.destination)):
+        conflict = OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content: {different}")
         conflict.entry = stored
         raise conflict
 

@@ -7,23 +7,32 @@ from orbit_sdk.contrib.django.destinations import policy_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Literal, Numbers, canonical, decode
 from orbit_sdk.states import Policy, RetryMode
 
+_WHOLE_REQUEST = "request"
+
 
 def is_same_content(stored: str, request: str, destination: str) -> bool:
     """The order of an object's members does not matter, numbers count as written, and an omitted option is its default.
 
     Defaults are filled in here and not when an entry is written, because earlier releases store requests as given.
     """
+    return not different_members(stored, request, destination)
+
+
+def different_members(stored: str, request: str, destination: str) -> list[str]:
+    """The names of the members that keep two requests from having the same content."""
     if stored == request:
-        return True
+        return []
     try:
         both = [decode(text, numbers=Numbers.LITERAL) for text in (stored, request)]
         if not all(isinstance(members, dict) for members in both):
-            return False
+            return [_WHOLE_REQUEST]
         policy = policy_of(destination)
-        first, second = (canonical(_with_defaults(members, policy)) for members in both)
+        first, second = (
+            {name: canonical(value) for name, value in _with_defaults(members, policy).items()} for members in both
+        )
     except InvalidJson:  # A damaged entry equals no valid request.
-        return False
-    return first == second
+        return [_WHOLE_REQUEST]
+    return sorted(name for name in first.keys() | second.keys() if first.get(name) != second.get(name))
 
 
 def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
+from numbers import Number
 from typing import Any, Self
 
 from asgiref.sync import sync_to_async
@@ -69,6 +70,8 @@ class OrbitTask(_DeferrableTask):
     def __post_init__(self) -> None:
         with as_invalid_task(self):
             options = own_options(self)
+            if not isinstance(self.priority, Number):  # Django's own check would fail with a TypeError.
+                raise ConfigError(f"priority must be a whole number from -100 to 100, not {self.priority!r}")
         # Tuples keep the task hashable.
         object.__setattr__(self, "retry_on", options.retry_on)
         object.__setattr__(self, "aliases", options.aliases)

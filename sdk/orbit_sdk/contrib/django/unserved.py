@@ -34,7 +34,8 @@ TASKS_PER_CHECK = 1000  # A longer backlog is read over several checks.
 SAMPLES_PER_KIND = 3  # A task of another client must not hide one of the project with the same handler and queue.
 _ADVICE = (
     "If it is a task of this project, import its module in the `tasks` module of an installed app, list its queue in "
-    "QUEUES of TASKS (for an App, in Config.queues), and restart the worker. Otherwise, start a worker for it."
+    "QUEUES of TASKS (for an App, in Config.queues), and restart the worker. If it was renamed, add its old name to "
+    "its aliases. Otherwise, start a worker for it."
 )
 _REMOVAL = (
     "If the task was deleted from the code, list its remaining runs with `orbit task list --state ready --handler "

@@ -9,6 +9,7 @@ from django.contrib import admin
 from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.text import capfirst
+from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.columns import clipped
 
@@ -24,6 +25,7 @@ _TYPES: Final = {
     "webhook": ("tasks_app.Webhook", "name"),
     "worker_session": ("workers_app.WorkerSession", "worker_name"),
 }
+_OTHER_TYPES: Final = {"database": _("Database"), "operator": _("Operator")}
 
 Reference = tuple[str, str]  # object type, ID
 
@@ -48,5 +50,5 @@ def links(request: HttpRequest, references: Iterable[Reference]) -> dict[Referen
 
 def type_label(object_type: str) -> str:
     if object_type not in _TYPES:
-        return capfirst(object_type)
+        return str(_OTHER_TYPES.get(object_type, capfirst(object_type)))
     return str(capfirst(apps.get_model(_TYPES[object_type][0])._meta.verbose_name))

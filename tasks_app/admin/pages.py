@@ -96,6 +96,10 @@ class NodeAdmin(OrbitModelAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[models.Node]:
         return filters.looked_at(super().get_queryset(request))
 
+    def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
+        """The stored state of a node that has crashed is out of date, so its page shows the status instead."""
+        return ["status" if name == "state" else name for name in super().get_fields(request, obj)]
+
     @admin.display(description=_("Status"))
     def status(self, node: Any) -> str:
         """A node that has crashed cannot update its state, so an overdue heartbeat overrides it."""

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from django.urls import reverse
 
-from tasks_app.models import OperatorTenant
+from tasks_app.models import Node, OperatorTenant
 from tests.admin.world import World, detail, text
 from tests.tasks_app.factories import make_tenant, now
 from workers_app import admin as workers_admin
@@ -86,3 +86,8 @@ def test_the_status_tells_connected_draining_unresponsive_and_disconnected_apart
     }
     for status, session in sessions.items():
         assert f">{status}</span>" in viewer.get(detail(session)).context["status"]
+
+
+def test_the_page_of_a_crashed_node_says_that_it_is_unresponsive(administrator):
+    node = Node.objects.create(node_id="gone", incarnation="a" * 32, state="SERVING", started_at=1, heartbeat_at=1)
+    assert ">Unresponsive</span>" in administrator.get(detail(node)).content.decode()

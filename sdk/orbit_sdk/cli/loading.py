@@ -13,6 +13,8 @@ from typer import BadParameter
 from orbit_sdk.app import App, AppTask
 from orbit_sdk.worker.worker import Worker
 
+_SETTINGS = "DJANGO_SETTINGS_MODULE"
+
 
 def load_worker_target(spec: str) -> App | Worker:
     """`module:attribute` (`module` alone: its `app`, else its `worker`)."""
@@ -37,6 +39,8 @@ def load_task(spec: str) -> AppTask[Any, Any]:
         tasks = sorted(name for name, value in vars(module).items() if isinstance(value, AppTask))
         known = f"; its tasks: {', '.join(tasks)}" if tasks else ""
         raise BadParameter(f"there is no {attribute!r} in {module_name}{known}")
+    if hasattr(found, "enqueue"):
+        raise BadParameter(f"{spec} is a Django task, not an App task: call its enqueue() in `manage.py shell`")
     if not isinstance(found, AppTask):
         raise BadParameter(f"{spec} is not a task: decorate the function with @app.task(…)")
     return found
@@ -48,8 +52,8 @@ def _import(name: str) -> Any:
     here = str(Path.cwd())
     if here not in sys.path:
         sys.path.insert(0, here)
-    if "DJANGO_SETTINGS_MODULE" in os.environ and importlib.util.find_spec("django") is not None:
-        os.environ["DJANGO_SETTINGS_MODULE"] = os.environ["DJANGO_SETTINGS_MODULE"].strip()  # CRLF in an `.env` file
+    if _SETTINGS in os.environ and importlib.util.find_spec("django") is not None:
+        os.environ[_SETTINGS] = os.environ[_SETTINGS].strip()  # CRLF in an `.env` file
         importlib.import_module("django").setup()  # else no module of the project that has models can be imported
     try:
         return importlib.import_module(name)
@@ -58,6 +62,11 @@ def _import(name: str) -> Any:
             raise BadParameter(f"{name!r} is not a module name: leave out .py") from None
         if error.name and (name == error.name or name.startswith(error.name + ".")):
             raise BadParameter(f"there is no module {error.name!r} in {here} or on the path") from None
+        raise
+    except Exception as error:
+        # The SDK does not import Django here, because it may not be installed.
+        if type(error).__name__ in ("ImproperlyConfigured", "AppRegistryNotReady") and _SETTINGS not in os.environ:
+            raise BadParameter(f"{name} is part of a Django project: set {_SETTINGS}") from None
         raise
 
 

@@ -4,12 +4,15 @@ These requests only add to a command's result. If one fails, the command prints 
 """
 
 import shlex
+from collections.abc import Callable, Iterable
+from typing import TypeVar
 
 from orbit_sdk.cli.session import session
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import EventType, TaskState
 
+T = TypeVar("T")
 _CANCELLATIONS = (EventType.CANCEL_REQUESTED, EventType.CANCELED)
 
 
@@ -17,11 +20,7 @@ def open_step(task: Task) -> str | None:
     """The name of the step that started and has no result, if there is one and the credential may read it."""
     if task.contents_hidden:
         return None
-    try:
-        steps = session.client.task_steps(task.task_id)
-    except OrbitError as error:
-        session.warn(f"could not check for an open step: {error}")
-        return None
+    steps = _read("an open step", lambda: session.client.task_steps(task.task_id))
     return next((step.name for step in steps if step.state == "OPEN"), None)
 
 
@@ -35,11 +34,7 @@ def lost_worker(task: Task) -> str | None:
     """Describes the loss of the worker, if that is how the task's last attempt ended."""
     if not task.losses:
         return None
-    try:
-        attempts = list(session.client.task_attempts(task.task_id, page_size=200))
-    except OrbitError as error:
-        session.warn(f"could not check for a lost worker: {error}")
-        return None
+    attempts = _read("a lost worker", lambda: session.client.task_attempts(task.task_id, page_size=200))
     if not attempts or attempts[-1].state != "LOST":
         return None
     last = attempts[-1]
@@ -54,10 +49,15 @@ def cancel_reason(task: Task) -> str | None:
     is_canceled = task.state is TaskState.CANCELED or task.cancel_requested
     if not is_canceled or task.contents_hidden:
         return None
-    try:
-        events = list(session.client.task_events(task.task_id, page_size=200))
-    except OrbitError as error:
-        session.warn(f"could not check for a cancel reason: {error}")
-        return None
+    events = _read("a cancel reason", lambda: session.client.task_events(task.task_id, page_size=200))
     cancellations = (event.data or {} for event in events if event.type in _CANCELLATIONS)
     return next((data["reason"] for data in cancellations if "reason" in data), None)
+
+
+def _read(purpose: str, request: Callable[[], Iterable[T]]) -> list[T]:
+    """Returns the items, or prints a warning and returns none."""
+    try:
+        return list(request())
+    except OrbitError as error:
+        session.warn(f"could not check for {purpose}: {error}")
+        return []

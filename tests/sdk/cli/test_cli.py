@@ -375,6 +375,23 @@ def test_env_prints_exports_and_never_the_token(api: FakeApi, orbit: Orbit, tmp_
     assert exports == f"export ORBIT_URL={api.url}\nexport ORBIT_CREDENTIALS_FILE={tmp_path}/credentials.json\n"
 
 
+@pytest.mark.parametrize(
+    ("program", "advice"),
+    [
+        ("from django.core.exceptions import AppRegistryNotReady\nraise AppRegistryNotReady", "DJANGO_SETTINGS_MODULE"),
+        ("class send:\n    enqueue = print", "is a Django task"),
+    ],
+)
+def test_call_explains_a_django_task(orbit: Orbit, monkeypatch: pytest.MonkeyPatch, program: str, advice: str) -> None:
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    module = f"django_tasks_{len(program)}"
+    write(f"{module}.py", program)
+
+    done = orbit(f"call {module}.send --key k")
+
+    assert done.code == 2 and advice in done.err
+
+
 def test_doctor_says_what_to_do(api: FakeApi, orbit: Orbit, tmp_path: Path) -> None:
     (tmp_path / "credentials.json").chmod(0o644)
     api.success({"status": "ok"})

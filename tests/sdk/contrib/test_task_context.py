@@ -1,11 +1,13 @@
 """The context of a Django task, on the in-memory Orbit and under Django's ImmediateBackend."""
 
+import re
 from contextlib import contextmanager
 from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
 from django.contrib.auth.models import Group
+from django.db import transaction
 from django.test import override_settings
 
 from orbit_sdk import App, Config, ConfigError, FailedPrecondition, Retry, SubmitTask, Unknown
@@ -307,3 +309,20 @@ def test_an_app_task_is_followed_by_its_on_settled_task(memory):
     memory.orbit.run_pending(shop)
 
     assert seen == ["FAILED"]
+
+
+def mixes_steps_and_transactions(context):
+    context.step("right", transaction.atomic(charge), 1)
+    with transaction.atomic():
+        context.step("wrong", charge, 2)
+        context.sleep("pause", 0)
+
+
+def test_a_step_or_a_wait_inside_a_transaction_logs_a_warning(either, caplog):
+    result = either.run(task(takes_context=True, steps=True)(mixes_steps_and_transactions).enqueue())
+
+    assert result.status == "SUCCESSFUL"
+    assert re.findall(r"(The step '\w+'|sleep\(\)) is inside transaction", caplog.text) == [
+        "The step 'wrong'",
+        "sleep()",
+    ]

@@ -7,9 +7,16 @@ from functools import partial
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
+from django.db import connections
 
 from orbit_sdk.contrib.django.compat import TaskContext
 from orbit_sdk.worker.handling.context import Context
+
+_WAITS = ("sleep", "wait_for", "gather")
+_IN_TRANSACTION = (
+    "%s is inside transaction.atomic(). A wait rolls that block back, and a rollback does not undo a recorded step. "
+    "Open the transaction inside the step's function instead."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,10 +24,13 @@ class OrbitTaskContext(TaskContext):
     """Django's `TaskContext`, with every public attribute of the worker's `Context`, such as `progress` and `step`."""
 
     _context: Context = field(repr=False)
+    _outer_blocks: int = field(default=0, repr=False)  # the atomic blocks around the task, such as those of a test
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
+        if name in _WAITS:
+            self._warn_if_in_transaction(f"{name}()")
         return getattr(self._context, name)
 
     def __dir__(self) -> list[str]:
@@ -28,9 +38,18 @@ class OrbitTaskContext(TaskContext):
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """See `Context.step`. In an async task, a plain function runs outside the event loop, so it can use the ORM."""
+        self._warn_if_in_transaction(f"The step {name!r}")
         if self._context._require_steps().in_coroutine and not iscoroutinefunction(function):
             function = partial(_call_in_thread, function)
         return self._context.step(name, function, *args, **kwargs)
+
+    def _warn_if_in_transaction(self, what: str) -> None:
+        if self._context._steps is not None and open_atomic_blocks() > self._outer_blocks:
+            self._context.log.warning(_IN_TRANSACTION, what)
+
+
+def open_atomic_blocks() -> int:
+    return sum(len(connection.atomic_blocks) for connection in connections.all(initialized_only=True))
 
 
 async def _call_in_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -17,7 +17,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from orbit_sdk.contrib.django import children, compat, signals  # noqa: F401 (`children` registers itself)
 from orbit_sdk.contrib.django.compat import TaskResultStatus, task_backends
-from orbit_sdk.contrib.django.context import OrbitTaskContext
+from orbit_sdk.contrib.django.context import OrbitTaskContext, open_atomic_blocks
 from orbit_sdk.contrib.django.options import InvalidSetting, options_of
 from orbit_sdk.contrib.django.payloads import EXPECTED, VERSION, known_task, read_payload
 from orbit_sdk.contrib.django.results import class_path, running_result
@@ -125,7 +125,8 @@ def _copy_json(value: Any) -> Any:
 
 
 def _call(task: Any, options: TaskOptions, middleware: list[Middleware], result: Any, ctx: Context) -> Any:
-    context = OrbitTaskContext(task_result=result, _context=ctx)
+    outer_blocks = open_atomic_blocks() if options.steps else 0
+    context = OrbitTaskContext(task_result=result, _context=ctx, _outer_blocks=outer_blocks)
     if not options.steps:
         ctx._steps = None  # The in-memory Orbit offers steps to every handler, which would hide a missing option.
     with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):

@@ -15,7 +15,7 @@ from django.db.models import F
 from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.attempts import release_in
+from tasks_app.domain.tasks.attempts import release_and_flush
 from tasks_app.domain.tasks.registry import handler_refs
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tenants.credentials import Principal, principal_again
@@ -196,7 +196,7 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[He
             first = ids.id_floor(from_datetime(resumed.connected_at))
             returning = [held for held in unstarted if held.attempt_id >= first]
         if returning:
-            release_in(tx, returning)
+            release_and_flush(tx, returning)
         return closed == 1
 
     return run_transaction(run, on_unknown=lambda: run_transaction(run))

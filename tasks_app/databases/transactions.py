@@ -251,15 +251,15 @@ def run_idempotent_transaction(fn: Callable[[Tx], T]) -> T:
     return run_transaction(fn, on_unknown=lambda: run_transaction(fn))
 
 
-def run_verified_transaction(fn: Callable[[Tx], T], *, verify: Callable[[T], T]) -> T:
-    """Like `run_transaction`. After an unknown commit, `verify` gets the result of `fn` and returns the true one."""
+def run_verified_transaction(fn: Callable[[Tx], T], *, on_unknown_commit: Callable[[T], T]) -> T:
+    """Like `run_transaction`. `on_unknown_commit` gets the result of `fn`, and returns what was committed of it."""
     results: list[T] = []
 
     def run(tx: Tx) -> T:
         results.append(fn(tx))
         return results[-1]
 
-    return run_transaction(run, on_unknown=lambda: verify(results[-1]))
+    return run_transaction(run, on_unknown=lambda: on_unknown_commit(results[-1]))
 
 
 def _resolve(on_unknown: Callable[[], T] | None, cause: Exception) -> T:

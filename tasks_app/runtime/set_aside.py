@@ -44,7 +44,7 @@ class SetAside(Generic[T]):
     def failed(self, one: T, error: BaseException, **names: Any) -> None:
         """Logs the failure; after the first one the next try may come at once. Raises `error` if this row is not its
         cause: the database is unreachable, or everything fails."""
-        if not is_row_error(error) or len(self._failures) >= KEPT_MAX:
+        if not may_be_caused_by_a_row(error) or len(self._failures) >= KEPT_MAX:
             raise error
         count = self._failures.get(one, (0, 0.0))[0] + 1
         pause = min(PAUSE_SECONDS_MAX, 2.0**count - 2)
@@ -67,8 +67,8 @@ def is_lock_error(error: BaseException) -> bool:
     return isinstance(error, Error) and error_code(error) in ROLLED_BACK_CODES
 
 
-def is_row_error(error: BaseException) -> bool:
-    """Whether the error is specific to this row, so that other rows may succeed."""
+def may_be_caused_by_a_row(error: BaseException) -> bool:
+    """Whether the error can be specific to one row, so that other rows may succeed."""
     if isinstance(error, Error):
         return is_lock_error(error) or isinstance(error, IntegrityError | DataError)
     return isinstance(error, Exception) and not isinstance(error, CommitOutcomeUnknown)

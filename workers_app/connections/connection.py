@@ -120,9 +120,10 @@ class WorkerConnection:
     async def _hello(self, hello: client_messages.Hello) -> None:
         """Opens or resumes the session in the database, and answers with `welcome`. Raises ProtocolError."""
         node, principal = self._node, self.principal
-        self._hello_wait.hello_received()
+        self._hello_wait.require_first_hello()
         hello.check_policy(principal.policy)
         try:
+            # This runs in a database thread. `key` gives each application its fair share of those threads.
             opened = await node.commit_queues.pool.run(
                 lambda: sessions.open_session(principal, hello, node_id=node.node_id, connection_id=self.connection_id),
                 key=principal.application_id,
@@ -141,11 +142,11 @@ class WorkerConnection:
             opened.session_id, hello.worker_name, resumed=opened.resumed, held=len(session.held), address=self._address
         )
         await self.send(handshake.welcome(principal, hello, opened, node_id=node.node_id))
-        session.repeat_cancel_requests(opened.held)
+        session.repeat_cancel_requests(opened.held)  # The worker may have missed them while it was disconnected.
         if self.has_started_closing:  # `end` may have run during the awaits above.
             session.offers.stop()
         elif node.is_draining:
-            session.drains.for_shutdown()
+            session.drain_for_shutdown()
         else:
             await session.offers.start()
 

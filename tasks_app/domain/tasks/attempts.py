@@ -17,13 +17,10 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.fairness.backlogs import KeyLimit
 from tasks_app.domain.tasks import attempt_finish, attempt_release, attempt_renewal, attempt_start
-from tasks_app.domain.tasks.attempt_finish import expire_lease
 from tasks_app.domain.tasks.rows import LockedTasks
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.models import Attempt
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Held, RenewItem, Result, StartItem
-
-__all__ = ["expire_lease", "finish", "finish_in", "locate", "release", "release_in", "renew", "start"]
 
 _START_TRIES_MAX = 8  # transactions per start, if it keeps losing the race for a start budget
 
@@ -38,11 +35,12 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
 
 
 def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Result]:
+    """A rate limit allows a *budget* of starts. Without `may_spend_budgets`, every such budget counts as used up."""
     for _ in range(_START_TRIES_MAX):
         try:
             return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, may_spend_budgets=True))
         except (attempt_start.BudgetConflict, KeyLimit):
-            continue  # Another transaction spent the start budget between our read and our update.
+            continue  # Since our read, another transaction has spent a budget, or paused or filled a fairness key.
     # Stop competing for the budgets: tasks with a start rate are answered LIMITED, and the others start.
     return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, may_spend_budgets=False))
 
@@ -76,8 +74,8 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
 def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
     """Records the outcomes of attempts. Answers COMMITTED, ALREADY for a repeated report, or LOST for a late one.
 
-    An item's `next` is a reserved task that takes over the worker's slot. It starts in the same transaction if the
-    attempt has ended. If the result then has no `next`, the caller must `start` that task separately.
+    An item can name a *successor*: a reserved task that takes over the worker's slot. It starts in the same transaction
+    if the attempt has ended. If the result then has no `next`, the caller must `start` the successor separately.
     """
     if not items:
         return []
@@ -97,31 +95,41 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
 def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
     """Like `finish`, in the caller's transaction. The caller flushes the ledger."""
     task_ids = {item.held.task_id for item in items}
-    next_by_index = {index: item.next_start for index, item in enumerate(items) if item.next_start is not None}
-    if not next_by_index:
+    successors = [item.next_start for item in items if item.next_start is not None]
+    if not successors:
         return attempt_finish.finish_all(ledger, LockedTasks(ledger.tx, task_ids, wait=wait), items)
 
-    # A task with a start rate needs a separate `start`.
+    # One statement locks the successors and the finishing tasks. A successor with a rate limit needs its own `start`.
     batch = attempt_start.lock_and_authorize(
-        ledger.tx, list(next_by_index.values()), wait=wait, may_spend_budgets=False, also_lock=task_ids
+        ledger.tx, successors, wait=wait, may_spend_budgets=False, also_lock=task_ids
     )
     results = attempt_finish.finish_all(ledger, batch.tasks, items)
-    with_slot = {index: item for index, item in next_by_index.items() if results[index].answer in FREES_SLOT}
-    started = attempt_start.start_after_finishes(ledger, batch, list(with_slot.values()))
-    for index, result in zip(with_slot, started, strict=True):
-        results[index] = replace(results[index], next=result)
-    return results
+    return _start_successors(ledger, batch, items, results)
+
+
+def _start_successors(
+    ledger: Ledger, batch: attempt_start.StartBatch, items: Sequence[FinishItem], results: Sequence[Result]
+) -> list[Result]:
+    """Starts the successor of each attempt that has ended. Returns `results`, with that start's result as `next`."""
+    successors = [
+        item.next_start if result.answer in FREES_SLOT else None for item, result in zip(items, results, strict=True)
+    ]
+    starts = iter(attempt_start.start_after_finishes(ledger, batch, [one for one in successors if one is not None]))
+    return [
+        result if successor is None else replace(result, next=next(starts))
+        for result, successor in zip(results, successors, strict=True)
+    ]
 
 
 def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:
     """Requeues tasks that a worker holds but has not run. They keep their position, and no attempt is counted."""
     if not items:
         return []
-    return run_idempotent_transaction(lambda tx: release_in(tx, items, wait=wait))
+    return run_idempotent_transaction(lambda tx: release_and_flush(tx, items, wait=wait))
 
 
-def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Result]:
-    """Like `release`, in the caller's transaction. It writes its changes itself."""
+def release_and_flush(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Result]:
+    """Like `release`, in the caller's transaction."""
     tasks = LockedTasks(tx, {item.task_id for item in items}, wait=wait)
     ledger = Ledger(tx)
     results = [attempt_release.release_one(ledger, tasks, item) for item in items]
@@ -131,7 +139,7 @@ def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Resu
 
 
 def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
-    """Maps the ids of started attempts within the scope to task ids, for a connection that does not hold them."""
+    """Maps the ids of started attempts within the scope to task ids, for a worker that has opened a new session."""
     started = with_ids(Attempt, attempt_ids)
     rows = started.values_list("attempt_id", "task_id", "task__namespace_id", "task__queue_id")
     return {

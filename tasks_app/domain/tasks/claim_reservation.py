@@ -36,7 +36,7 @@ class Reservation:
     def skipped_a_task(self) -> bool:
         return len(self.offers) < len(self.tried)
 
-    def add(self, chosen: Sequence[Candidate]) -> None:
+    def lock_and_assign(self, chosen: Sequence[Candidate]) -> None:
         """Assigns the tasks and subtracts them from the capacity. Skips one that is locked, expired or blocked."""
         self.tried.update(candidate.task_id for candidate in chosen)
         locked = lock_tasks(self._ledger.tx, self._request, chosen)

@@ -47,7 +47,7 @@ def _in_one_transaction(items: Sequence[FinishItem], request: ClaimRequest) -> t
         _, claimed = unconfirmed
         return attempts.finish(items, wait=False), claims.committed_part(claimed)
 
-    results, outcome = run_verified_transaction(run, verify=verify)
+    results, outcome = run_verified_transaction(run, on_unknown_commit=verify)
     crash_points.point("finish.committed")
     return results, outcome
 

@@ -64,6 +64,7 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
         for submission in _prefix_that_fits(submissions)
     ]
     try:
+        # This runs `_accept_in` in a transaction, and again after KeyTaken or another race.
         outcomes = submission_retries.run_until_decided(_accept_in, principal, candidates)
     except CommitOutcomeUnknown:
         return [errors.Unavailable() for _ in candidates]
@@ -74,10 +75,11 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
 def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
     """Runs the steps of one transaction: read, decide, write."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
-    decisions = admission.admit(tx, snapshot, candidates)  # This runs the `before_insert` hooks.
+    # This also runs the `before_insert` hooks, and adds the new debounced tasks to `snapshot.bursts`.
+    decisions = admission.admit(tx, snapshot, candidates)
 
-    # A concurrent request with the same key may have caused a refusal, for example by filling the queue. Retry, so that
-    # the submission gets that request's receipt.
+    # Reading an absent idempotency key locks nothing, so another request may have committed it since. If that request
+    # filled the queue, for example, our refusal is wrong: retry, so that the submission gets that request's receipt.
     if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
         raise KeyTaken
 
@@ -91,9 +93,10 @@ def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) ->
 
 
 def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTask]) -> None:
-    """Inserts the new tasks. A debounced one cancels the previous task of its burst, which has the same key."""
+    """Inserts the new tasks. A debounced task cancels the unstarted one with the same debounce key (its *burst*)."""
     principal, bursts = snapshot.principal, snapshot.bursts
     tasks = [new.task for new in new_tasks]
+    # The first use of a handler or a resource key raises Unregistered. It is then registered, and we start again.
     references = registry.references_for(principal.namespace_id, tasks, snapshot.resource_refs)
     stored = bursts.store(tx)
     if not stored:  # A concurrent request inserted the same debounce key.
@@ -102,7 +105,7 @@ def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTa
     if not bursts.replaced:  # The usual case only inserts, which is faster without a ledger.
         inserts.insert_tasks(tx, principal, new_tasks, references)
         return
-    # A ledger collects changes and writes them in lock order. With both in one, only their sum must fit the quotas.
+    # The inserts and the cancellations share one ledger (a batch of writes), so a replacement fits in a full queue.
     ledger = Ledger(tx)
     inserted = inserts.insert_with_ledger(ledger, principal, new_tasks, references)
     bursts.cancel_replaced(ledger, inserted, principal.actor)

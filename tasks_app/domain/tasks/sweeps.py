@@ -14,13 +14,13 @@ from functools import partial
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks import attempts
+from tasks_app.domain.tasks.attempt_finish import expire_lease
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweep_batches import BatchSelector, DueTask
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
-from tasks_app.runtime.set_aside import is_lock_error, is_row_error, short_lock_timeout
+from tasks_app.runtime.set_aside import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
 from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
 
 _selector = BatchSelector()  # remembers, from one sweep to the next, whose turn it is and what to skip
@@ -36,43 +36,14 @@ class Swept:
 
 
 def sweep_due(load: Load = UNLOADED) -> Swept:
-    """Processes one batch of tasks whose `wake_at` has passed."""
+    """Processes one batch of tasks whose `wake_at` has passed: the time at which their next transition is due."""
     due, more = _selector.next_batch(load)
     if due:
         crash_points.point("sweep.read")
     changed = sum(_sweep_isolating_failures(part) for part in _selector.split_off_earlier_failures(due))
     if not more:
-        _selector.forget_locked()  # The backlog is done, so the next sweep tries the locked rows again.
+        _selector.forget_locked_tasks()  # The backlog is done, so the next sweep tries the locked rows again.
     return Swept(len(due), changed, more)
-
-
-def _sweep_isolating_failures(due: Sequence[DueTask]) -> int:
-    """Sweeps these rows and returns how many changed. Raises only errors that no particular row caused."""
-    try:
-        with short_lock_timeout():
-            changed = run_transaction(partial(_sweep_in, due=due))
-    except Exception as error:
-        if not is_row_error(error):
-            raise
-        return _isolate_failure(due, error)
-    crash_points.point("sweep.committed")
-    _selector.record_success(due)
-    return changed
-
-
-def _isolate_failure(due: Sequence[DueTask], error: Exception) -> int:
-    """Sweeps the parts of a failed batch separately, or records the failure if its cause is already isolated."""
-    parts = _by_application(due)
-    if len(parts) == 1:
-        if is_lock_error(error):  # A locked counter or key blocks every row of the application.
-            _selector.record_locked_application(due[0].application_id, error)
-            return 0
-        if len(due) == 1:
-            _selector.record_failed_task(due[0], error)
-            return 0
-        middle = len(due) // 2
-        parts = [due[:middle], due[middle:]]
-    return sum(_sweep_isolating_failures(part) for part in parts)
 
 
 def _sweep_in(tx: Tx, due: Sequence[DueTask]) -> int:
@@ -95,16 +66,45 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         ledger.move(row, TaskState.READY)
     elif row.lane == Lane.YIELDED and row.visible_at is not None and row.visible_at <= now:
-        ledger.requeue_yielded(row)  # A worker released it to make room for a task of higher priority.
+        ledger.requeue_yielded(row)  # A READY task that was hidden for a while, to let higher priorities run.
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
         ledger.move(row, TaskState.READY)
     elif row.state is TaskState.RUNNING and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
-        attempts.expire_lease(ledger, row)
+        expire_lease(ledger, row)
     else:
         return False
     return True
+
+
+def _sweep_isolating_failures(due: Sequence[DueTask]) -> int:
+    """Sweeps these rows and returns how many changed. Raises only errors that no particular row caused."""
+    try:
+        with short_lock_timeout():
+            changed = run_transaction(partial(_sweep_in, due=due))
+    except Exception as error:
+        if not may_be_caused_by_a_row(error):
+            raise
+        return _isolate_failure(due, error)
+    crash_points.point("sweep.committed")
+    _selector.record_success(due)
+    return changed
+
+
+def _isolate_failure(due: Sequence[DueTask], error: Exception) -> int:
+    """Sweeps the parts of a failed batch separately, or records the failure if its cause is already isolated."""
+    applications = _by_application(due)
+    if len(applications) > 1:
+        return sum(_sweep_isolating_failures(part) for part in applications)
+    if is_lock_error(error):  # A locked counter or key blocks every row of the application.
+        _selector.record_locked_application(due[0].application_id, error)
+        return 0
+    if len(due) == 1:
+        _selector.record_failed_task(due[0], error)
+        return 0
+    middle = len(due) // 2
+    return _sweep_isolating_failures(due[:middle]) + _sweep_isolating_failures(due[middle:])
 
 
 def _by_application(due: Sequence[DueTask]) -> list[Sequence[DueTask]]:

@@ -94,7 +94,7 @@ class LocalAttempt:
     def _die_if(self, is_due: bool) -> None:
         self.has_died |= is_due
         if self.has_died:
-            raise Died
+            raise Died("the test simulates a crash of the worker here")
 
 
 def is_in_a_django_project() -> bool:

@@ -35,6 +35,15 @@ def test_succeeding_a_task_with_an_open_step_warns(api: FakeApi, orbit: Orbit) -
     assert "ended the whole task" in done.err and "'charge'" in done.err and "CONTINUE" in done.err
 
 
+def test_failing_a_task_with_an_open_step_warns_about_a_replay(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="FAILED")
+    api.page(PRICE, CHARGE)
+
+    done = orbit(SUCCEED.replace("SUCCEEDED", "FAILED"))
+
+    assert done.code == 0 and "a replay will run the step 'charge' again" in done.err
+
+
 def test_continuing_without_a_result_warns(api: FakeApi, orbit: Orbit) -> None:
     api.task(state="READY")
 

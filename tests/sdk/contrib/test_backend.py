@@ -127,6 +127,14 @@ async def test_waiting_in_a_coroutine_leaves_the_database_thread_free(orbit: InM
     assert waited is result and result.return_value == 3
 
 
+def test_the_return_value_of_a_canceled_task_says_why_there_is_none(orbit: InMemoryOrbit, tasks: Any) -> None:
+    result = tasks.add.enqueue(1, 2)
+    result.cancel()
+
+    with pytest.raises(ValueError, match="Task failed: it was canceled"):
+        _ = finished(orbit, result).return_value
+
+
 def test_a_replayed_result_leads_to_the_new_task(orbit: InMemoryOrbit, tasks: Any) -> None:
     result = tasks.add.enqueue(1, 2)
     orbit.become_unknown(result.id)

@@ -269,6 +269,8 @@ def reconcile(
     session.show(f"{task.task_id} {task.state}")
     if decision is Decision.CONTINUE and result is None:
         session.warn(f"without --result, the step {step!r} returns None to the task.")
+    if decision is Decision.FAILED and (left_open := task_history.open_step(task)):
+        session.warn(f"a replay will run the step {left_open!r} again. If it took effect, do not replay this task.")
     if decision is Decision.SUCCEEDED and (left_open := task_history.open_step(task)):
         session.warn(
             f"SUCCEEDED ended the whole task, so its code after the open step {left_open!r} will not run. "

@@ -36,6 +36,8 @@ class OrbitTaskResult(Controls, _DeferrableResult):
         """The task's return value. Raises ValueError unless the task succeeded."""
         if newer := self.metadata.get("superseded_by"):
             raise ValueError(f"Task did not run: a newer call of the debounced task replaced it. Its ID is {newer}")
+        if self.metadata.get("orbit_state") == "CANCELED":
+            raise ValueError("Task failed: it was canceled")
         return super(OrbitTaskResult, self).return_value  # With `slots`, super() needs its arguments.
 
     def refresh(self) -> None:

@@ -220,7 +220,7 @@ class Context:
         """
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
-            raise ConfigError(f"step {name!r} is a coroutine function: make the handler `async def` and await the step")
+            raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
         return self._run(steps.step(name, function, args, kwargs, once=once, refused=_exception_classes(refused)))
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
@@ -269,7 +269,7 @@ class Context:
         were_awaited = await self.steps_ended()
         self.require_no_wait()
         if not were_awaited:
-            raise Fail("NOT_AWAITED", "the handler returned without awaiting a step or a wait: add `await`")
+            raise Fail("NOT_AWAITED", "the task returned without awaiting a step or a wait: add `await`")
         return result
 
     async def steps_ended(self) -> bool:
@@ -288,7 +288,7 @@ class Context:
         """Raise Fail if the handler returned even though it had been suspended."""
         if self._steps is not None and self._steps.wait:
             raise Fail(
-                "WAIT_CAUGHT", "the handler caught the exception that suspends it: catch Exception, not BaseException"
+                "WAIT_CAUGHT", "the task caught the exception that suspends it: catch Exception, not BaseException"
             )
 
     def _require_steps(self) -> Steps:

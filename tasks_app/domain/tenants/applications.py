@@ -83,8 +83,9 @@ def ensure_namespace(tx: Tx, application_id: str, name: str, settings: Namespace
 
 def require_default_priority(policy: Policy, priority: int | None) -> None:
     """The default applies to tasks that are submitted without a priority. In an AGED namespace, it is always 0."""
-    lowest, highest = (0, 0) if policy is Policy.AGED else priority_range(policy)
-    require_range("default_priority", priority, lowest, highest)
+    if policy is Policy.AGED and priority:
+        raise InvalidArgument.field("default_priority", "must be 0 in an AGED namespace", minimum=0, maximum=0)
+    require_range("default_priority", priority, *priority_range(policy))
 
 
 def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any], *, actor: Actor) -> None:

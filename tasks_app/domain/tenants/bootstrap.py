@@ -70,7 +70,7 @@ def bootstrap(order: BootstrapOrder, *, actor: Actor) -> dict[str, Any]:
         if order.superuser is not None and (difference := _superuser(tx, order.superuser, actor)):
             differences.append(f"superuser {order.superuser.name} is {difference}")
         if differences:
-            advice = "To change a quota or a setting, use orbit_application set or orbit_namespace set"
+            advice = "To change a limit, use orbit_application set or orbit_namespace set. Other values are permanent"
             raise FailedPrecondition(f"already exists with different values: {'; '.join(differences)}. {advice}")
         existing = applications.queues_by_name(namespace.namespace_id)
         for name in dict.fromkeys(order.queues):

@@ -103,7 +103,7 @@ class Command(BaseCommand):
             made = write_credential_file(options["output"], lambda: bootstrap(order, actor=ACTOR), actor=ACTOR)
         self.stdout.write(
             f"application {order.application}, namespace {order.namespace} ({made['policy']}),"
-            f" queues: {', '.join(made['queues']) or 'none yet'}\n"
+            f" queues: {', '.join(sorted({*made['queues'], *order.queues})) or 'none yet'}\n"
             f"credential {made['credential_id']} → {options['output']} (mode 0600)"
         )
 

@@ -5,6 +5,7 @@ Each action has its own page: GET shows the form and changes nothing, and POST p
 `key` is generated when the page is rendered, so that a form that is submitted twice takes effect once.
 """
 
+import hashlib
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -42,6 +43,7 @@ class ActionForm(forms.Form):
     submit_label: ClassVar[Words | None] = None  # the text of the button; by default, the action's title
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
+    shown = forms.CharField(widget=forms.HiddenInput, required=False)  # `value_digests` when it was rendered
     key = forms.RegexField(r"\A[!-~]+\Z", widget=forms.HiddenInput, max_length=64)  # stored in ASCII columns
 
     def __init__(self, *args: Any, target: Any, **kwargs: Any) -> None:
@@ -53,6 +55,16 @@ class ActionForm(forms.Form):
 
     def prepare(self) -> None:
         """Adapts fields and initial values to `self.target`."""
+
+    def value_digests(self) -> list[str]:
+        """A short digest of each visible field, with its initial value or, in a bound form, the submitted one."""
+        return [_digest(one) for one in self.visible_fields()]
+
+    def edited_data(self) -> FormData:
+        """The cleaned values of the fields that the operator changed. The form must be valid."""
+        shown = self.cleaned_data["shown"].split()
+        edited = (one.name for one in self.visible_fields() if _digest(one) not in shown)
+        return {name: self.cleaned_data[name] for name in edited if name in self.cleaned_data}
 
     def rows(self) -> list[list[forms.BoundField]]:
         return self._in_rows([one for one in self.visible_fields() if one.name not in self.advanced])
@@ -76,6 +88,14 @@ class ActionForm(forms.Form):
         name = self.domain_fields.get(named, named)
         is_visible = name in self.fields and not self[name].is_hidden
         self.add_error(name if is_visible else None, error_messages.explain(error))
+
+
+def _digest(field: forms.BoundField) -> str:
+    """A browser submits every value as text, and changes its line endings."""
+    value = field.value()
+    values = value if isinstance(value, list | tuple) else [value]
+    texts = sorted(str(one).replace("\r\n", "\n") for one in values if one is not None and one is not False)
+    return hashlib.sha256(f"{field.name}={','.join(texts)}".encode(errors="replace")).hexdigest()[:8]
 
 
 class ReasonForm(ActionForm):
@@ -125,9 +145,7 @@ class AdminAction:
         if self.is_seen_readable:
             changed = gettext("The action was not performed, because the object changed from “%(seen)s” to “%(now)s”.")
             return changed % {"seen": seen, "now": self.seen(target)}
-        return gettext(
-            "The action was not performed, because the object changed while the form was open. Check it and try again."
-        )
+        return gettext("The action was not performed, because the object changed while the form was open.")
 
 
 class AdminActions(list[AdminAction]):

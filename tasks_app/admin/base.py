@@ -255,7 +255,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def _fresh_form(
         self, request: HttpRequest, action: AdminAction, target: Any, typed: FormData | None = None
     ) -> ActionForm:
-        return self.build_form(request, action, initial={**(typed or {}), "seen": action.seen(target)}, target=target)
+        form = self.build_form(request, action, initial={"seen": action.seen(target)}, target=target)
+        form.initial["shown"] = " ".join(form.value_digests())
+        if typed:
+            return self.build_form(request, action, initial={**form.initial, **typed}, target=target)
+        return form
 
     def _act(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
         target = form.target
@@ -287,10 +291,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return redirect(back)
 
     def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:
-        """Shows the form again, with the operator's input, if the object changed after the form was rendered."""
+        """Shows the form again, with the operator's edits, if the object changed after the form was rendered."""
         messages.warning(request, action.stale_message(form.cleaned_data["seen"], current))
-        typed = {name: value for name, value in form.cleaned_data.items() if name not in ("seen", "key")}
-        return self._action_page(request, action, self._fresh_form(request, action, current, typed))
+        return self._action_page(request, action, self._fresh_form(request, action, current, form.edited_data()))
 
     def _action_page(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
         target = form.target

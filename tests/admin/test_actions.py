@@ -217,3 +217,13 @@ def test_the_domain_refuses_an_operator_without_the_right(database: None, order:
     with pytest.raises(PermissionDenied, match="do not have permission"):
         ORDERS[order](nobody, World(make_tenant()))
     assert not rows_of("orbit_audit_entry", "actor = 'nobody'")
+
+
+def test_a_stale_form_keeps_its_input_but_shows_what_somebody_else_changed(world: World, administrator):
+    application = world.application()
+    stale = form_of(administrator, "application.quotas", application) | {"max_running": 7, "max_unfinished": ""}
+    send(administrator, "application.quotas", application, max_running="", max_unfinished=5000)
+
+    form = administrator.post(address("application.quotas", application), stale).context["form"]
+
+    assert (form["max_running"].value(), form["max_unfinished"].value()) == (7, 5000)

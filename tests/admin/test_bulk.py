@@ -11,7 +11,7 @@ from tasks_app.admin.task_actions import bulk_operations, bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.tasks import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
-from tasks_app.models import BulkOperation, BulkVerb, Task
+from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
 from tests.admin.world import BOSS, TASKS, World, task, text, url
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import change_queue, rows_of, snapshot
@@ -247,3 +247,16 @@ class TestTheSelected:
         assert "replay_selected" not in text(viewer.get(TASKS))
         answer = self.tick(viewer, "replay_selected", seen)
         assert "bulk" not in answer.get("Location", "")
+
+
+def test_a_replay_skips_a_task_that_was_dismissed_since_and_gives_the_others_its_reason(world: World):
+    kept, dismissed = world.failed(), world.failed()
+    bulk_id = confirm(BulkVerb.REPLAY, kept, dismissed)
+    replays.dismiss(
+        world.tenant.principal, dismissed.task_id, revision=dismissed.revision, reason="no", actor=BOSS.actor
+    )
+
+    progress = run(bulk_id)
+
+    assert (progress.done, progress.refused, task(dismissed.task_id).replayed_as) == (1, 1, None)
+    assert AuditEntry.objects.get(action="task.replayed", object_id=kept.task_id).reason == "r"

@@ -22,7 +22,7 @@ from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.models import Credential, ResourceKey, Step, Webhook
 from tasks_app.rules.attempt_items import StepEvent
-from tests.admin.world import START, TASKS, World, address, detail, pages, send, task, text, url
+from tests.admin.world import START, TASKS, World, address, detail, form_of, pages, send, task, text, url
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.factories import SAFE_AT_ONCE, now, reconcile, rows_of, set_columns, snapshot, step
@@ -195,6 +195,15 @@ class TestTaskPage:
             assert hint in text(send(operator, "task.decide", left, result=result))
         assert task(left.task_id).state == "UNKNOWN"
         assert "is queued again" in text(operator.get(send(operator, "task.decide", left, result="null")["Location"]))
+
+    def test_a_correction_makes_the_forms_that_were_already_open_stale(self, world: World, operator):
+        left = world.misinformed()
+        forms = {name: form_of(operator, name, left) for name in ("task.correct", "task.replay")}
+        send(operator, "task.correct", left, result='{"id": 8}')
+
+        for name, form in forms.items():
+            assert "because the object changed" in text(operator.post(address(name, left), form))
+        assert Step.objects.get(task_id=left.task_id, name="charge the card").result == '{"id": 8}'
 
     def test_a_wrong_answer_is_corrected_and_a_replay_resumes_after_it(self, world: World, operator):
         left = world.misinformed()

@@ -61,6 +61,10 @@ def test_each_spare_code_opens_once(user: User, written: str):
     assert [log_in(codes[0]).status_code, log_in(codes[0]).status_code] == [302, 200]
 
 
+def test_a_spare_code_can_be_typed_in_capitals(user: User, written: str):
+    assert log_in(written.split()[-1].upper()).status_code == 302
+
+
 def test_guessing_the_code_closes_the_door(user: User, written: str):
     assert [log_in("000000").status_code for _ in range(5)][-1] == 429
 

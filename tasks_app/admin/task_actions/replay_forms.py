@@ -66,7 +66,7 @@ class ReplayForm(ReasonForm):
 
     steps = fields.Radios(label=_("Recorded steps and signals"), required=False)
     checked = forms.BooleanField(
-        label=_("Only to start over: I accept that completed work is repeated."),
+        label=_("If I start over, I accept that completed work is repeated."),
         required=False,
         widget=UnfoldBooleanWidget,
     )

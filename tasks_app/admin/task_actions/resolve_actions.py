@@ -173,7 +173,8 @@ class CorrectStepForm(ReasonForm):
     _("Correct step result"),
     _(
         "An operator entered the result of a step, and the task failed afterward. If that result was wrong, "
-        "replace it here. The task does not run until you retry or replay it."
+        "replace it here. The task does not run until you retry or replay it. Later steps keep the results that they "
+        "computed from the wrong value, unless you choose to run them again in Replay."
     ),
     form=CorrectStepForm,
     fits=lambda task: is_dead_letter(task) and bool(answered_steps(task)),

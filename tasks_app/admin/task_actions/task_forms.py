@@ -13,7 +13,7 @@ from tasks_app.admin.actions import FormData, Words
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
-from tasks_app.models import Handler, Namespace, Queue, Step, Task
+from tasks_app.models import AuditEntry, Handler, Namespace, Queue, Step, Task
 from tasks_app.rules.submission_request import priority_range
 from tasks_app.states import Policy, Steps, StepState, TaskState
 from tasks_app.wire.strict_json import parse_document
@@ -68,7 +68,10 @@ def sentences(*parts: Words | None) -> str:
 
 def seen_state(task: Task) -> str:
     """The state that the operator saw. An action is refused if it has changed since."""
-    return f"{task.state} · {task.revision}"
+    corrections = 0  # Correcting a step's result does not change the revision.
+    if task.state == TaskState.FAILED and task.steps >= Steps.RECORDED:
+        corrections = AuditEntry.objects.filter(object_id=task.task_id, action="task.correct-step").count()
+    return f"{task.state}{f' · corrected {corrections}' if corrections else ''} · {task.revision}"
 
 
 def guarded(operator: Operator, data: FormData) -> dict[str, Any]:

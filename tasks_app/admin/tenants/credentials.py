@@ -177,7 +177,7 @@ def _create(operator: Operator, _target: None, data: FormData) -> Outcome:
 def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outcome:
     expiry = Expiry.KEPT if data["expires_in_days"] is None else data["expires_in_days"] * DAY_SECONDS
     issued = rights.rotate(operator, credential, overlap_seconds=data["overlap_seconds"], expires_in_seconds=expiry)
-    return _shown_once(_("The credential “%(name)s” has a new token."), credential.name, issued)
+    return _shown_once(_("The credential “%(name)s” has a new token."), credential.name or str(credential), issued)
 
 
 @ACTIONS.add(

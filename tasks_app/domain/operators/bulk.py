@@ -1,8 +1,9 @@
 """Replays, dismisses or cancels a fixed selection of tasks, in batches, with a result for each task.
 
 A selection is confirmed with a key, so that submitting the form twice creates one operation and one audit entry. A run
-resumes where the previous one stopped. Each replay has its own key, each dismissal specifies the expected revision and
-canceling is idempotent, so nothing is done twice if a run crashes before storing a result.
+resumes where the previous one stopped. Each replay has its own key, and dismissing and canceling are idempotent, so
+nothing is done twice if a run crashes before storing a result. A task that has changed since it was selected is neither
+replayed nor dismissed.
 
 A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
 part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
@@ -246,7 +247,15 @@ def _replay_or_dismiss(
                 results[task_id] = Result(True, "")
             else:
                 key = f"{part.bulk_id}-{task_id}"
-                receipt = replays.replay(principal, task_id, key=key, priority=part.priority, actor=actor)
+                receipt = replays.replay(
+                    principal,
+                    task_id,
+                    key=key,
+                    priority=part.priority,
+                    revision=revision,
+                    reason=part.reason,
+                    actor=actor,
+                )
                 results[task_id] = Result(True, receipt.task_id)
         except (Unavailable, *AWAY):
             break

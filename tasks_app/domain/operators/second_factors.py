@@ -26,7 +26,7 @@ def is_right(user: Any, code: str) -> bool:
     """Checks a one-time code and, if it is valid, consumes it."""
     kind = TOTPDevice if len(code) == _DIGITS else StaticDevice
     device = kind.objects.filter(user=user, confirmed=True).first()
-    return device is not None and verify_token(user, device.persistent_id, code) is not None
+    return device is not None and verify_token(user, device.persistent_id, code.lower()) is not None
 
 
 def give(user: Any, *, actor: Actor) -> tuple[str, list[str]]:

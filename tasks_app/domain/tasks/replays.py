@@ -54,6 +54,7 @@ def replay(
     delay_ms: int | None = None,
     steps: bool = True,
     edits: Edits = NO_EDITS,
+    revision: int | None = None,
     reason: str | None = None,
     traceparent: str | None = None,
     actor: Actor | None = None,
@@ -62,7 +63,7 @@ def replay(
     """Resubmits a FAILED, EXPIRED or CANCELED task. By default it keeps its payload, priority, steps and signals.
 
     Raises the errors of a submission, NotFound, FailedPrecondition (wrong state) and AlreadyExists (already replayed
-    with another key; `details` identifies the new task).
+    with another key; `details` identifies the new task). With `revision`, it also raises RevisionConflict.
     """
     if edits.signal is not None and not steps:
         raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")
@@ -106,7 +107,7 @@ def replay(
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
         traceparent=traceparent,
-        before_insert=lambda tx, task: _mark_replayed(tx, principal, source, task, author, reason, changes),
+        before_insert=lambda tx, task: _mark_replayed(tx, principal, source, task, revision, author, reason, changes),
         after_insert=inherit,
         handler_ref=handler_ref,
     )
@@ -147,6 +148,7 @@ def _mark_replayed(
     principal: Principal,
     source: Task,
     task: TaskView,
+    revision: int | None,
     actor: Actor,
     reason: str | None,
     changes: dict[str, Any],
@@ -164,6 +166,8 @@ def _mark_replayed(
         if row.state is TaskState.UNKNOWN:
             message = "a task that is UNKNOWN cannot be replayed; reconcile it first"
         raise wrong_state(row, "must be FAILED, EXPIRED or CANCELED", message)
+    if revision is not None:
+        require_revision(row, revision)
     if source.state not in REPLAYABLE:
         # It may have completed a once-only step since, which the replay would not inherit.
         message = "the task ended during this request: replay it again"

@@ -61,10 +61,16 @@ class ActionForm(forms.Form):
         return [_digest(one) for one in self.visible_fields()]
 
     def edited_data(self) -> FormData:
-        """The cleaned values of the fields that the operator changed. The form must be valid."""
+        """The cleaned values of the fields that the operator changed. The form must be valid.
+
+        Fields in one row stay together: half of one operator's start rate and half of another's would be nobody's.
+        """
         shown = self.cleaned_data["shown"].split()
-        edited = (one.name for one in self.visible_fields() if _digest(one) not in shown)
-        return {name: self.cleaned_data[name] for name in edited if name in self.cleaned_data}
+        edited_rows = (
+            row for row in self._in_rows(self.visible_fields()) if any(_digest(one) not in shown for one in row)
+        )
+        names = (one.name for row in edited_rows for one in row)
+        return {name: self.cleaned_data[name] for name in names if name in self.cleaned_data}
 
     def rows(self) -> list[list[forms.BoundField]]:
         return self._in_rows([one for one in self.visible_fields() if one.name not in self.advanced])

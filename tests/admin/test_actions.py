@@ -227,3 +227,14 @@ def test_a_stale_form_keeps_its_input_but_shows_what_somebody_else_changed(world
     form = administrator.post(address("application.quotas", application), stale).context["form"]
 
     assert (form["max_running"].value(), form["max_unfinished"].value()) == (7, 5000)
+
+
+def test_a_stale_form_keeps_a_start_rate_together(world: World, administrator):
+    application, rate = world.application(), {"starts": 100, "period": 1, "period_unit": 1000}
+    send(administrator, "application.quotas", application, **rate)
+    stale = form_of(administrator, "application.quotas", application) | rate | {"starts": 50}
+    send(administrator, "application.quotas", application, starts=6000, period=1, period_unit=60_000)
+
+    form = administrator.post(address("application.quotas", application), stale).context["form"]
+
+    assert [str(form[name].value()) for name in rate] == ["50", "1", "1000"]

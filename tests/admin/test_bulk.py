@@ -260,3 +260,18 @@ def test_a_replay_skips_a_task_that_was_dismissed_since_and_gives_the_others_its
 
     assert (progress.done, progress.refused, task(dismissed.task_id).replayed_as) == (1, 1, None)
     assert AuditEntry.objects.get(action="task.replayed", object_id=kept.task_id).reason == "r"
+
+
+def test_a_large_replay_leaves_out_a_task_that_was_dismissed_while_its_page_was_open(
+    world: World, operator, monkeypatch
+):
+    monkeypatch.setattr(bulk_selection, "FORM_TASKS_MAX", 1)
+    other, dismissed, page = world.failed(), world.failed(), confirmation(query="?state__exact=FAILED")
+    form = drawn(operator, page)
+    replays.dismiss(
+        world.tenant.principal, dismissed.task_id, revision=dismissed.revision, reason="no", actor=BOSS.actor
+    )
+
+    operator.post(operator.post(page, form)["Location"])
+
+    assert task(other.task_id).replayed_as and not task(dismissed.task_id).replayed_as

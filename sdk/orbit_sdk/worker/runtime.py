@@ -479,13 +479,7 @@ class Runtime:
         if handler.steps:
             report = partial(self._report_step, attempt)
             context._steps = Steps(
-                context.task,
-                attempt.steps,
-                report,
-                in_coroutine=in_coroutine,
-                now=self._now,
-                warn=context._warn,
-                numbers=self._numbers,
+                context.task, attempt.steps, report, in_coroutine=in_coroutine, now=self._now, numbers=self._numbers
             )
         self._run_in[attempt.attempt_id] = handler.run_in
         try:

@@ -175,10 +175,12 @@ class BulkSelectionPages(OrbitModelAdmin):
         return listed.filter(queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as=None, superseded_by=None)
 
     def _large_selection(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> QuerySet[Task]:
-        """Excludes tasks that were submitted, or that finished, after the page was rendered."""
+        """Excludes tasks that were submitted, or that finished or were dismissed, after the page was rendered."""
         verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
         column = "created_at" if verb is BulkVerb.CANCEL else "finished_at"
         tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
+        if verb is BulkVerb.REPLAY:
+            tasks = tasks.exclude(dismissed_at__gt=rendered_at)
         # A search that no longer finds anything tries its next mode, whose matches the operator has not seen.
         return tasks if listing.scan.search_mode == selection.search_mode else tasks.none()
 

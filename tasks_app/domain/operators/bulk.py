@@ -2,8 +2,8 @@
 
 A selection is confirmed with a key, so that submitting the form twice creates one operation and one audit entry. A run
 resumes where the previous one stopped. Each replay has its own key, and dismissing and canceling are idempotent, so
-nothing is done twice if a run crashes before storing a result. A task that has changed since it was selected is neither
-replayed nor dismissed.
+nothing is done twice if a run crashes before storing a result. A task whose revision has changed since it was
+selected is neither replayed nor dismissed.
 
 A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
 part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.

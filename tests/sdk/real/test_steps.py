@@ -293,22 +293,6 @@ def test_a_parent_that_fills_the_queue_itself_fails_instead_of_waiting(place: Pl
     assert "QUEUE_FULL" in place.until(accepted.task_id, TaskState.FAILED).error.message
 
 
-def test_a_gather_waits_for_another_queue_that_has_no_room_at_all(place: Place) -> None:
-    full = place.orbit.create_queue(f"full-{secrets.token_hex(6)}", max_unfinished=0)
-    task_id = place.submit(lambda ctx, payload: ctx.gather([ctx.child("note", queue=payload)]), full.queue_id)
-    assert place.until(task_id, TaskState.SCHEDULED).error is None
-
-    place.orbit.update_queue(full.queue_id, full.revision, max_unfinished=1)
-
-    def has_child() -> bool:
-        if isinstance(place.orbit, InMemoryOrbit):
-            place.orbit.advance(60)
-            place.orbit.run_pending(place.worker)
-        return len(list(place.orbit.list_tasks(parent_task_id=task_id))) == 1
-
-    eventually(has_child)
-
-
 def test_children_that_change_their_order_while_waiting_for_room_do_not_run_twice(place: Place) -> None:
     place.orbit.update_queue(place.queue.queue_id, place.queue.revision, max_unfinished=4)
     ran: list[str] = []

@@ -47,16 +47,12 @@ class ChildOutcome:
 
 
 class NoRoom(Exception):
-    """A queue or the application has reached `max_unfinished`. `accepted` has the ids of the other items, by index.
+    """A queue or the application has reached `max_unfinished`. `accepted` has the ids of the other items, by index."""
 
-    `queue_id` is the full queue, or None if the application is full.
-    """
-
-    def __init__(self, refusal: OrbitError, accepted: dict[int, str], queue_id: str | None) -> None:
+    def __init__(self, refusal: OrbitError, accepted: dict[int, str]) -> None:
         super().__init__(str(refusal))
         self.refusal = refusal
         self.accepted = accepted
-        self.queue_id = queue_id
 
 
 class ChildPublisher:
@@ -108,11 +104,9 @@ class ChildPublisher:
                 for index, task_id in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
                     task_ids[first + index] = task_id
         except (ApiError, BatchItemError) as error:
-            if error.code not in _FULL:
-                raise
-            refused = next(item.task for index, item in enumerate(items) if index not in task_ids)
-            queue_id = self.client.credentials.queue_id(refused.queue) if error.code == "QUEUE_FULL" else None
-            raise NoRoom(error, task_ids, queue_id) from error
+            if error.code in _FULL:
+                raise NoRoom(error, task_ids) from error
+            raise
         return list(task_ids.values())
 
     def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[tuple[int, str]]:

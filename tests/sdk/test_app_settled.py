@@ -116,9 +116,10 @@ def test_a_repeated_signal_may_have_its_keys_in_another_order(orbit: InMemoryOrb
         (lambda ctx, amount: 0, lambda amount, outcome, result: 0, None),
         (lambda amount, note="": 0, lambda amount, note, outcome: 0, None),
         (lambda *amounts: 0, lambda *amounts, outcome: 0, None),
-        (lambda amount: 0, lambda amount: 0, "unexpected keyword argument 'outcome'"),
-        (lambda *amounts: 0, lambda *amounts: 0, "unexpected keyword argument 'outcome'"),
-        (lambda amount: 0, lambda amount, currency, outcome: 0, "missing a required argument: 'currency'"),
+        (lambda amount, note="", urgent=False: 0, lambda amount, note, outcome: 0, None),
+        (lambda amount: 0, lambda amount: 0, "record(amount) cannot take the arguments of charge(amount)"),
+        (lambda *amounts: 0, lambda *amounts: 0, "record(*amounts)"),
+        (lambda amount: 0, lambda amount, currency, outcome: 0, "record(amount, currency, outcome)"),
     ],
 )
 def test_a_worker_warns_about_a_follower_that_cannot_take_the_arguments(original, follower, problem, caplog):

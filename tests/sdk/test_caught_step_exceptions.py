@@ -46,12 +46,23 @@ def catches_it_inside_a_step(ctx):
     ctx.step("mail", str)
 
 
-async def fails_while_another_branch_continues(ctx):
-    async def other():
-        await asyncio.sleep(0)
-        await ctx.step("mail", str)
+async def falls_back_after_concurrent_steps(ctx):
+    try:
+        await asyncio.gather(ctx.step("mail", str), ctx.step("card", decline))
+    except Declined:
+        await ctx.step("wallet", str)
 
-    await asyncio.gather(ctx.step("card", decline), other(), return_exceptions=True)
+
+def cleans_up_and_fails(ctx):
+    try:
+        ctx.step("card", decline)
+    finally:
+        ctx.step("clean up", str)
+
+
+def gives_up(ctx):
+    with suppress(Declined):
+        ctx.step("card", decline)
 
 
 @pytest.mark.parametrize(
@@ -60,8 +71,10 @@ async def fails_while_another_branch_continues(ctx):
         (falls_back, 1),
         (ignores_it_and_waits, 1),
         (falls_back_in_a_coroutine, 1),
+        (falls_back_after_concurrent_steps, 1),
         (catches_it_inside_a_step, 0),
-        (fails_while_another_branch_continues, 0),
+        (cleans_up_and_fails, 0),
+        (gives_up, 0),
     ],
 )
 def test_continuing_after_the_exception_of_a_step_logs_one_warning(orbit, caplog, function, warnings):
@@ -71,22 +84,29 @@ def test_continuing_after_the_exception_of_a_step_logs_one_warning(orbit, caplog
 
     orbit.run_pending(app)
 
-    assert handle.task().error is None
+    assert (handle.task().error is not None) == (function is cleans_up_and_fails)
     assert caplog.text.count("Step 'card' raised Declined, and the task continued") == warnings
 
 
 def test_a_failure_that_a_step_returns_is_final(orbit):
     orbit.create_queue("default")
-    app, charged, cards = App(client=orbit), [], iter([None, "card"])
+    app, charged, card_works = App(client=orbit), [], iter([False, True])
+
+    def charge(method):
+        if method == "card" and not next(card_works):
+            return None
+        charged.append(method)
+        return method
 
     @app.task(steps=True)
     def pay(ctx):
-        charged.append(ctx.step("card", next, cards, once=True) or ctx.step("wallet", str, "wallet", once=True))
+        method = ctx.step("card", charge, "card", once=True) or ctx.step("wallet", charge, "wallet", once=True)
         ctx.sleep("cool off", 60)
+        return method
 
-    pay.delay()
+    handle = pay.delay()
     orbit.run_pending(app)
     orbit.advance(61)
     orbit.run_pending(app)
 
-    assert charged == ["wallet", "wallet"]  # Both attempts take the same branch.
+    assert (handle.get(0), charged) == ("wallet", ["wallet"])

@@ -22,12 +22,12 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.tasks.settled import (
     SIGNATURE_WARNING,
+    can_follow,
     follower_key,
     follower_kwargs,
     pause_after,
     read_feed,
     settled_task,
-    signature_problem,
 )
 
 if TYPE_CHECKING:
@@ -130,8 +130,10 @@ def signature_warnings(app: App) -> Iterator[str]:
     """Describe each `on_settled` task that could not be called. Raises ConfigError if one names no task."""
     for task in app.tasks.values():
         follower = None if task.options.on_settled is None else _follower_of(task)
-        if follower is not None and (problem := signature_problem(task._signature, follower._signature)):
-            yield SIGNATURE_WARNING.format(task=task.name, follower=follower.name, problem=problem)
+        if follower is not None and not can_follow(task._signature, follower._signature):
+            yield SIGNATURE_WARNING.format(
+                task=task.name, passes=task._signature, follower=follower.name, takes=follower._signature
+            )
 
 
 def _follower_of(task: AppTask[Any, Any]) -> AppTask[Any, Any]:

@@ -61,9 +61,7 @@ class LocalAttempt:
             {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
             for name, result in steps.items()
         ]
-        self.context._steps = Steps(
-            task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now, warn=self.context._warn
-        )
+        self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:
         if self._handler.run_in is not RunIn.COROUTINE:

@@ -115,8 +115,8 @@ class ScheduleSync:
             _log.warning("The schedule of %s was removed, because this worker's code does not declare it.", name)
         if result.conflicts:
             taken = ", ".join(result.conflicts)
-            advice = "`orbit plan show NAME` prints a plan's source. If you renamed the source, restore its name"
-            self._report(logging.ERROR, f"are incomplete: plans of another owner have the names {taken}. {advice}")
+            advice = "`orbit plan show NAME` prints the program that owns a plan, as its source"
+            self._report(logging.ERROR, f"are incomplete: other plans already have the names {taken}. {advice}")
         elif not result.in_effect and self._schedules:
             self._report(logging.WARNING, "take effect once the workers with newer schedules have stopped")
         elif self._problem is not None:

@@ -14,7 +14,7 @@ from orbit_sdk.states import ENDS, EventType
 
 _log = logging.getLogger("orbit_sdk.settled")
 CAUGHT_UP_SECONDS = 0.5
-SIGNATURE_WARNING = "{task}: its on_settled task {follower} cannot take its arguments and `outcome`: {problem}."
+SIGNATURE_WARNING = "The on_settled task {follower}{takes} cannot take the arguments of {task}{passes} and `outcome`."
 
 
 def read_feed(client: OrbitClient, cursor: str | None, *, wait_ms: int | None) -> tuple[EventPage, bool]:
@@ -73,18 +73,17 @@ def follower_kwargs(
     return {**with_outcome, "result": settled.result} if "result" in signature.parameters else with_outcome
 
 
-def signature_problem(original: inspect.Signature, follower: inspect.Signature) -> str | None:
-    """Why no call of a task would fit its `on_settled` task, or None. Neither signature includes the context."""
+def can_follow(original: inspect.Signature, follower: inspect.Signature) -> bool:
+    """Whether any call of a task would fit its `on_settled` task. Neither signature includes the context."""
     parameters = list(original.parameters.values())
     if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
-        return _binding_error(follower.bind_partial, 0, ["outcome"])  # The other arguments are unknown.
+        return _binds(follower.bind_partial, 0, ["outcome"])  # The other arguments are unknown.
     added = [["outcome"], ["outcome", "result"]] if "result" in follower.parameters else [["outcome"]]
-    errors = [
-        _binding_error(follower.bind, positional, [*keywords, *more])
+    return any(
+        _binds(follower.bind, positional, [*keywords, *more])
         for positional, keywords in _possible_calls(parameters)
         for more in added
-    ]
-    return None if None in errors else errors[-1]
+    )
 
 
 def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspect.Signature:
@@ -94,15 +93,17 @@ def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspec
 
 
 def _possible_calls(parameters: Sequence[inspect.Parameter]) -> Iterator[tuple[int, list[str]]]:
-    """The number of positional arguments and the names of the others, without and with the optional arguments."""
-    for passed in ([one for one in parameters if one.default is one.empty], parameters):
+    """The number of positional arguments and the names of the others, with more and more of the optional ones."""
+    optional = [one.name for one in parameters if one.default is not one.empty]
+    for count in range(len(optional) + 1):
+        passed = [one for one in parameters if one.name not in optional[count:]]
         for positional in range(sum(one.kind is not one.KEYWORD_ONLY for one in passed) + 1):
             yield positional, [one.name for one in passed[positional:]]
 
 
-def _binding_error(bind: Callable[..., object], positional: int, keywords: Sequence[str]) -> str | None:
+def _binds(bind: Callable[..., object], positional: int, keywords: Sequence[str]) -> bool:
     try:
         bind(*[None] * positional, **dict.fromkeys(keywords))
-    except TypeError as error:
-        return str(error)
-    return None
+    except TypeError:
+        return False
+    return True

@@ -372,9 +372,9 @@ def with_context(context, number, *, outcome):
     [
         (shipped, None),
         (with_context, None),
-        (without_outcome, "too many"),
-        (without_order, "'outcome'"),
-        (purge, "too many"),
+        (without_outcome, "without_outcome(order) cannot"),
+        (without_order, "ship(order, express=False)"),
+        (purge, "purge()"),
     ],
 )
 def test_check_reports_an_on_settled_task_that_cannot_take_the_arguments(follower, problem):
@@ -393,4 +393,5 @@ def test_middleware_that_returns_no_context_manager_is_named(orbit):
         result = task(purge).enqueue()
         orbit.run_pending()
 
-        assert "MIDDLEWARE[0]" in orbit.get_task(result.id).error.message
+        message = orbit.get_task(result.id).error.message
+        assert "MIDDLEWARE[0]" in message and "not a context manager" in message

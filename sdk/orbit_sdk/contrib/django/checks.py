@@ -14,7 +14,7 @@ from orbit_sdk.contrib.django.options import options_of, setting_errors, unused_
 from orbit_sdk.contrib.django.payloads import known_task
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
-from orbit_sdk.tasks.settled import SIGNATURE_WARNING, signature_of, signature_problem
+from orbit_sdk.tasks.settled import SIGNATURE_WARNING, can_follow, signature_of
 
 
 @register
@@ -87,9 +87,11 @@ def _check_on_settled_signatures(project: Any) -> Iterator[CheckMessage]:
         on_settled = options_of(task, project.backend).on_settled
         follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
         if hasattr(follower, "enqueue"):
-            signatures = [signature_of(one.func, takes_context=one.takes_context) for one in (task, follower)]
-            if problem := signature_problem(*signatures):
-                warnings.append(SIGNATURE_WARNING.format(task=path, follower=follower.module_path, problem=problem))
+            passes, takes = (signature_of(one.func, takes_context=one.takes_context) for one in (task, follower))
+            if not can_follow(passes, takes):
+                warnings.append(
+                    SIGNATURE_WARNING.format(task=path, passes=passes, follower=follower.module_path, takes=takes)
+                )
     for app in project.apps:
         with suppress(ConfigError):  # W010 reports an `on_settled` that names no task.
             warnings += signature_warnings(app)

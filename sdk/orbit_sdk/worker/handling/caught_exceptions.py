@@ -1,41 +1,50 @@
-"""Warns when a task catches the exception of a step and then continues with other steps.
+"""Finds the steps whose exception a task has caught before it continued with other steps.
 
 An exception is not recorded, so a later attempt runs that step again. If it then succeeds, the task takes the other
 branch too: it charges the card after it has charged the wallet instead.
 """
 
-import asyncio
-import threading
-from collections.abc import Callable
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+_WARNING = (
+    "Step {step!r} raised {exception}, and the task continued. Orbit does not record exceptions, so the step will run "
+    "again after a wait, a retry or a replay. To keep this outcome, catch the exception inside the step's function and "
+    "return a value."
+)
+
+
+@dataclass
+class _Raised:
+    error: Exception
+    outer_step: str | None  # the step whose function called this one
+    was_followed: bool = False  # by another step or a wait
 
 
 class CaughtExceptions:
-    """The steps of one attempt that have raised an exception. Concurrent threads and coroutines are kept apart."""
+    """The steps of one attempt that have raised an exception."""
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
-        self._warn = warn
-        self._by_branch: dict[object, tuple[str, str]] = {}  # the step's name and the exception's
+    def __init__(self) -> None:
+        self._by_step: dict[str, _Raised] = {}
 
-    def step_raised(self, name: str, error: Exception) -> None:
-        self._by_branch[_branch()] = (name, type(error).__name__)
-
-    def step_returned(self) -> None:
-        """Forget an exception of a nested step. The outer step is recorded, so neither runs again."""
-        self._by_branch.pop(_branch(), None)
+    def step_ended(self, name: str, error: Exception | None, *, outer_step: str | None) -> None:
+        """The outcome of a step replaces those of the steps inside it."""
+        for inner, raised in self._by_step.copy().items():
+            if raised.outer_step == name:
+                del self._by_step[inner]
+        if error is not None:
+            self._by_step[name] = _Raised(error, outer_step)
 
     def task_continues(self) -> None:
         """Called when a step or a wait begins."""
-        if (raised := self._by_branch.pop(_branch(), None)) is not None:
-            step, exception = raised
-            self._warn(
-                f"Step {step!r} raised {exception}, and the task continued. Orbit does not record exceptions, so the "
-                "step will run again after a wait, a retry or a replay. To keep this outcome, catch the exception "
-                "inside the step's function and return a value."
-            )
+        for raised in self._by_step.copy().values():
+            raised.was_followed = True
 
-
-def _branch() -> object:
-    try:
-        return asyncio.current_task()
-    except RuntimeError:  # No event loop is running in this thread.
-        return threading.current_thread()
+    def warnings(self, uncaught: Sequence[BaseException]) -> list[str]:
+        """`uncaught` are the exceptions that end the attempt. A task may clean up before it passes one on."""
+        passed_on = {id(one) for error in uncaught for one in (error, error.__cause__)}
+        return [
+            _WARNING.format(step=name, exception=type(raised.error).__name__)
+            for name, raised in self._by_step.copy().items()
+            if raised.was_followed and id(raised.error) not in passed_on
+        ]

@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
@@ -190,9 +190,6 @@ class Context:
         ids = {"task_id": self.task.task_id, "attempt_id": self.attempt_id, **result_id_field(self.task.payload)}
         return ContextLog(self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler})
 
-    def _warn(self, message: str) -> None:
-        self.log.warning("%s", message)
-
     # -- Steps
 
     def step(
@@ -290,6 +287,10 @@ class Context:
             raise Fail(
                 "WAIT_CAUGHT", "the task caught the exception that suspends it: catch Exception, not BaseException"
             )
+
+    def _warn_about_caught_exceptions(self, uncaught: Sequence[BaseException] = ()) -> None:
+        for warning in () if self._steps is None else self._steps.caught.warnings(uncaught):
+            self.log.warning("%s", warning)
 
     def _require_steps(self) -> Steps:
         if self._steps is None:

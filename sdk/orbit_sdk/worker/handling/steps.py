@@ -118,7 +118,6 @@ class Steps:
         *,
         in_coroutine: bool,
         now: Callable[[], datetime],
-        warn: Callable[[str], None],
         numbers: Numbers = Numbers.EXACT,
     ) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
@@ -136,7 +135,7 @@ class Steps:
         self._named: set[str] = set()
         self._once_over: Future[None] | None = None  # ends with the latest once step
         self._gathers: Counter[str | None] = Counter()  # by the step that made the call, if any
-        self._caught = CaughtExceptions(warn)
+        self.caught = CaughtExceptions()
         self._lock = threading.Lock()
 
     def _pause(self, seconds: float) -> Any:
@@ -164,7 +163,7 @@ class Steps:
         if name in self._named:
             raise DuplicateStep(name)
         self._named.add(name)
-        self._caught.task_continues()
+        self.caught.task_continues()
 
     def _use_outside(self, name: str) -> None:
         """`use`, for operations that are not allowed inside a once step."""
@@ -198,15 +197,16 @@ class Steps:
             raise Fail("INVALID_RESULT", f"the result of step {name!r} cannot be recorded: {error}") from error
 
     def _call(self, name: str, call: Call) -> Work:
+        outer_step = self.current
         outside = _current_step.set((self, name))
         try:
             result = yield call
         except Exception as error:
-            self._caught.step_raised(name, error)
+            self.caught.step_ended(name, error, outer_step=outer_step)
             raise
         finally:
             _current_step.reset(outside)
-        self._caught.step_returned()
+        self.caught.step_ended(name, None, outer_step=outer_step)
         return result
 
     def _result_of(self, name: str) -> Any:
@@ -321,22 +321,21 @@ class Steps:
             raise _children_changed(gather.name) from conflict
         except NoRoom as full:
             accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
-            part = new_part(self._task_id, fingerprint.ordered, accepted)
-            yield from self._wait_for_room(gather, parts, part, full.queue_id)
+            yield from self._wait_for_room(gather, parts, new_part(self._task_id, fingerprint.ordered, accepted))
             raise full.refusal from None
         task_ids.update(zip(missing, submitted, strict=True))
         children = packed([task_ids[position] for position in sorted(task_ids)])
         parent_id = parts.first_parent_id or self._task_id
         yield from self.record(gather.name, {"parent": f"{parent_id} {fingerprint}", "children": children})
 
-    def _wait_for_room(self, gather: Gather, parts: GatherParts, part: Mapping[str, Any], queue_id: str | None) -> Work:
+    def _wait_for_room(self, gather: Gather, parts: GatherParts, part: Mapping[str, Any]) -> Work:
         """Record the children that this attempt added, and suspend the task. Returns only if the task must not wait."""
         if part["ids"]:
             if has_room_for(part, self.done, len(gather.children)):
                 yield from self.record(parts.next_step_name, part)
                 raise self._suspended(until=self._now() + ROOM_POLL_MAX, children=True) from None
-        # Parents that waited before their first child could fill their own queue, and wait for each other.
-        elif parts.has_part_of(self._task_id) or queue_id not in (None, self._task.queue_id):
+        # Parents that waited before their first child could fill the queue themselves, and wait for each other.
+        elif parts.has_part_of(self._task_id):
             # Other tasks fill the queue, and their end does not wake this one.
             pause = min(timedelta(seconds=self._task.attempt), ROOM_POLL_MAX)
             raise self._suspended(until=self._now() + pause) from None

@@ -58,7 +58,9 @@ def proxy(site: Site) -> Iterator[MysqlProxy]:
 @pytest.fixture(scope="module")
 def distant(site: Site, proxy: MysqlProxy) -> Iterator[ServerProcess]:
     """A node whose way to the database can fall silent."""
-    with ServerProcess(proxy.instead_of(site.database_url), arguments=("--roles", "api,workers")) as server:
+    # A reservation must outlast the silence. One that expired first would need a sweep, which this node does not run.
+    url = proxy.instead_of(site.database_url)
+    with ServerProcess(url, arguments=("--roles", "api,workers"), ORBIT_RESERVATION_MS="25000") as server:
         yield server
 
 

@@ -143,7 +143,7 @@ class WorkerConnection:
         )
         await self.send(handshake.welcome(principal, hello, opened, node_id=node.node_id))
         session.repeat_cancel_requests(opened.held)  # The worker may have missed them while it was disconnected.
-        if self.has_started_closing:  # `end` may have run during the awaits above.
+        if self.has_started_closing:  # `end` may have run during the awaits above, but `lost` cannot.
             session.offers.stop()
         elif node.is_draining:
             session.drain_for_shutdown()

@@ -2,7 +2,7 @@
 
 Each operation takes a batch of items and returns one result per item. It runs one transaction, which locks the tasks,
 applies each item and writes the changes. The rules for one item are in `attempt_start.py`, `attempt_renewal.py`,
-`attempt_finish.py` and `attempt_release.py`.
+`attempt_finish.py` and `attempt_release.py`. `rules/endings.py` decides whether a finished task is retried.
 
 An item must match the attempt id and fencing token in the locked row, so a worker that has lost its lease is refused
 however late its message arrives. A refused item never affects the others. With `wait=False`, an item whose task is
@@ -35,7 +35,7 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
 
 
 def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Result]:
-    """A rate limit allows a *budget* of starts. Without `may_spend_budgets`, every such budget counts as used up."""
+    """A rate limit allows a *budget* of starts. This tries again if another transaction has spent it first."""
     for _ in range(_START_TRIES_MAX):
         try:
             return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, may_spend_budgets=True))
@@ -46,6 +46,7 @@ def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Resul
 
 
 def _start_in(tx: Tx, items: Sequence[StartItem], *, wait: bool, may_spend_budgets: bool) -> list[Result]:
+    """Without `may_spend_budgets`, every budget counts as used up."""
     batch = attempt_start.lock_and_authorize(tx, items, wait=wait, may_spend_budgets=may_spend_budgets)
     ledger = Ledger(tx)
     results = attempt_start.start_all(ledger, batch, items)
@@ -94,14 +95,14 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
 
 def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
     """Like `finish`, in the caller's transaction. The caller flushes the ledger."""
-    task_ids = {item.held.task_id for item in items}
+    finishing_ids = {item.held.task_id for item in items}
     successors = [item.next_start for item in items if item.next_start is not None]
     if not successors:
-        return attempt_finish.finish_all(ledger, LockedTasks(ledger.tx, task_ids, wait=wait), items)
+        return attempt_finish.finish_all(ledger, LockedTasks(ledger.tx, finishing_ids, wait=wait), items)
 
     # One statement locks the successors and the finishing tasks. A successor with a rate limit needs its own `start`.
     batch = attempt_start.lock_and_authorize(
-        ledger.tx, successors, wait=wait, may_spend_budgets=False, also_lock=task_ids
+        ledger.tx, successors, wait=wait, may_spend_budgets=False, also_lock=finishing_ids
     )
     results = attempt_finish.finish_all(ledger, batch.tasks, items)
     return _start_successors(ledger, batch, items, results)
@@ -111,14 +112,16 @@ def _start_successors(
     ledger: Ledger, batch: attempt_start.StartBatch, items: Sequence[FinishItem], results: Sequence[Result]
 ) -> list[Result]:
     """Starts the successor of each attempt that has ended. Returns `results`, with that start's result as `next`."""
-    successors = [
-        item.next_start if result.answer in FREES_SLOT else None for item, result in zip(items, results, strict=True)
-    ]
-    starts = iter(attempt_start.start_after_finishes(ledger, batch, [one for one in successors if one is not None]))
-    return [
-        result if successor is None else replace(result, next=next(starts))
-        for result, successor in zip(results, successors, strict=True)
-    ]
+    successor_by_index = {
+        index: item.next_start
+        for index, item in enumerate(items)
+        if item.next_start is not None and results[index].answer in FREES_SLOT
+    }
+    starts = attempt_start.start_after_finishes(ledger, batch, list(successor_by_index.values()))
+    with_starts = list(results)
+    for index, start_result in zip(successor_by_index, starts, strict=True):
+        with_starts[index] = replace(results[index], next=start_result)
+    return with_starts
 
 
 def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:

@@ -85,7 +85,7 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait: bool = True) -> Cla
         took_every_candidate = len(chosen) == len(candidates) and not reservation.skipped_a_task
         if is_full or took_every_candidate:
             break
-        # Some candidates were not taken, so the tasks behind them get their turn.
+        # Step 1 took no locks, so a chosen task may have been locked, expired or blocked. Read the tasks behind them.
         candidates = claim_candidates.read(ledger, request, capacity, reservation.tried)
     return reservation.outcome()
 

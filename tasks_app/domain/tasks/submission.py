@@ -77,11 +77,7 @@ def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) ->
     snapshot = admission.read_snapshot(tx, principal, candidates)
     # This also runs the `before_insert` hooks, and adds the new debounced tasks to `snapshot.bursts`.
     decisions = admission.admit(tx, snapshot, candidates)
-
-    # Reading an absent idempotency key locks nothing, so another request may have committed it since. If that request
-    # filled the queue, for example, our refusal is wrong: retry, so that the submission gets that request's receipt.
-    if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
-        raise KeyTaken
+    _retry_if_a_refusal_is_now_a_duplicate(tx, principal, decisions)
 
     if decisions.new_tasks:
         _write_tasks(tx, snapshot, decisions.new_tasks)
@@ -90,6 +86,15 @@ def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) ->
     if not any_accepted(decisions.outcomes):
         tx.set_rollback()  # The `before_insert` hook of a refused submission may have written rows.
     return decisions.outcomes
+
+
+def _retry_if_a_refusal_is_now_a_duplicate(tx: Tx, principal: Principal, decisions: admission.Decisions) -> None:
+    """Reading an absent idempotency key locks nothing, so another request may have committed the same key since.
+
+    If that request filled the queue, for example, our refusal is wrong: the submission must get that request's receipt.
+    """
+    if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
+        raise KeyTaken
 
 
 def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTask]) -> None:

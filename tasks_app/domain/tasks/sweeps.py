@@ -72,7 +72,7 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
         ledger.move(row, TaskState.READY)
     elif row.state is TaskState.RUNNING and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
-        expire_lease(ledger, row)
+        expire_lease(ledger, row)  # The task is retried, fails or becomes UNKNOWN.
     else:
         return False
     return True

@@ -281,3 +281,15 @@ def test_a_cancel_that_the_relay_may_not_deliver_fails_the_result_and_can_be_rep
     world.send()
 
     assert world.states() == ["CANCELED"]
+
+
+def test_a_sent_task_is_signaled_and_canceled_by_its_id_without_reaching_orbit(world: World, tasks: Any) -> None:
+    result_id = tasks.add.enqueue(1).id
+    world.send()
+
+    tasks.add.get_result(result_id, refresh=False).signal("approved")
+    async_to_sync(tasks.add.aget_result)(result_id, refresh=False).cancel()
+    world.send()
+    world.send()
+
+    assert (world.signals(), world.states()) == (["approved"], ["CANCELED"])

@@ -2,17 +2,19 @@
 
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from django.core.checks import run_checks
-from django.db import connection
+from django.db import OperationalError, connection
 from django.test import override_settings
 
-from orbit_sdk import App, ConfigError
+from orbit_sdk import App, ConfigError, ConnectionLost
 from orbit_sdk.contrib.django import OrbitBackend, checks, polling, task
 from orbit_sdk.contrib.django.checks import check_outbox_engine
 from orbit_sdk.contrib.django.compat import task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.nodes import discovery
 from orbit_sdk.contrib.django.schedules import find_schedules
 from orbit_sdk.contrib.django.task_worker import discover, register, task_worker
 from orbit_sdk.errors import api_error
@@ -84,6 +86,23 @@ def test_a_missing_permission_is_logged_once(monkeypatch, caplog):
     polling.poll(stopping, denied, "report UNKNOWN tasks")
 
     assert (len(calls), caplog.text.count("tasks:read")) == (3, 1)
+
+
+def test_a_check_that_works_again_says_so(monkeypatch, caplog):
+    monkeypatch.setattr(polling, "FAILURE_SECONDS", 0)
+    stopping, check = threading.Event(), Mock(side_effect=[ConnectionLost("refused"), 0, 0])
+    monkeypatch.setattr(stopping, "wait", lambda seconds: check.call_count == 3)
+
+    polling.poll(stopping, check, "report UNKNOWN tasks")
+
+    assert caplog.messages[1:] == ["This worker can report UNKNOWN tasks again."]
+
+
+def test_an_unreachable_database_is_not_taken_for_a_missing_migration(monkeypatch):
+    monkeypatch.setattr(connection, "ensure_connection", Mock(side_effect=OperationalError("refused")))
+
+    with pytest.raises(ConfigError, match=r"^cannot connect to the project's database: refused$"):
+        discovery.require_table()
 
 
 def test_a_program_can_build_its_own_worker():

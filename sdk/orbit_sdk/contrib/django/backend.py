@@ -279,6 +279,13 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             # A web process without credentials knows only the results in the outbox.
             raise compat.TaskResultDoesNotExist(result_id) from error
 
+    def get_unrefreshed_result(self, result_id: str) -> Any:
+        """Like `get_result`, but without a request to Orbit if the outbox has the task."""
+        entry = self._entry(result_id)
+        if entry is None:
+            return self.get_result(result_id)
+        return results.result_of_entry(self, result_id, entry, refresh=False)
+
     def wait_for(self, result_id: str, timeout: float | None) -> None:
         """Block until the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
         if self._entry(result_id) is None:

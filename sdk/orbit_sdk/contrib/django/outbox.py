@@ -217,9 +217,9 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
                 code=entry.error_code, status=_STATUSES.get(entry.error_code, 409), message=entry.error_message
             )
         if transaction.get_connection(database()).in_atomic_block:
-            in_a_test = ". In a test, use orbit_in_memory() and call run_pending() first"
+            advice = "Wait after the atomic block. In a test, use orbit_in_memory() and call run_pending() first"
             raise transaction.TransactionManagementError(
-                f"cannot wait here: the task is sent when this transaction commits{in_a_test}"
+                f"cannot wait here: the task is sent when this transaction commits. {advice}"
             )
         if deadline is not None and time.monotonic() >= deadline:
             raise _still_in_outbox(reference, entry, timeout or 0.0)

@@ -23,7 +23,10 @@ def poll(stopping: threading.Event, check: Callable[[], float], purpose: str) ->
     last_failure: type[Exception] | None = None
     while not stopping.wait(pause):
         try:
-            pause, last_failure = check(), None
+            pause = check()
+            if last_failure is not None:
+                _log.warning("This worker can %s again.", purpose)
+            last_failure = None
         except PermissionDenied as error:
             if last_failure is not type(error):
                 _log.warning("This worker cannot %s: %s. Its credential needs the action tasks:read.", purpose, error)

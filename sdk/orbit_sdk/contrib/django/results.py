@@ -132,16 +132,21 @@ def _read_earlier_attempts(result: Any, alias: str, offered: "OfferedTask") -> N
 # -- Stored results
 
 
-def result_of_entry(backend: "OrbitBackend", result_id: str, entry: "OutboxEntry") -> tasks.OrbitTaskResult:
-    """The result of a task that went through the outbox. Raises TaskResultDoesNotExist."""
+def result_of_entry(
+    backend: "OrbitBackend", result_id: str, entry: "OutboxEntry", *, refresh: bool = True
+) -> tasks.OrbitTaskResult:
+    """The result of a task that went through the outbox. Raises TaskResultDoesNotExist.
+
+    Without `refresh`, it has only what the entry says.
+    """
     request = decode(entry.request)
     result = _stored_result(backend, result_id, request["handler"], request["handler_version"], request["payload"])
     _apply_enqueue(result, _enqueue_of_entry(entry))
     result.metadata.update(orbit_state=str(entry.state))
-    if entry.task_id:
-        _read_outcome(result, backend.client, _get_task(backend.client, entry.task_id, result_id))
-    else:
+    if not entry.task_id:
         read_refusal(result, entry)
+    elif refresh:
+        _read_outcome(result, backend.client, _get_task(backend.client, entry.task_id, result_id))
     return result
 
 

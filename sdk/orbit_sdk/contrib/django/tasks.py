@@ -112,11 +112,20 @@ class OrbitTask(_DeferrableTask):
     async def aenqueue_many(self, calls: Calls) -> list[Any]:
         return await sync_to_async(self.enqueue_many)(calls)
 
-    def get_result(self, result_id: str) -> Any:
-        """Return a result of this task. Raises TaskResultDoesNotExist or TaskResultMismatch."""
-        return self._own_result(self.get_backend().get_result(result_id))
+    def get_result(self, result_id: str, *, refresh: bool = True) -> Any:
+        """Return a result of this task. Raises TaskResultDoesNotExist or TaskResultMismatch.
 
-    async def aget_result(self, result_id: str) -> Any:
+        With `refresh=False`, it reads only the outbox, so that you can cancel or signal the task while Orbit is down.
+        Like the result of `enqueue()`, it is then READY until you refresh it.
+        """
+        backend = self.get_backend()
+        if not refresh and hasattr(backend, "get_unrefreshed_result"):
+            return self._own_result(backend.get_unrefreshed_result(result_id))
+        return self._own_result(backend.get_result(result_id))
+
+    async def aget_result(self, result_id: str, *, refresh: bool = True) -> Any:
+        if not refresh:
+            return await sync_to_async(self.get_result)(result_id, refresh=False)
         return self._own_result(await self.get_backend().aget_result(result_id))
 
     def _own_result(self, result: Any) -> Any:

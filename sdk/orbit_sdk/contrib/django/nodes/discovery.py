@@ -99,8 +99,13 @@ class NodeTransport:
 
 def require_table() -> None:
     """Raises ConfigError if the table of addresses cannot be read."""
+    addresses = _addresses()
     try:
-        _addresses().exists()
+        connections[addresses.db].ensure_connection()
+    except DatabaseError as error:
+        raise ConfigError(f"cannot connect to the project's database: {error}") from None
+    try:
+        addresses.exists()
     except DatabaseError as error:
         raise ConfigError(f"the project's database is not ready ({error}); run `manage.py migrate`") from None
 

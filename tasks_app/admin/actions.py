@@ -5,7 +5,6 @@ Each action has its own page: GET shows the form and changes nothing, and POST p
 `key` is generated when the page is rendered, so that a form that is submitted twice takes effect once.
 """
 
-import hashlib
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -39,11 +38,12 @@ class ActionForm(forms.Form):
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
     domain_fields: ClassVar[Mapping[str, str]] = {}  # field of a domain error -> form field, where the names differ
     side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()  # groups of fields that share a row
+    edited_together: ClassVar[tuple[tuple[str, ...], ...]] = ()  # other groups of fields that describe one setting
     advanced: ClassVar[tuple[str, ...]] = ()  # fields in a collapsed section at the end
     submit_label: ClassVar[Words | None] = None  # the text of the button; by default, the action's title
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
-    shown = forms.CharField(widget=forms.HiddenInput, required=False)  # `value_digests` when it was rendered
+    shown = forms.CharField(widget=forms.HiddenInput, required=False)  # see `stale_forms.py`
     key = forms.RegexField(r"\A[!-~]+\Z", widget=forms.HiddenInput, max_length=64)  # stored in ASCII columns
 
     def __init__(self, *args: Any, target: Any, **kwargs: Any) -> None:
@@ -55,22 +55,6 @@ class ActionForm(forms.Form):
 
     def prepare(self) -> None:
         """Adapts fields and initial values to `self.target`."""
-
-    def value_digests(self) -> list[str]:
-        """A short digest of each visible field, with its initial value or, in a bound form, the submitted one."""
-        return [_digest(one) for one in self.visible_fields()]
-
-    def edited_data(self) -> FormData:
-        """The cleaned values of the fields that the operator changed. The form must be valid.
-
-        Fields in one row stay together: half of one operator's start rate and half of another's would be nobody's.
-        """
-        shown = self.cleaned_data["shown"].split()
-        edited_rows = (
-            row for row in self._in_rows(self.visible_fields()) if any(_digest(one) not in shown for one in row)
-        )
-        names = (one.name for row in edited_rows for one in row)
-        return {name: self.cleaned_data[name] for name in names if name in self.cleaned_data}
 
     def rows(self) -> list[list[forms.BoundField]]:
         return self._in_rows([one for one in self.visible_fields() if one.name not in self.advanced])
@@ -94,14 +78,6 @@ class ActionForm(forms.Form):
         name = self.domain_fields.get(named, named)
         is_visible = name in self.fields and not self[name].is_hidden
         self.add_error(name if is_visible else None, error_messages.explain(error))
-
-
-def _digest(field: forms.BoundField) -> str:
-    """A browser submits every value as text, and changes its line endings."""
-    value = field.value()
-    values = value if isinstance(value, list | tuple) else [value]
-    texts = sorted(str(one).replace("\r\n", "\n") for one in values if one is not None and one is not False)
-    return hashlib.sha256(f"{field.name}={','.join(texts)}".encode(errors="replace")).hexdigest()[:8]
 
 
 class ReasonForm(ActionForm):

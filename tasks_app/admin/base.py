@@ -24,8 +24,8 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
-from tasks_app.admin import error_messages
-from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Outcome, Words, operator_of_request
+from tasks_app.admin import error_messages, stale_forms
+from tasks_app.admin.actions import ActionForm, AdminAction, Outcome, Words, operator_of_request
 from tasks_app.admin.dashboard.index import forget_needs
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.labels import apply_labels
@@ -252,13 +252,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         """Creates the form of an object's action. Override it for a form that depends on the user."""
         return action.form(**arguments)
 
-    def _fresh_form(
-        self, request: HttpRequest, action: AdminAction, target: Any, typed: FormData | None = None
-    ) -> ActionForm:
+    def _fresh_form(self, request: HttpRequest, action: AdminAction, target: Any) -> ActionForm:
         form = self.build_form(request, action, initial={"seen": action.seen(target)}, target=target)
-        form.initial["shown"] = " ".join(form.value_digests())
-        if typed:
-            return self.build_form(request, action, initial={**form.initial, **typed}, target=target)
+        form.initial["shown"] = stale_forms.shown_values(form)
         return form
 
     def _act(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
@@ -293,7 +289,12 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:
         """Shows the form again, with the operator's edits, if the object changed after the form was rendered."""
         messages.warning(request, action.stale_message(form.cleaned_data["seen"], current))
-        return self._action_page(request, action, self._fresh_form(request, action, current, form.edited_data()))
+        fresh = self._fresh_form(request, action, current)
+        merged = self.build_form(
+            request, action, initial={**fresh.initial, **stale_forms.edits_in(form)}, target=current
+        )
+        stale_forms.mark_conflicts(merged, stale=form, current=fresh)
+        return self._action_page(request, action, merged)
 
     def _action_page(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
         target = form.target

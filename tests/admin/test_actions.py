@@ -238,3 +238,13 @@ def test_a_stale_form_keeps_a_start_rate_together(world: World, administrator):
     form = administrator.post(address("application.quotas", application), stale).context["form"]
 
     assert [str(form[name].value()) for name in rate] == ["50", "1", "1000"]
+
+
+def test_a_stale_form_shows_the_value_that_saving_it_would_replace(world: World, administrator):
+    application = world.application()
+    stale = form_of(administrator, "application.quotas", application) | {"max_running": 7}
+    send(administrator, "application.quotas", application, max_running=4321, max_unfinished=5000)
+
+    page = text(administrator.post(address("application.quotas", application), stale))
+
+    assert page.count("Somebody else changed this.") == 1 and ">4321</span>" in page

@@ -158,6 +158,17 @@ class TestEdit:
             editing.edit(world.tenant.principal, elaborate.pk, first, revision=1, actor=SYSTEM)
         assert active(elaborate).interval_ms == 7_200_000
 
+    def test_a_stale_form_keeps_a_schedule_together(self, elaborate: Plan, administrator):
+        page, cron = address("plan.edit", elaborate), {"kind": "cron", "cron": "0 3 * * *", "timezone": "Europe/Berlin"}
+        edit(administrator, elaborate, **cron)
+        stale = as_rendered(administrator, page) | {"cron": "45 8 * * *"}
+        edit(administrator, elaborate, kind="interval", interval_ms="1h")
+
+        form = administrator.post(page, stale).context["form"]
+
+        assert [form[name].value() for name in cron] == ["cron", "45 8 * * *", "Europe/Berlin"]
+        assert "Somebody else changed this." in form["kind"].help_text
+
     def test_a_plan_that_is_declared_in_code_cannot_be_edited(self, world: World, administrator):
         plan = world.plan()
         page = address("plan.edit", plan)

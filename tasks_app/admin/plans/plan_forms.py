@@ -46,6 +46,7 @@ _PAYLOAD_FIELDS: Final = ("queue", "handler", "handler_version", "payload", "pay
 
 class PlanForm(ScheduleForm, ActionForm):
     request: HttpRequest
+    edited_together = (tuple(ScheduleForm.base_fields), ("misfire", "catch_up_limit"))
     domain_fields: ClassVar[Mapping[str, str]] = {
         **{f"task.{name}": name for name in (*_TASK_MEMBERS, "payload")},
         "task.queue_id": "queue",

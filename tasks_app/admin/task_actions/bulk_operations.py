@@ -34,6 +34,7 @@ TITLES: Final = {
     BulkVerb.CANCEL: _("Cancel tasks"),
 }
 gettext_noop("the task had already finished, or its outcome is unknown")  # bulk.NOT_CANCELABLE, for the catalog
+gettext_noop("somebody dismissed or changed the task after it was selected")  # bulk.CHANGED
 
 
 @admin.register(BulkOperation)

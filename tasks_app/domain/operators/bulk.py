@@ -27,7 +27,14 @@ from tasks_app.domain.operators.rights import Operator, Right, given_reason, req
 from tasks_app.domain.tasks import bulk_cancellation, replays
 from tasks_app.domain.tasks.bulk_cancellation import CancelOrder, Outcome
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.errors import IdempotencyConflict, InvalidArgument, OrbitError, Unavailable, first_or_not_found
+from tasks_app.errors import (
+    IdempotencyConflict,
+    InvalidArgument,
+    OrbitError,
+    RevisionConflict,
+    Unavailable,
+    first_or_not_found,
+)
 from tasks_app.instants import to_datetime
 from tasks_app.models import BulkOperation, BulkVerb, Task
 
@@ -42,6 +49,7 @@ RIGHTS: Final = {
 }
 CANCEL_REQUESTED: Final = "CANCEL_REQUESTED"
 NOT_CANCELABLE: Final = "the task had already finished, or its outcome is unknown"
+CHANGED: Final = "somebody dismissed or changed the task after it was selected"
 
 
 class Result(NamedTuple):
@@ -259,6 +267,8 @@ def _replay_or_dismiss(
                 results[task_id] = Result(True, receipt.task_id)
         except (Unavailable, *AWAY):
             break
+        except RevisionConflict:
+            results[task_id] = Result(False, CHANGED)
         except OrbitError as error:
             results[task_id] = Result(False, error.message)
     return results, Counter()

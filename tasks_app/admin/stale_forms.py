@@ -1,0 +1,66 @@
+"""Merges an operator's edits with the changes that somebody else saved while the form was open.
+
+The hidden field `shown` has a digest of each value that the form was rendered with. A submitted value with another
+digest is the operator's edit, and a current value with another digest is the other person's change.
+"""
+
+import hashlib
+from typing import Any
+
+from django import forms
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+
+from tasks_app.admin.actions import ActionForm, FormData
+from tasks_app.admin.columns import clipped
+
+
+def shown_values(form: ActionForm) -> str:
+    """Returns the value of `shown` for an unbound form."""
+    return " ".join(_digest(field) for field in form.visible_fields())
+
+
+def edits_in(stale: ActionForm) -> FormData:
+    """Returns the cleaned values that the operator changed, and those of the fields that belong to them.
+
+    Half of one operator's start rate or schedule and half of another's would be nobody's.
+    """
+    edited = _differing_from_shown(stale, stale)
+    for group in (*stale.side_by_side, *stale.edited_together):
+        if edited.intersection(group):
+            edited.update(group)
+    return {name: value for name, value in stale.cleaned_data.items() if name in edited}
+
+
+def mark_conflicts(merged: ActionForm, *, stale: ActionForm, current: ActionForm) -> None:
+    """Shows the other person's value at each field in which saving `merged` would replace it."""
+    for name in _differing_from_shown(current, stale):
+        if _digest(merged[name]) != _digest(current[name]):
+            notice = _("Somebody else changed this. If you save, you replace their value:")
+            merged[name].help_text = format_html(
+                '<span class="orbit-error">{} {}</span> {}',
+                notice,
+                clipped(_value_text(current[name])),
+                merged[name].help_text,
+            )
+
+
+def _differing_from_shown(form: ActionForm, stale: ActionForm) -> set[str]:
+    shown = stale.cleaned_data["shown"].split()
+    return {field.name for field in form.visible_fields() if _digest(field) not in shown}
+
+
+def _digest(field: forms.BoundField) -> str:
+    return hashlib.sha256(f"{field.name}={','.join(_texts(field))}".encode(errors="replace")).hexdigest()[:8]
+
+
+def _texts(field: forms.BoundField) -> list[str]:
+    """A browser submits every value as text, and changes its line endings."""
+    value: Any = field.value()
+    values = value if isinstance(value, list | tuple) else [value]
+    return sorted(str(one).replace("\r\n", "\n") for one in values if one is not None and one is not False)
+
+
+def _value_text(field: forms.BoundField) -> str:
+    labels = {str(value): str(label) for value, label in getattr(field.field, "choices", ())}
+    return ", ".join(labels.get(text, text) for text in _texts(field))

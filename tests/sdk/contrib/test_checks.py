@@ -88,7 +88,7 @@ def test_a_missing_permission_is_logged_once(monkeypatch, caplog):
     assert (len(calls), caplog.text.count("tasks:read")) == (3, 1)
 
 
-def test_a_check_that_works_again_says_so(monkeypatch, caplog):
+def test_a_check_that_works_again_says_so(no_database, monkeypatch, caplog):
     monkeypatch.setattr(polling, "FAILURE_SECONDS", 0)
     stopping, check = threading.Event(), Mock(side_effect=[ConnectionLost("refused"), 0, 0])
     monkeypatch.setattr(stopping, "wait", lambda seconds: check.call_count == 3)

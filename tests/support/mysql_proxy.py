@@ -24,6 +24,7 @@ import ssl
 import struct
 import sys
 import threading
+import time
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -64,11 +65,15 @@ class How(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """How an answer is lost. `then` runs once the server has the statement (kill it, kill its session, …)."""
+    """How an answer is lost. `then` runs once the server has the statement (kill it, kill its session, …).
+
+    The server's session, with any locks that it holds, outlives the client's connection by `linger_seconds`.
+    """
 
     when: When
     how: How = How.CLOSE
     then: Callable[[], None] | None = None
+    linger_seconds: float = 0.0
 
 
 @dataclass(slots=True)
@@ -285,7 +290,7 @@ class _Connection:
             if answer[4:] != _FAST_AUTH_SUCCESS:
                 self._server.sendall(mysql_tls.renumbered(from_client.expect(), -1))
 
-    def close(self, how: How = How.CLOSE) -> None:
+    def close(self, how: How = How.CLOSE, linger_seconds: float = 0.0) -> None:
         self._proxy._forget(self)
         ending = socket.SHUT_RDWR
         if how is How.RESET:
@@ -296,6 +301,7 @@ class _Connection:
             ending = socket.SHUT_RD
         with contextlib.suppress(OSError):
             self._client.shutdown(ending)
+        time.sleep(linger_seconds)
         with contextlib.suppress(OSError):
             self._server.shutdown(socket.SHUT_RDWR)
         self._client.close()
@@ -390,7 +396,7 @@ class _Connection:
             for ours in (self._client, self._server):
                 _drop_packets(ours)
         else:
-            self.close(loss.how)
+            self.close(loss.how, loss.linger_seconds)
 
 
 def _drop_packets(ours: socket.socket) -> None:

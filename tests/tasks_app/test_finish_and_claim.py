@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import claim_reservation
+from tasks_app.domain.tasks import attempts, claim_reservation
 from tasks_app.domain.tasks.claims import EmptyReason
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.domain.upkeep import checks
@@ -73,8 +73,10 @@ def test_what_cannot_be_claimed_does_not_hold_back_what_has_ended(tenant: Tenant
 def test_a_lost_answer_leaves_neither_in_doubt(tenant: Tenant, proxy: MysqlProxy, when: When, key: str | None):
     f.submit_many(tenant, 2, resource_key=key)
     running = f.run_one(tenant)
-    proxy.lose(Loss(when))
+    proxy.lose(Loss(when, linger_seconds=0.2))
     (result,), outcome = finish_and_claim([f.report_of(running)], f.order(tenant))
+    if result.answer is Answer.LOCKED:  # the server has not rolled back yet, so a node repeats the finish
+        (result,) = attempts.finish([f.report_of(running)])
     assert result.state is TaskState.SUCCEEDED
     assert result.answer is (Answer.ALREADY if when is When.AFTER else Answer.COMMITTED)
     reserved = [row.attempt_id for row in f.rows_of("orbit_task", "state = 'RESERVED'")]

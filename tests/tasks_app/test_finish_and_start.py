@@ -142,9 +142,11 @@ def test_a_lost_reply_to_commit_starts_the_next_task_once(
 ):
     ended, following = f.running(tenant), f.reserved(tenant)
     item = handing_over(tenant, ended, following)
-    proxy.lose(Loss(when))
-    expected = Answer.ALREADY if when is When.AFTER else Answer.COMMITTED
-    assert answers(finish(tenant, item)) == (expected, Answer.STARTED)
+    proxy.lose(Loss(when, linger_seconds=0.2))
+    result = finish(tenant, item)
+    if result.answer is Answer.LOCKED:  # the server has not rolled back yet, so a node repeats the finish
+        (result,) = attempts.finish([item])
+    assert answers(result) == (Answer.ALREADY if when is When.AFTER else Answer.COMMITTED, Answer.STARTED)
     assert len(f.attempts_of(following)) == 1
     assert_sound()
 

@@ -1,10 +1,11 @@
 """Frames for the protocol tests: right as they stand, to be spoiled in one place; the published schema to judge by."""
 
 import json
+from datetime import datetime
 from typing import Any
 
 from hypothesis import strategies as st
-from jsonschema import Draft202012Validator
+from jsonschema import Draft202012Validator, FormatChecker
 
 from workers_app.protocol.client_messages import ClientMessage, parse_client_message
 from workers_app.protocol.closing import ProtocolError
@@ -19,8 +20,11 @@ NOON = 1_790_000_000_123_456  # 2026-09-21T14:13:20.123456Z
 NOON_TEXT = "2026-09-21T14:13:20.123456Z"
 
 _schema = worker_schema()
+# A validator ignores `format` unless it has a checker for it.
+_FORMATS = FormatChecker(formats=())
+_FORMATS.checks("date-time", ValueError)(lambda value: not isinstance(value, str) or datetime.fromisoformat(value))
 _VALIDATORS = {
-    side: Draft202012Validator({**_schema, "oneOf": [{"$ref": f"#/$defs/{side}"}]})
+    side: Draft202012Validator({**_schema, "oneOf": [{"$ref": f"#/$defs/{side}"}]}, format_checker=_FORMATS)
     for side in ("worker_message", "server_message")
 }
 

@@ -463,6 +463,12 @@ def _is_clean(frame: Frame) -> bool:
     )
 
 
+@pytest.mark.parametrize("until", ["", "x", "2026-13-01T00:00:00Z"])
+def test_codec_and_schema_both_refuse_a_wait_until_no_valid_time(until: str) -> None:
+    frame = with_items("finish", held(outcome="WAITING", wait={"until": until}))
+    assert (_is_clean(frame), fits_schema(frame)) == (False, False)
+
+
 @given(data=st.data())
 def test_codec_and_schema_agree_on_frames_spoiled_in_one_place(data: st.DataObject) -> None:
     """What is printable stands in no schema, so new strings are plain here."""

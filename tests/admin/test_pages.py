@@ -18,6 +18,7 @@ from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
 from tasks_app.admin import json_viewer
 from tasks_app.admin.dashboard import index
+from tasks_app.admin.task_actions import resolve_actions
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.models import Credential, ResourceKey, Step, Webhook
@@ -204,6 +205,20 @@ class TestTaskPage:
         for name, form in forms.items():
             assert "because the object changed" in text(operator.post(address(name, left), form))
         assert Step.objects.get(task_id=left.task_id, name="charge the card").result == '{"id": 8}'
+
+    def test_a_correction_does_not_replace_one_that_commits_just_before_it(self, world: World, operator, monkeypatch):
+        left = world.misinformed()
+        send(operator, "task.correct", left, result='{"id": 8}')
+
+        def overtaken(*args, **kwargs):
+            monkeypatch.undo()
+            send(operator, "task.correct", left, result='{"id": 9}')
+            return resolve_actions.correct_step(*args, **kwargs)
+
+        monkeypatch.setattr(resolve_actions, "correct_step", overtaken)
+
+        assert "because the object changed" in text(send(operator, "task.correct", left, result='{"id": 10}'))
+        assert Step.objects.get(task_id=left.task_id, name="charge the card").result == '{"id": 9}'
 
     def test_a_wrong_answer_is_corrected_and_a_replay_resumes_after_it(self, world: World, operator):
         left = world.misinformed()

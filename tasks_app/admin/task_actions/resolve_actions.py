@@ -9,7 +9,15 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app import limits
 from tasks_app.admin import fields
 from tasks_app.admin.actions import AdminActions, FormData, Outcome, ReasonForm
-from tasks_app.admin.task_actions.task_forms import BoundedJson, guarded, is_dead_letter, listed, open_step, seen_state
+from tasks_app.admin.task_actions.task_forms import (
+    BoundedJson,
+    guarded,
+    is_dead_letter,
+    listed,
+    open_step,
+    seen_corrections,
+    seen_state,
+)
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks.reconciliation import Decision, Verdict, correct_step, reconcile
 from tasks_app.domain.tasks.signals import signal
@@ -181,7 +189,8 @@ class CorrectStepForm(ReasonForm):
 )
 def _correct_step(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.RECONCILE, task)
-    correct_step(principal, task.pk, data["step"], data["result"], reason=data["reason"], **guarded(operator, data))
+    guard = {"corrections": seen_corrections(data), **guarded(operator, data)}
+    correct_step(principal, task.pk, data["step"], data["result"], reason=data["reason"], **guard)
     return Outcome(_("The result was corrected. Retry or replay the task to continue with it."))
 
 

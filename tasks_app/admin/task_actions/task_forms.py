@@ -1,5 +1,6 @@
 """Form fields and arguments that several task actions share."""
 
+import re
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -11,9 +12,10 @@ from unfold.widgets import UnfoldAdminTextareaWidget
 from tasks_app.admin import fields
 from tasks_app.admin.actions import FormData, Words
 from tasks_app.domain.operators.rights import Operator
+from tasks_app.domain.tasks.reconciliation import count_corrections
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
-from tasks_app.models import AuditEntry, Handler, Namespace, Queue, Step, Task
+from tasks_app.models import Handler, Namespace, Queue, Step, Task
 from tasks_app.rules.submission_request import priority_range
 from tasks_app.states import Policy, Steps, StepState, TaskState
 from tasks_app.wire.strict_json import parse_document
@@ -68,10 +70,15 @@ def sentences(*parts: Words | None) -> str:
 
 def seen_state(task: Task) -> str:
     """The state that the operator saw. An action is refused if it has changed since."""
-    corrections = 0  # Correcting a step's result does not change the revision.
-    if task.state == TaskState.FAILED and task.steps >= Steps.RECORDED:
-        corrections = AuditEntry.objects.filter(object_id=task.task_id, action="task.correct-step").count()
+    is_correctable = task.state == TaskState.FAILED and task.steps >= Steps.RECORDED
+    corrections = count_corrections(task.task_id) if is_correctable else 0
     return f"{task.state}{f' · corrected {corrections}' if corrections else ''} · {task.revision}"
+
+
+def seen_corrections(data: FormData) -> int:
+    """The number of step corrections in the form's `seen_state`."""
+    found = re.search(r"corrected (\d+)", data["seen"])
+    return int(found[1]) if found else 0
 
 
 def guarded(operator: Operator, data: FormData) -> dict[str, Any]:

@@ -12,12 +12,13 @@ from tasks_app.domain.tasks import steps
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import FailedPrecondition
+from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.models import AuditEntry
 from tasks_app.rules.attempt_items import error_json
 from tasks_app.states import Action, EventType, StepState, TaskState
 
 RECONCILED_AS_FAILED = "RECONCILED_AS_FAILED"
+CORRECT_STEP = "task.correct-step"  # the action in the audit log
 
 
 class Decision(Enum):
@@ -130,13 +131,26 @@ def _set_result(book: steps.Book, name: str, result: str, actor: Actor) -> None:
         raise FailedPrecondition.about("step.result", refused.message, refused.message) from None
 
 
+def count_corrections(task_id: str) -> int:
+    """How often the task's steps were corrected. A correction does not change the task's revision."""
+    return AuditEntry.objects.filter(object_id=task_id, action=CORRECT_STEP).count()
+
+
 def correct_step(
-    principal: Principal, task_id: str, name: str, result: str, *, revision: int, reason: str, actor: Actor
+    principal: Principal,
+    task_id: str,
+    name: str,
+    result: str,
+    *,
+    revision: int,
+    corrections: int,
+    reason: str,
+    actor: Actor,
 ) -> TaskRow:
     """Replaces the result that an operator gave a step, so that a replay continues with the right one. Idempotent.
 
-    Only for a dead letter, which no worker reads, and never for a result that a worker reported. Raises NotFound,
-    PermissionDenied, FailedPrecondition and RevisionConflict.
+    Only for a dead letter, which no worker reads, and never for a result that a worker reported. `revision` and
+    `corrections` are what the operator saw. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
     """
 
     def run(tx: Tx) -> TaskRow:
@@ -150,11 +164,13 @@ def correct_step(
             raise FailedPrecondition("only a step result that an operator entered can be corrected")
         if (step.result, step.decided_by) == (result, actor.name):
             return row
+        if count_corrections(task_id) != corrections:
+            raise RevisionConflict("another operator has corrected a step of the task")
         _set_result(book, name, result, actor)
         ledger = Ledger(tx)
         steps.write(ledger, [book])
         ledger.note(row, event=EventType.STEP_DONE, data={"attempt": row.attempts, "step": name})
-        ledger.write_audit(actor, "task.correct-step", row, revision=revision, reason=reason, data={"step": name})
+        ledger.write_audit(actor, CORRECT_STEP, row, revision=revision, reason=reason, data={"step": name})
         ledger.flush()
         return row
 

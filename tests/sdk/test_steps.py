@@ -10,7 +10,7 @@ from orbit_sdk import ConfigError, Context, Fail, RetryPolicy, SubmitTask, Unkno
 from orbit_sdk.app import App, Config, chain, chord, group
 from orbit_sdk.cli.root import run
 from orbit_sdk.cli.session import Session
-from orbit_sdk.testing import InMemoryOrbit, run_handler
+from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory, run_handler
 from orbit_sdk.worker.handling import publishing
 from orbit_sdk.worker.handling.handlers import Handlers
 
@@ -263,6 +263,23 @@ def test_a_worker_dies_in_a_branch_and_time_passes_for_each_sleep() -> None:
         orbit.advance(3601)
         orbit.run_pending(worker)
     assert orbit.get_task(task_id).result == [1, 1]
+
+
+def test_a_crash_that_never_happened_is_reported_at_the_end_of_the_block() -> None:
+    app = App()
+
+    @app.task(takes_context=True, steps=True)
+    def order(ctx: Context) -> Any:
+        return ctx.step("charge", lambda: 1)
+
+    with pytest.warns(RuntimeWarning) as caught, orbit_in_memory() as orbit:
+        orbit.die_after("charge")
+        orbit.die_before_report("chrage")
+        order.delay()
+        orbit.run_pending(app)
+
+    (warning,) = caught
+    assert "'chrage'" in str(warning.message) and warning.filename == __file__
 
 
 def test_a_child_that_fails_is_reported_with_all_outcomes() -> None:

@@ -1,6 +1,7 @@
 """An in-memory Orbit for the tests of a program or a Django project."""
 
 import asyncio
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -64,7 +65,7 @@ class InMemoryOrbit(SimulatedOrbit):
 def orbit_in_memory(*, policy: Policy | str = Policy.AGED) -> Iterator[InMemoryOrbit]:
     """Make every App and `TASKS` backend use an in-memory Orbit inside the `with` block.
 
-    Queues are created on first use.
+    Queues are created on first use. At the end, it warns about a requested worker crash that did not happen.
     """
     orbit = InMemoryOrbit(policy=policy)
     make_missing_queues(orbit)
@@ -73,3 +74,7 @@ def orbit_in_memory(*, policy: Policy | str = Policy.AGED) -> Iterator[InMemoryO
         yield orbit
     finally:
         in_memory.orbit = before
+    for step, _ in orbit.faults.deaths:
+        # The test would otherwise pass without the crash that it is meant to check.
+        message = f"No worker died at the step {step!r}. Check the name in die_after() or die_before_report()."
+        warnings.warn(message, RuntimeWarning, stacklevel=3)

@@ -504,6 +504,28 @@ def test_the_command_says_what_is_missing(no_orbit: None) -> None:
         call_command("orbit")
 
 
+@pytest.mark.parametrize(
+    ("command", "variables", "is_explained"),
+    [
+        ("orbit", {}, True),
+        ("orbit", {"ORBIT_URL": "http://127.0.0.1:1"}, False),
+        ("orbit", {"ORBIT_CREDENTIALS_FILE": "other.json"}, False),
+        ("orbit_tasks_worker", {}, False),
+    ],
+)
+def test_the_command_says_why_it_starts_no_development_node(
+    no_orbit, monkeypatch, tmp_path, capsys, command, variables, is_explained
+):
+    monkeypatch.chdir(tmp_path)
+    for name, value in {"ORBIT_CREDENTIALS_FILE": ".orbit/credentials.json", **variables}.items():
+        monkeypatch.setenv(name, value)
+
+    with override_settings(TASKS=settings_of(), DEBUG=True, BASE_DIR=tmp_path), pytest.raises(CommandError):
+        call_command(command)  # It fails because the file does not exist.
+
+    assert ("does not start the development node" in capsys.readouterr().err) is is_explained
+
+
 def test_a_worker_serves_all_queues_and_tasks_of_the_project(orbit: InMemoryOrbit, tasks: Any) -> None:
     project = ProjectTasks()
 

@@ -33,6 +33,12 @@ def is_configured(options: Mapping[str, Any]) -> bool:
     return is_given or bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
 
 
+def environment_names_development_node() -> bool:
+    """Whether the variables point to the development node, as they do in a shell that runs the `orbit` command."""
+    path = os.environ.get(FILE_VARIABLE, "").strip()
+    return bool(path) and Path(path).resolve() == development_credentials().resolve()
+
+
 def create_client(options: Mapping[str, Any]) -> OrbitClient:
     """Create a client, without any query or request. With NODE it finds a node for each request. Raises ConfigError."""
     node = node_options(options)

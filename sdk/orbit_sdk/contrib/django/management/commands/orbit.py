@@ -3,6 +3,7 @@
 In development it also starts an Orbit node, and restarts the worker when the code changes.
 """
 
+import os
 import signal
 import sys
 from argparse import ArgumentParser
@@ -67,6 +68,7 @@ class Command(BaseCommand):
             elif self.starts_node and settings.DEBUG and not is_configured:
                 self._develop()
             else:
+                self._explain_missing_node()
                 # After call_command(), the calling program decides what happens to its process.
                 is_program = self._called_from_command_line  # type: ignore[attr-defined]
                 report = self._warn if options["json"] else self._report
@@ -89,6 +91,14 @@ class Command(BaseCommand):
         with DevelopmentNode(folder.parent.name, self._report) as node:
             self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
             run_reloading(_command_line(), folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
+
+    def _explain_missing_node(self) -> None:
+        is_reloaded_worker = URL_VARIABLE in os.environ  # `_develop` sets both variables
+        if self.starts_node and not is_reloaded_worker and connection.environment_names_development_node():
+            self._warn(
+                f"{FILE_VARIABLE} is set, so this command does not start the development node. "
+                "Unset it, unless another `manage.py orbit` is running"
+            )
 
     def _report(self, message: str) -> None:
         self.stdout.write(f"orbit: {message}")

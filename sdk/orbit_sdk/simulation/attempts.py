@@ -16,12 +16,8 @@ from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler, RunIn
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import Steps
-from orbit_sdk.worker.outcomes import Report
+from orbit_sdk.worker.outcomes import Died, Report
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
-
-
-class Died(BaseException):
-    """Simulates a worker crash. It is not a SystemExit, which cannot be caught from an event loop."""
 
 
 class LocalAttempt:

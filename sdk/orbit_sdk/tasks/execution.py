@@ -15,7 +15,7 @@ from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.outcomes import Fail, HandlerExit, Suspended, Unknown
+from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Suspended, Unknown
 
 HandlerFunction = Callable[[Context, Any], Any]
 Middleware = Callable[[Any], Any]  # takes the task's context, and returns a context manager
@@ -73,6 +73,11 @@ class _Unsuppressed:
 def is_suspension(error: BaseException) -> bool:
     """Whether the exception only means that the task waits."""
     return all(isinstance(leaf, Suspended) for leaf in _leaves(error))
+
+
+def is_simulated_crash(error: BaseException) -> bool:
+    """Whether a test has made the worker die. A dead worker reports nothing."""
+    return any(isinstance(leaf, Died) for leaf in _leaves(error))
 
 
 def is_unknown(error: BaseException) -> bool:

@@ -98,6 +98,10 @@ class Suspended(BaseException):
         super().__init__(f"waits for {dict(wait)}")
 
 
+class Died(BaseException):
+    """Simulates a worker crash in a test. It is not a SystemExit, which cannot be caught from an event loop."""
+
+
 class Cancelled(HandlerExit):
     """The attempt stopped on request. Raised by `ctx.raise_if_cancelled()`."""
 

@@ -1,5 +1,7 @@
 """The context of a Django task, on the in-memory Orbit and under Django's ImmediateBackend."""
 
+import asyncio
+import logging
 import re
 from contextlib import contextmanager
 from datetime import timedelta
@@ -137,6 +139,25 @@ def test_a_task_charges_once_runs_children_and_waits_for_a_signal(either, functi
     assert result.errors == []  # A second charge would violate the unique name.
     assert either.finished == [("print_label", "SUCCESSFUL", None), (function.__name__, "SUCCESSFUL", None)]
     assert seen == ["left"] * 4
+
+
+async def charge_in_a_task_group(context, order):
+    async def branch():
+        await context.step("charge", charge, order, once=True)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(branch())
+
+
+@pytest.mark.parametrize("function", [fulfil, afulfil, charge_in_a_task_group])
+def test_a_simulated_crash_sends_no_signal_and_logs_no_failure(memory, function, caplog):
+    memory.orbit.die_before_report("charge")
+
+    result = memory.run(task(function, takes_context=True, steps=True).enqueue(7))
+
+    assert (result.metadata["orbit_state"], memory.finished) == ("UNKNOWN", [])
+    (logged,) = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
+    assert "is UNKNOWN" in logged
 
 
 def test_a_waiting_task_shows_its_progress_and_can_be_cancelled(either):

@@ -25,7 +25,15 @@ from orbit_sdk.contrib.django.return_values import storable
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.states import RetryMode, TaskState
-from orbit_sdk.tasks.execution import Middleware, attempt, is_suspension, is_unknown, load_middleware, register
+from orbit_sdk.tasks.execution import (
+    Middleware,
+    attempt,
+    is_simulated_crash,
+    is_suspension,
+    is_unknown,
+    load_middleware,
+    register,
+)
 from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
@@ -104,7 +112,7 @@ def run_attempt(
     try:
         value = _call(task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
     except BaseException as error:
-        if is_suspension(error):
+        if is_suspension(error) or is_simulated_crash(error):
             raise
         ending = _ending(error, ctx)
         _record_exception(result, ctx, error, ending)

@@ -8,7 +8,7 @@ from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
-from orbit_sdk.worker.outcomes import HandlerExit, Report, Suspended, Unknown
+from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown
 from orbit_sdk.worker.running.traces import attempt_span, set_outcome
 
 
@@ -58,17 +58,17 @@ def _report_of_result(result: object, context: Context) -> Report:
 def _report_of_error(error: BaseException, context: Context, *, with_traceback: bool) -> Report:
     context._warn_about_caught_exceptions(_leaves(error))
     error = context._failure_of(_decisive(error))
-    if not isinstance(error, HandlerExit | Unknown | Suspended):
+    if not isinstance(error, HandlerExit | Unknown | Suspended | Died):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
     report = outcomes.report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
     return report if context._may_retry else replace(report, retryable=False)
 
 
 def _decisive(error: BaseException) -> BaseException:
-    """Choose the exception to report for a TaskGroup: any Unknown, a wait if all are waits, or else the group."""
+    """Choose the exception to report for a TaskGroup: any Unknown or Died, a wait if all are waits, or the group."""
     leaves = _leaves(error)
     for leaf in leaves:
-        if isinstance(leaf, Unknown):
+        if isinstance(leaf, Unknown | Died):
             return leaf
     return leaves[0] if all(isinstance(leaf, Suspended) for leaf in leaves) else error
 

@@ -8,13 +8,20 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.releases.archive import HERE, ROOT, schema_digest, unpack
+from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, first_of_each_schema, latest, schema_digest, unpack
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
 
+# Each release costs several node starts. The releases in between are tested with ORBIT_TEST_LONG=1.
+TESTED = RELEASES if "ORBIT_TEST_LONG" in os.environ else sorted({*first_of_each_schema(), latest()})
 SECONDS_MAX = 240.0
 # A short lease, so that the tasks of a killed worker are noticed soon.
 NODE_SETTINGS = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "4000"}
+
+
+def features(release: str) -> list[str]:
+    """The arguments that switch on the parts of a program that not every release can run."""
+    return ["steps"] if "call Context.step:" in (RECORDED / f"{release}.txt").read_text() else []
 
 
 class Programs:

@@ -1,38 +1,21 @@
-"""Programs and data of each release work with the current code. The releases' own code writes the data."""
+"""Data of each release works with the current code. The releases' own code writes the data."""
 
 import json
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from orbit_project.config.database_urls import parse_database_url
-from tests.releases.archive import RECORDED, RELEASES, ROOT, first_of_each_schema, latest, unpack
-from tests.releases.deployment import Programs, deployed
+from tests.releases.deployment import TESTED, deployed, features
 from tests.support.databases import private_database
-from tests.support.fixtures import RunningOrbit
 from tests.support.server import manage
-
-# Each release costs several node starts. The releases in between are tested with ORBIT_TEST_LONG=1.
-TESTED = RELEASES if "ORBIT_TEST_LONG" in os.environ else sorted({*first_of_each_schema(), latest()})
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", TESTED)]
 
 # Options of the TASKS backend that a release documents, and that change how tasks are enqueued.
 BACKEND_OPTIONS = {"ec88f9b": {"SUBMIT_SECONDS": 30}}
 TASKS_WORKER = ("-m", "django", "orbit_tasks_worker", "--concurrency", "2")
-
-
-def features(release: str) -> list[str]:
-    """The arguments that switch on the parts of a program that not every release can run."""
-    return ["steps"] if "call Context.step:" in (RECORDED / f"{release}.txt").read_text() else []
-
-
-def run_everyday_program(programs: Programs, release: str) -> None:
-    printed = programs.run("-m", "everyday", *features(release))
-    assert printed.splitlines()[-1] == f"{programs.checkout}/sdk/orbit_sdk/__init__.py", "it ran with another SDK"
-    programs.run("-m", "short_tasks")
 
 
 @pytest.fixture
@@ -44,19 +27,6 @@ def shop_database() -> Iterator[dict[str, object]]:
         options = {"timeout": 30} if place.engine == "sqlite" else {"charset": "utf8mb4", **place.option}
         engine = "sqlite3" if place.engine == "sqlite" else "mysql"
         yield {"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login}
-
-
-def test_a_released_sdk_works_with_the_current_node(release: str, orbit_server: RunningOrbit, tmp_path: Path) -> None:
-    checkout = unpack(release, tmp_path / release)
-
-    run_everyday_program(Programs(checkout, tmp_path, orbit_server.url, orbit_server.aged.path), release)
-
-
-@pytest.mark.sqlite_only("the current code does not touch the database, and SQLite migrates fastest")
-@pytest.mark.each_engine
-def test_the_current_sdk_works_with_a_released_node(release: str, tmp_path: Path) -> None:
-    with deployed(release, tmp_path) as deployment:
-        run_everyday_program(Programs(ROOT, tmp_path, deployment.node.url, deployment.credentials), release)
 
 
 @pytest.mark.each_engine

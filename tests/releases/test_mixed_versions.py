@@ -1,0 +1,30 @@
+"""The SDK of each release works with the current node, and the current SDK with the node of each release."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.releases.archive import ROOT, unpack
+from tests.releases.deployment import TESTED, Programs, deployed, features
+from tests.support.fixtures import RunningOrbit
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", TESTED)]
+
+
+def run_everyday_program(programs: Programs, release: str) -> None:
+    printed = programs.run("-m", "everyday", *features(release))
+    assert printed.splitlines()[-1] == f"{programs.checkout}/sdk/orbit_sdk/__init__.py", "it ran with another SDK"
+    programs.run("-m", "short_tasks")
+
+
+def test_a_released_sdk_works_with_the_current_node(release: str, orbit_server: RunningOrbit, tmp_path: Path) -> None:
+    checkout = unpack(release, tmp_path / release)
+
+    run_everyday_program(Programs(checkout, tmp_path, orbit_server.url, orbit_server.aged.path), release)
+
+
+@pytest.mark.sqlite_only("the current code does not touch the database, and SQLite migrates fastest")
+@pytest.mark.each_engine
+def test_the_current_sdk_works_with_a_released_node(release: str, tmp_path: Path) -> None:
+    with deployed(release, tmp_path) as deployment:
+        run_everyday_program(Programs(ROOT, tmp_path, deployment.node.url, deployment.credentials), release)

@@ -18,7 +18,12 @@ Figures = dict[str, list[float]]  # Each figure has one sample, except the laten
 
 LATENCY_SECONDS = 2.0
 SETTLE_SECONDS = 0.3  # for the last results to be committed, and for a duplicate to show up
-COUNTERS = {"flushes": "Innodb_data_fsyncs", "commits": "Com_commit", "statements": "Questions"}
+COUNTERS = {
+    "log_flushes": "Innodb_log_writes",  # MariaDB has no counter for them, but it flushes after a write to the log.
+    "flushes": "Innodb_data_fsyncs",  # Also counts the flushes of a table's file when it grows.
+    "commits": "Com_commit",
+    "statements": "Questions",
+}
 
 
 @dataclass(frozen=True)

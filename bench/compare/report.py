@@ -27,7 +27,8 @@ EXECUTION = (
     Column("20 ms tasks/s", "20ms"),
     Column("100 ms tasks/s", "100ms", decimals=1),
     Column("No-ops/s", "noop"),
-    Column("Log flushes per no-op", "noop", "flushes", decimals=2),
+    Column("Log flushes per no-op", "noop", "log_flushes", decimals=2),
+    Column("All flushes per no-op", "noop", "flushes", decimals=2),
     Column("Commits per no-op", "noop", "commits", decimals=2),
     Column("Worker memory (PSS), MiB", "noop", "worker_memory_mib"),
 )

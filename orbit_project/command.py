@@ -3,10 +3,15 @@
 import os
 import sys
 
+from tasks_app.release import VERSION
+
 
 def main() -> None:
     if sys.platform == "win32":
         raise SystemExit("orbit: the server does not run on Windows. Use WSL 2 or a Linux container.")
+    if sys.argv[1:] == ["--version"]:  # Django would print its own.
+        print(VERSION)
+        return
     if _only_explains(sys.argv[1:]):
         # Help must work even if the settings are missing or invalid.
         for name in [name for name in os.environ if name.startswith("ORBIT_")]:

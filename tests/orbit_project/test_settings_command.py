@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from orbit_project.config.configuration import VARIABLES
+from tasks_app.release import VERSION
 from tests.support.python import run_python
 from tests.support.server import ROOT
 
@@ -53,6 +54,12 @@ def test_orbit_settings_is_a_table_for_people():
     heading, *rows = done.stdout.splitlines()
     assert heading.split() == ["NAME", "VALUE", "SOURCE", "DEFAULT", "UNIT", "RANGE"]
     assert [row.split()[0] for row in rows] == [variable.name for variable in VARIABLES]
+
+
+def test_the_version_is_orbits_and_needs_no_settings():
+    done = manage("--version", ORBIT_LEASE_MS="soon")
+
+    assert (done.returncode, done.stdout) == (0, f"{VERSION}\n")
 
 
 HELP_OF_EVERY_COMMAND = """

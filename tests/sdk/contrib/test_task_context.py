@@ -157,7 +157,7 @@ def test_a_simulated_crash_sends_no_signal_and_logs_no_failure(memory, function,
 
     assert (result.metadata["orbit_state"], memory.finished) == ("UNKNOWN", [])
     (logged,) = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
-    assert "is UNKNOWN" in logged
+    assert logged.endswith("is UNKNOWN: check whether it took effect, then reconcile it with reconcile_task()")
 
 
 def test_a_waiting_task_shows_its_progress_and_can_be_cancelled(either):

@@ -3,6 +3,7 @@
 import logging
 import threading
 
+from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.polling import poll
 from orbit_sdk.contrib.django.task_worker import loaded_task, project_task
@@ -31,10 +32,13 @@ class UnknownTasks:
             if attempt in self._logged:
                 continue
             self._logged.add(attempt)
-            page = f"{self._client.credentials.url}/admin/tasks_app/task/{task.task_id}/change/"
-            _log.warning(
-                "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it at %s", task.handler, page
-            )
+            message = "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it %s"
+            _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
             if loaded_task(task.handler) is None:
                 project_task(self._client.get_task(task.task_id))  # Load it: it may have `on_settled`.
         return CHECK_SECONDS
+
+    def _where_to_reconcile(self, task_id: str) -> str:
+        if self._client is in_memory.orbit:  # It has no admin site.
+            return "with reconcile_task()"
+        return f"at {self._client.credentials.url}/admin/tasks_app/task/{task_id}/change/"

@@ -19,6 +19,7 @@ from django.utils import timezone
 from orbit_sdk import InvalidArgument, InvalidRequest, OrbitClient, RetryPolicy, Unauthenticated, WaitTimeout
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.admin import HELP_TEXTS
+from orbit_sdk.contrib.django.controls import OutboxControl
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import OutboxConflict, decode_request, encode_request
 from orbit_sdk.contrib.django.relay import Relay, RoundResult
@@ -347,6 +348,21 @@ def test_a_full_queue_is_named_in_the_log_and_in_a_timeout(orbit: InMemoryOrbit,
     assert caplog.text.count("cannot be sent yet, and will be retried: QUEUE_FULL") == 1
     with pytest.raises(WaitTimeout, match=r"waiting for room in its queue \(QUEUE_FULL\)"):
         outbox.wait_until_sent(outbox.reference_of("c"), timeout=0)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_timeout_names_the_full_queue_that_delays_a_cancellation(orbit: InMemoryOrbit) -> None:
+    orbit.create_queue("small", max_unfinished=1)
+    write("a", "b", queue="small")
+    relay, reference = Relay(orbit), outbox.reference_of("b")
+    relay.run_once()
+    OutboxControl(reference, lambda: orbit).cancel(None)
+
+    with pytest.raises(WaitTimeout, match=r"manage\.py orbit"):
+        outbox.wait_until_sent(reference, timeout=0)
+    relay.run_once()
+    with pytest.raises(WaitTimeout, match=r"waiting for room in its queue \(QUEUE_FULL\)"):
+        outbox.wait_until_sent(reference, timeout=0)
 
 
 def test_the_pages_of_the_outbox_speak_chinese_by_their_own_catalogue(

@@ -21,7 +21,7 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox_content import different_members, is_same_content
 from orbit_sdk.contrib.django.outbox_keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
@@ -227,8 +227,12 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
 
 
 def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) -> WaitTimeout:
-    if entry is not None and (room := _ROOM.get(entry.error_code)):
-        return WaitTimeout(reference, "in the outbox", seconds, held_back_by=entry.error_code, waits_for=room)
+    code = None if entry is None else entry.error_code
+    if code == CANCELING:  # The relay sends the cancel command instead of the entry, so the command has the error.
+        pending = OutboxCommand.objects.using(database()).filter(reference=reference, state=OutboxState.PENDING)
+        code = pending.order_by("id").values_list("error_code", flat=True).first()
+    if code in _ROOM:
+        return WaitTimeout(reference, "in the outbox", seconds, held_back_by=code, waits_for=_ROOM[code])
     return WaitTimeout(reference, "in the outbox", seconds, held_back_by="manage.py orbit")
 
 

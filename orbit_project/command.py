@@ -10,7 +10,7 @@ def main() -> None:
     if sys.platform == "win32":
         raise SystemExit("orbit: the server does not run on Windows. Use WSL 2 or a Linux container.")
     if sys.argv[1:] == ["--version"]:  # Django would print its own.
-        print(VERSION)
+        sys.stdout.write(f"{VERSION}\n")
         return
     if _only_explains(sys.argv[1:]):
         # Help must work even if the settings are missing or invalid.

@@ -19,7 +19,7 @@ Figures = dict[str, list[float]]  # Each figure has one sample, except the laten
 LATENCY_SECONDS = 2.0
 SETTLE_SECONDS = 0.3  # for the last results to be committed, and for a duplicate to show up
 COUNTERS = {
-    "log_flushes": "Innodb_log_writes",  # MariaDB has no counter for them, but it flushes after a write to the log.
+    "log_flushes": "Innodb_log_writes",  # MariaDB does not count log flushes, but nearly every log write has one.
     "flushes": "Innodb_data_fsyncs",  # Also counts the flushes of a table's file when it grows.
     "commits": "Com_commit",
     "statements": "Questions",

@@ -25,6 +25,7 @@ from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
+from orbit_sdk.contrib.django.unknown import UnknownTasks
 from orbit_sdk.limits import RESULT_BYTES_MAX
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.support.in_turn import in_turn
@@ -423,12 +424,14 @@ def test_a_result_that_is_too_large_to_pass_on_does_not_hold_up_the_next(
 
 
 def test_the_log_names_an_unknown_task_and_its_page_as_the_guide_quotes_it(
-    orbit: InMemoryOrbit, tasks: Any, caplog: pytest.LogCaptureFixture
+    orbit: InMemoryOrbit, tasks: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settle(orbit, tasks.charge.enqueue(4711), "FAILED", None)  # nobody needs to look any more
     task_id = sent(orbit, result := tasks.charge.enqueue(4712))
     orbit.become_unknown(task_id)
-    orbit.run_pending()
+    with monkeypatch.context() as patch:
+        patch.setattr("orbit_sdk.in_memory.orbit", None)  # Treat it as a server, which has an admin site.
+        UnknownTasks(orbit).check()
 
     (line,) = [record.getMessage() for record in caplog.records if record.name == "orbit_sdk.settled"]
     words, _, address = line.replace(result.task.func.__module__, "shop.tasks").partition("http")

@@ -175,6 +175,34 @@ class TestEditAndReplay:
 
         assert records(replay_of(source).pk) == {}
 
+    @pytest.mark.parametrize(
+        "edited", ["[1, 2]", '{"args": [2]}', '{"args": 2, "kwargs": {}}', '{"args": [], "kwargs": {}, "n": 2}']
+    )
+    def test_changing_the_format_of_a_call_needs_a_confirmation(self, world: World, operator: Client, edited: str):
+        source = world.failed(payload='{"args": [1], "kwargs": {}}')
+
+        response = send(operator, "task.edit-and-replay", source, payload=edited)
+
+        assert errors(response) == {"payload"} and "“args”, “kwargs”" in text(response)
+        assert 'name="other_format"' in text(response)
+        assert task(source.pk).replayed_as is None
+
+        send(operator, "task.edit-and-replay", source, payload=edited, other_format="on")
+
+        assert replay_of(source).payload == edited
+
+    def test_editing_the_arguments_of_a_call_needs_no_confirmation(self, world: World, operator: Client):
+        source = world.failed(payload='{"id": "a1", "args": [1], "kwargs": {}, "priority": 0}')
+        edited = '{"id": "a1", "args": [], "kwargs": {"n": 2}, "priority": 0}'
+
+        page = operator.get(address("task.edit-and-replay", source))
+        without_reason = send(operator, "task.edit-and-replay", source, payload=edited, reason="")
+        send(operator, "task.edit-and-replay", source, payload=edited)
+
+        assert "Edit only those values." in text(page) and errors(without_reason) == {"reason"}
+        assert 'name="other_format"' not in text(page) + text(without_reason)
+        assert replay_of(source).payload == edited
+
     def test_a_payload_over_the_limit_is_refused(self, world: World, operator: Client):
         response = send(operator, "task.edit-and-replay", world.failed(), payload=json.dumps("x" * PAYLOAD_BYTES_MAX))
         assert errors(response) == {"payload"}

@@ -16,6 +16,7 @@ from tasks_app.domain.tasks.children import is_flow
 from tasks_app.domain.tasks.inheritance import Records
 from tasks_app.models import Child, Step, Task
 from tasks_app.states import RetryMode, Steps
+from tasks_app.wire.strict_json import parse_document
 
 
 class StepChoice(StrEnum):
@@ -61,7 +62,7 @@ def _repeated_by_starting_over(records: Records) -> str:
 
 
 class ReplayForm(ReasonForm):
-    field_order = ("payload", "steps", "checked", "priority", "reason")
+    field_order = ("payload", "other_format", "steps", "checked", "priority", "reason")
     preselects_steps: ClassVar[bool] = True
 
     steps = fields.Radios(label=_("Recorded steps and signals"), required=False)
@@ -111,11 +112,43 @@ class ReplayForm(ReasonForm):
         check_priority(data.get("priority"), self.target.namespace)
 
 
+def _call_format(payload: str) -> dict[str, str] | None:
+    """The JSON type of each member, if the payload holds the arguments of a Django task or an App task."""
+    document = parse_document(payload)
+    members = document.members() if document.kind == "object" else {}
+    kinds = {name: member.kind for name, member in members.items()}
+    return kinds if (kinds.get("args"), kinds.get("kwargs")) == ("array", "object") else None
+
+
 class EditAndReplayForm(ReplayForm):
     prefilled = ("payload",)
     preselects_steps = False  # Only the operator knows whether the recorded results are valid for the new payload.
 
     payload = BoundedJson(label=_("Payload (JSON)"), bytes_max=limits.PAYLOAD_BYTES_MAX, rows=10)
+    other_format = forms.BooleanField(
+        label=_("The handler accepts this different format."), required=False, widget=UnfoldBooleanWidget
+    )
+
+    def prepare(self) -> None:
+        super().prepare()
+        self._format = _call_format(self.target.payload)
+        if self._format is not None:
+            self.fields["payload"].help_text = _("The task’s arguments are in args and kwargs. Edit only those values.")
+        if not self.is_bound:
+            del self.fields["other_format"]
+
+    def clean(self) -> None:
+        super().clean()
+        payload = self.cleaned_data.get("payload")
+        if payload is None or self._format is None or _call_format(payload) == self._format:
+            del self.fields["other_format"]
+        elif not self.cleaned_data.get("other_format"):
+            # Not a strict rule: a payload can resemble a call by chance, and the format may be what was wrong.
+            message = _(
+                "Keep an object with the members %(names)s, where args is a list and kwargs is an object. "
+                "To use another format, confirm it below."
+            )
+            self.add_error("payload", message % {"names": listed(list(self._format))})
 
     def steps_help(self, records: Records) -> str:
         children = _("If the new payload leads to different child tasks, you must start over.")

@@ -75,7 +75,7 @@ def test_what_a_dead_child_did_is_not_guessed(
         node.report_of(node.submit("pid"))
 
     assert attempt not in node.attempts_in(wire.Finish)
-    assert "the process that ran the task" in caplog.text
+    assert "the process that ran the task die " in caplog.text
 
 
 def test_a_child_that_never_came_up_did_nothing_and_is_reported(

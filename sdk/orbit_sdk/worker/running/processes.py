@@ -156,7 +156,8 @@ class ProcessHandlers:
         except (EOFError, OSError):
             self._forget(child)
             if not self._stopped:
-                context.log.error("the process that ran the task %s", _how_it_ended(child.process.exitcode))
+                ending = _how_it_ended(child.process.exitcode)
+                context.log.error("the process that ran the task %s %s", handler.name, ending)
             return None
         except BaseException:
             self._forget(child)

@@ -220,6 +220,19 @@ def test_a_key_makes_one_task_of_many_enqueues(orbit: InMemoryOrbit, tasks: Any)
         keyed.enqueue(2)
 
 
+def test_a_conflict_after_the_entry_was_pruned_points_to_the_earlier_task(orbit: InMemoryOrbit, tasks: Any) -> None:
+    keyed = tasks.add.using(key="order-1")
+    first = finished(orbit, keyed.enqueue(1))
+    Relay(orbit).prune_sent(datetime.now(UTC) + timedelta(days=1))
+
+    second = finished(orbit, keyed.enqueue(2))
+
+    assert (second.id, second.status) == (first.id, "FAILED")
+    assert second.errors[0].traceback.endswith(f"orbit task show {first.id}")
+    earlier = orbit.get_task(first.id)
+    assert (earlier.state, earlier.payload["args"]) == (TaskState.SUCCEEDED, [1])
+
+
 @pytest.mark.django_db(transaction=True)
 def test_a_task_exists_if_and_only_if_the_transaction_commits(orbit: InMemoryOrbit, tasks: Any) -> None:
     with pytest.raises(RuntimeError), transaction.atomic():

@@ -187,7 +187,10 @@ def read_refusal(result: Any, entry: "OutboxEntry") -> None:
     reason = f"{entry.error_code}: {entry.error_message}"
     result.metadata.update(refusal=reason)
     if entry.state == "REFUSED":
-        error = _error(tasks.OrbitTaskFailed, f"Orbit refused the task: {reason}")
+        text = f"Orbit refused the task: {reason}"
+        if entry.error_code == "IDEMPOTENCY_CONFLICT":  # The ID is derived from the key, so both calls have it.
+            text += f"\nThis does not affect the earlier task with that key. To see it: orbit task show {result.id}"
+        error = _error(tasks.OrbitTaskFailed, text)
         result._set(status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
 
 

@@ -288,15 +288,15 @@ def test_a_refused_entry_is_failed_and_says_why(
     result = tasks.add.enqueue(1)
     OutboxEntry.objects.update(request=OutboxEntry.objects.get().request.replace('"priority":1,', '"priority":99,', 1))
     Relay(orbit).run_once()
-    result.refresh()
+    with pytest.raises(ApiError, match="priority"):
+        result.wait()
 
+    assert result == tasks.add.get_result(result.id)
     assert (result.status, result.metadata["orbit_state"]) == ("FAILED", "REFUSED")
     (error,) = result.errors
     assert error.exception_class is OrbitTaskFailed and "INVALID_ARGUMENT" in error.traceback
     assert result.finished_at is not None
     assert "INVALID_ARGUMENT" in result.metadata["refusal"]
-    with pytest.raises(ApiError, match="priority"):
-        result.wait()
     assert [record.levelno for record in caplog.records if "refused" in record.message] == [logging.ERROR]
 
 

@@ -10,6 +10,7 @@ from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.contrib.django.compat import TaskResult
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.errors import ApiError
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 
 T = TypeVar("T")
@@ -56,7 +57,13 @@ class OrbitTaskResult(Controls, _DeferrableResult):
 
         A debounced task that a newer call replaced has finished, as FAILED. This does not wait for the newer call.
         """
-        self.task.get_backend().wait_for(self.id, timeout)
+        backend = self.task.get_backend()
+        try:
+            backend.wait_for(self.id, timeout)
+        except ApiError:
+            if backend.uses_outbox and (stored := backend.get_unrefreshed_result(self.id)).is_finished:
+                self._take_over(stored)  # Orbit refused the task, so the result is FAILED.
+            raise
         self.refresh()
         return self
 

@@ -16,7 +16,7 @@ from typing import Any
 import httpx2
 import pytest
 
-from orbit_sdk import OrbitClient, Task
+from orbit_sdk import OrbitClient, SubmitTask, Task
 from tests.support.fixtures import migrated_database
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
@@ -140,6 +140,28 @@ def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_task_resum
     eventually(lambda: shop.order(large)["payment"] == "PAID", SECONDS, describe=shop.said)
     eventually(lambda: shop.order(large)["invoice"] == f"Invoice {large}: 5000", SECONDS, describe=shop.said)
     assert (shop.order(large)["receipt"], shop.charges(large)) == ("R-77", 1)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_development_node_gets_the_policy_and_its_credentials_list_the_queues(tmp_path: Path) -> None:
+    shop = Shop(tmp_path / "shop")
+    settings, credentials = shop.folder / "shop/settings.py", shop.folder / ".orbit/credentials.json"
+    settings.write_text(settings.read_text().replace('"OPTIONS": {}}}', '"OPTIONS": {"POLICY": "STRICT"}}}'))
+    shop.manage("migrate", "--verbosity", "0")
+
+    with shop.start("orbit") as process, ExitStack() as ends:
+        ends.callback(process.terminate)
+        eventually(lambda: "orbit: worker" in shop.said(), SECONDS, describe=shop.said)
+        with OrbitClient.from_credentials_file(credentials) as orbit:
+            accepted = orbit.submit_task("key", SubmitTask("default", "unserved", None, priority=-5))
+            assert orbit.get_task(accepted.task_id).priority == -5
+        assert credentials.stat().st_mode & 0o777 == 0o600
+        assert "POLICY" not in shop.said()
+
+        settings.write_text(settings.read_text().replace('"STRICT"', '"AGED"'))  # The worker is restarted.
+        eventually(lambda: "is AGED, but the namespace uses STRICT" in shop.said(), SECONDS, describe=shop.said)
+        assert "delete .orbit to start with an empty AGED server" in shop.said()
 
 
 @pytest.mark.slow

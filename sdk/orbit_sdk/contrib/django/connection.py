@@ -16,6 +16,7 @@ from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, C
 from orbit_sdk.errors import ConfigError
 
 FOLDER = ".orbit"  # in the project; holds the development node's database, credential and log
+SECRET_KEY_FILE = "secret-key"  # noqa: S105 (the name of a file in FOLDER)
 
 
 def development_folder() -> Path:
@@ -37,6 +38,12 @@ def environment_names_development_node() -> bool:
     """Whether the variables point to the development node, as they do in a shell that runs the `orbit` command."""
     path = os.environ.get(FILE_VARIABLE, "").strip()
     return bool(path) and Path(path).resolve() == development_credentials().resolve()
+
+
+def is_development_node(credentials: Credentials) -> bool:
+    """Whether a development node wrote these credentials. A project may also keep a file of its own at that path."""
+    is_at_that_path = credentials.path is not None and credentials.path.resolve() == development_credentials().resolve()
+    return is_at_that_path and (development_folder() / SECRET_KEY_FILE).exists()
 
 
 def create_client(options: Mapping[str, Any]) -> OrbitClient:

@@ -11,13 +11,15 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 from urllib.parse import urlsplit
 
-from orbit_sdk.contrib.django.connection import development_credentials, development_folder
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.connection import SECRET_KEY_FILE, development_credentials, development_folder
 from orbit_sdk.contrib.django.nodes.process import NodeDidNotStart, NodeProcess, inherited_environment, listen
 from orbit_sdk.contrib.django.server_source import (
     SERVER_WHEEL,
@@ -28,6 +30,7 @@ from orbit_sdk.contrib.django.server_source import (
 )
 from orbit_sdk.credentials import FILE_VARIABLE
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.version import VERSION
 
@@ -39,12 +42,16 @@ SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user cr
 class DevelopmentNode:
     """A node process on a loopback port, with a namespace, a credential and an operator of its own.
 
-    Use it in a `with`. Raises ConfigError if there is no server to start, or it does not start.
+    `policy` applies only when the namespace is created. Use the node in a `with`. Raises ConfigError if there is no
+    server to start, or it does not start.
     """
 
-    def __init__(self, project: str, report: Callable[[str], None] = lambda message: None) -> None:
+    def __init__(
+        self, project: str, report: Callable[[str], None] = lambda message: None, *, policy: Policy = Policy.AGED
+    ) -> None:
         self.folder = development_folder()
         self._project = project
+        self._policy = policy
         self._report = report
         self._log = self.folder / "node.log"
         self._stack = ExitStack()
@@ -76,11 +83,11 @@ class DevelopmentNode:
             "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / 'orbit.sqlite3'}",
             **inherited_environment(),
             "ORBIT_DEBUG": "1",
-            "ORBIT_SECRET_KEY": self._secret("secret-key"),
+            "ORBIT_SECRET_KEY": self._secret(SECRET_KEY_FILE),
             "ORBIT_HTTP_ADDR": address,
         }
         arguments = [
-            *("--application", self._project, "--namespace", self._project),
+            *("--application", self._project, "--namespace", self._project, "--policy", self._policy.value),
             *("--environment", "development", "--worker-access", "--output", str(credentials)),
             *("--superuser", USER, "--superuser-password-file", str(self.folder / "password")),
         ]
@@ -90,7 +97,7 @@ class DevelopmentNode:
             self._stack.enter_context(NodeProcess(server, environ, listener, setup, log))
         except NodeDidNotStart:
             raise ConfigError(f"the development node did not start; see {self._log}") from None
-        credentials.write_text(json.dumps({**json.loads(credentials.read_text()), "url": self.url}, indent=2))
+        _update_credentials(url=self.url)
 
     def _server(self) -> list[str]:
         """Return the command that runs the server, installing the server first if there is none.
@@ -144,6 +151,20 @@ class DevelopmentNode:
             path.touch(mode=0o600)
             path.write_text(secrets.token_urlsafe(32))
         return path.read_text()
+
+
+def list_queues_in_credentials(client: OrbitClient) -> None:
+    """Add the node's queues to its credentials file, so that clients that read the file can refer to them by name."""
+    _update_credentials(queues={queue.name: queue.queue_id for queue in client.list_queues(page_size=200)})
+
+
+def _update_credentials(**members: object) -> None:
+    """Replace the file in one step, because web processes can read it at any time."""
+    path = development_credentials()
+    document = {**json.loads(path.read_text()), **members}
+    with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as draft:  # Only its owner can read it.
+        json.dump(document, draft, indent=2)
+    os.replace(draft.name, path)
 
 
 def _how_to_supply_server(folder: Path) -> str:

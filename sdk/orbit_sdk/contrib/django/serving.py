@@ -36,6 +36,19 @@ class ProjectService:
         self.client = OrbitClient.from_credentials(credentials)
         make_missing_queues(self.client)
 
+    def warn_if_policy_differs(self) -> None:
+        """The backend converts Django's priorities for its POLICY option, whichever policy the namespace has."""
+        credentials, assumed = self.client.credentials, self._tasks.backend.policy
+        if credentials.policy in (None, assumed):
+            return
+        advice = f"Set POLICY to {credentials.policy}"
+        if connection.is_development_node(credentials):
+            advice += f", or stop this command and delete {connection.FOLDER} to start with an empty {assumed} server"
+        self._warn(
+            f"POLICY in TASKS is {assumed}, but the namespace uses {credentials.policy}, so tasks can get the wrong "
+            f"priority or be refused. {advice}"
+        )
+
     def background_jobs(self, *, relay: bool) -> list[Job]:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
         jobs: list[Job] = [

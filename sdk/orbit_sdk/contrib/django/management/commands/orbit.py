@@ -16,7 +16,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils.autoreload import get_child_arguments
 
 from orbit_sdk.contrib.django import connection
-from orbit_sdk.contrib.django.development import USER, DevelopmentNode
+from orbit_sdk.contrib.django.development import USER, DevelopmentNode, list_queues_in_credentials
 from orbit_sdk.contrib.django.production import production_node
 from orbit_sdk.contrib.django.serving import ProjectService
 from orbit_sdk.contrib.django.task_worker import orbit_backend
@@ -66,7 +66,7 @@ class Command(BaseCommand):
             if supervised is not None:
                 self._work_for(supervised, options)
             elif self.starts_node and settings.DEBUG and not is_configured:
-                self._develop()
+                self._develop(options["backend"])
             else:
                 self._explain_missing_node()
                 # After call_command(), the calling program decides what happens to its process.
@@ -78,7 +78,7 @@ class Command(BaseCommand):
                 ):
                     self._serve(processes, options)
 
-    def _develop(self) -> None:
+    def _develop(self, alias: str) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
@@ -88,7 +88,7 @@ class Command(BaseCommand):
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
             self.stdout.write(f"orbit: creating a development node in {folder}")
-        with DevelopmentNode(folder.parent.name, self._report) as node:
+        with DevelopmentNode(folder.parent.name, self._report, policy=orbit_backend(alias).policy) as node:
             self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
             run_reloading(_command_line(), folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
 
@@ -111,7 +111,10 @@ class Command(BaseCommand):
         """Run the background jobs, and either the worker or the supervisor of the worker processes."""
         service = ProjectService(options["backend"], self._warn)
         with service.client:
+            service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
+            if connection.is_development_node(service.client.credentials):
+                list_queues_in_credentials(service.client)
             with in_background(*service.background_jobs(relay=not options["no_relay"])):
                 if processes.need_supervisor:
                     log = EventLog(quiet=False, as_json=options["json"])

@@ -105,7 +105,7 @@ class Configuration:
         values.DATABASE_URL,
         None,
         "The database in which Orbit stores its data",
-        default_note=f"required; `{DEFAULT_DATABASE_URL}` (a relative path) if that file exists or ORBIT_DEBUG is 1",
+        default_note=f"`{DEFAULT_DATABASE_URL}` if that file exists or ORBIT_DEBUG is 1; otherwise you must set it",
     )
     accept_relaxed_durability: bool = _setting(
         values.BOOLEAN,
@@ -117,7 +117,7 @@ class Configuration:
         None,
         "Signs pagination cursors, admin sessions and login links. Must be the same on every node",
         secret=True,
-        default_note="required; a fixed, insecure key if ORBIT_DEBUG is 1",
+        default_note="a fixed, insecure key if ORBIT_DEBUG is 1; otherwise you must set it",
     )
     debug: bool = _setting(
         values.BOOLEAN, "0", "Turns on debug mode, for development on your own machine. Never use it in production"
@@ -129,7 +129,7 @@ class Configuration:
         values.HOST_LIST,
         None,
         "The accepted values of the Host header, like Django's ALLOWED_HOSTS",
-        default_note="required; 127.0.0.1, localhost and [::1] if ORBIT_HTTP_ADDR is a loopback address",
+        default_note="127.0.0.1, localhost and [::1] if ORBIT_HTTP_ADDR is loopback; otherwise you must set it",
     )
     trusted_proxies: tuple[Network, ...] = _setting(
         values.NETWORK_LIST, None, "Proxies whose X-Forwarded-For and X-Forwarded-Proto headers are trusted"

@@ -39,7 +39,6 @@ from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.processes import ProcessHandlers
-from orbit_sdk.worker.session.attempt_events import lost_lease_fields
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.connection import ConnectionState
 from orbit_sdk.worker.session.lease_clock import elapsed
@@ -448,7 +447,7 @@ class Runtime:
             if not self._stuck.ended(attempt):
                 self.protocol.report(attempt, report)
                 continue
-            self.log_event("result_discarded", **lost_lease_fields(attempt))
+            self.protocol.report_late(attempt, report)
             if run_in is RunIn.THREAD:
                 self._threads.retire_one()
         self._check_limits()  # Before the freed slots are filled.

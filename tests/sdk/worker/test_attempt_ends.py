@@ -139,8 +139,7 @@ def test_a_thread_that_hangs_past_its_timeout_is_replaced(
         assert node.report_of(quick).outcome == "SUCCEEDED"
         release.set()
         assert node.report_of(node.submit("quick")).outcome == "SUCCEEDED"
-
-    assert hanging not in node.attempts_in(wire.Finish)
+        node.wait(lambda: hanging in node.attempts_in(wire.Finish))  # its late outcome, as evidence
 
 
 @pytest.mark.parametrize("kind", ["threads", "blocked loop"])

@@ -226,6 +226,28 @@ def test_a_lease_is_counted_from_when_its_renewal_was_sent(talk: Talk, attempt: 
     assert talk.cancelled == [(attempt.attempt_id, "LEASE_LOST")]
 
 
+@pytest.mark.parametrize("answer", [Answer.LOST, Answer.INVALID])
+def test_an_outcome_after_a_lost_lease_is_sent_once_as_evidence(talk: Talk, attempt: Attempt, answer: Answer) -> None:
+    talk.now += 11
+    talk.answer(*talk.say(wire.Renew), Answer.LOST)
+    talk.core.report(attempt, DONE)
+
+    (finish,) = talk.say(wire.Finish)
+    talk.answer(finish, answer, "no")
+
+    assert [item.attempt_id for item in finish.items] == [attempt.attempt_id]
+    assert talk.notes.count("result_discarded") == 1
+    assert talk.core.slots.idle and talk.core.slots.free == 4 and talk.say() == []
+
+
+def test_a_handler_that_stopped_for_its_lost_lease_sends_nothing(talk: Talk, attempt: Attempt) -> None:
+    talk.now += 11
+    talk.answer(*talk.say(wire.Renew), Answer.LOST)
+    talk.core.report(attempt, Report("CANCELED"))
+
+    assert talk.say(wire.Finish) == []
+
+
 def test_a_lost_renewal_of_an_attempt_whose_process_died_costs_no_slot(talk: Talk, attempt: Attempt) -> None:
     talk.now += 11
     (message,) = talk.say(wire.Renew)

@@ -248,7 +248,7 @@ def test_a_blocking_coroutine_delays_no_renewal(node: FakeNode, worker: Worker) 
     assert run(node, worker, blocks).outcome == "SUCCEEDED"
 
 
-def test_a_lost_lease_stops_the_handler_and_its_result_is_thrown_away(
+def test_a_lost_lease_stops_the_handler_and_its_result_is_only_evidence(
     node: FakeNode, make_worker: MakeWorker, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.lease_ms = 1500
@@ -264,7 +264,7 @@ def test_a_lost_lease_stops_the_handler_and_its_result_is_thrown_away(
         other = node.report_of(node.submit("h", 0))
 
     assert reasons == ["LEASE_LOST"]
-    assert node.attempts_in(wire.Finish) == [other.attempt_id]
+    assert node.attempts_in(wire.Finish) == [attempt, other.attempt_id]
     assert "was discarded" in caplog.text
 
 

@@ -419,6 +419,8 @@ class WorkerProtocol:
             attempt.fail_pending_steps()
 
     def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        if attempt.lost and attempt.phase is not Phase.REPORTING:  # Nothing depends on the reply to `report_late`.
+            return
         status = item["status"]
         if attempt.successor is not None and "next" in item:
             successor, attempt.successor = attempt.successor, None
@@ -482,7 +484,7 @@ class WorkerProtocol:
         if report is None:
             self._forget(attempt, "left_to_its_lease")
         elif attempt.lost:
-            self._log_attempt("result_discarded", attempt)
+            self.report_late(attempt, report)
         else:
             self.slots.result_queued(attempt)
             attempt.report = report
@@ -492,8 +494,19 @@ class WorkerProtocol:
                 attempt.finish_awaits_progress = True
                 self._outgoing.progress.append(attempt)
 
+    def report_late(self, attempt: Attempt, report: Report | None) -> None:
+        """Send the outcome of a handler that ended after it had lost its lease.
+
+        The task does not change, but the server keeps the outcome as evidence for an operator. It is not resent after
+        a reconnect. A handler that merely stopped as it was told has no outcome to send.
+        """
+        self._log_attempt("result_discarded", attempt)
+        if report is not None and report.outcome in ("SUCCEEDED", "FAILED"):
+            attempt.report = report
+            self._outgoing.finishes.append(attempt)
+
     def abandon(self, attempt: Attempt) -> None:
-        """Free the slot of a stuck handler. Do not call `report` for it afterwards."""
+        """Free the slot of a stuck handler. When it ends, call `report_late` instead of `report`."""
         if not attempt.lost:
             self._lose_lease(attempt)
         self.slots.handler_ended(attempt)

@@ -28,6 +28,10 @@ def charge(order):
     raise Unknown("the bank did not answer")
 
 
+def charge_and_time_out(order):
+    raise Unknown("the bank may have taken the money") from TimeoutError("no reply")
+
+
 def record(order, outcome):
     OUTCOMES.append((order, outcome))
 
@@ -126,3 +130,12 @@ def test_the_task_of_a_result_computes_its_keys_for_each_new_call(orbit):
     second = first.task.enqueue(2)
 
     assert orbit.get_task(sent(orbit, second)).resource_key == "order-2"
+
+
+def test_the_error_of_an_unknown_task_has_its_message_and_its_cause(orbit):
+    result = task(charge_and_time_out).enqueue(1)
+    orbit.run_pending()
+    result.refresh()
+
+    (error,) = result.errors
+    assert error.traceback.endswith("TimeoutError: no reply\n\nUNKNOWN: the bank may have taken the money")

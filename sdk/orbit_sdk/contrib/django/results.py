@@ -373,11 +373,13 @@ def _final_error(row: Task) -> Any:
 def _reported_error(error: TaskError) -> Any:
     """The project's exception if the worker named one, else OrbitTaskFailed with Orbit's code and message."""
     details = error.details if isinstance(error.details, dict) else {}
-    path = details.get("exception_class")
-    return compat.TaskError(
-        exception_class_path=path if isinstance(path, str) else class_path(tasks.OrbitTaskFailed),
-        traceback=str(details.get("traceback", f"{error.code}: {error.message}")),
-    )
+    path, summary = details.get("exception_class"), f"{error.code}: {error.message}"
+    traceback = str(details.get("traceback", summary))
+    if isinstance(path, str):
+        return compat.TaskError(exception_class_path=path, traceback=traceback)
+    if error.message not in traceback:  # After `raise Unknown(…) from error`, the traceback is that of the cause.
+        traceback = f"{traceback.rstrip()}\n\n{summary}"
+    return _error(tasks.OrbitTaskFailed, traceback)
 
 
 def _error(kind: type[Exception], text: str) -> Any:

@@ -16,7 +16,7 @@ from typing import Any
 import httpx2
 import pytest
 
-from orbit_sdk import OrbitClient, SubmitTask, Task
+from orbit_sdk import ApplicationFull, OrbitClient, SubmitTask, Task
 from tests.support.fixtures import migrated_database
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
@@ -144,11 +144,13 @@ def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_task_resum
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_the_development_node_gets_the_policy_and_its_credentials_list_the_queues(tmp_path: Path) -> None:
+def test_the_development_node_gets_the_policy_and_works_with_clients_and_server_commands(tmp_path: Path) -> None:
     shop = Shop(tmp_path / "shop")
     settings, credentials = shop.folder / "shop/settings.py", shop.folder / ".orbit/credentials.json"
     settings.write_text(settings.read_text().replace('"OPTIONS": {}}}', '"OPTIONS": {"POLICY": "STRICT"}}}'))
     shop.manage("migrate", "--verbosity", "0")
+    with pytest.raises(AssertionError, match=r"start `manage\.py orbit` first"):
+        shop.manage("orbit_server", "orbit_application", "show", "shop")
 
     with shop.start("orbit") as process, ExitStack() as ends:
         ends.callback(process.terminate)
@@ -156,6 +158,9 @@ def test_the_development_node_gets_the_policy_and_its_credentials_list_the_queue
         with OrbitClient.from_credentials_file(credentials) as orbit:
             accepted = orbit.submit_task("key", SubmitTask("default", "unserved", None, priority=-5))
             assert orbit.get_task(accepted.task_id).priority == -5
+            shop.manage("orbit_server", "orbit_application", "set", "shop", "--max-unfinished", "1")
+            with pytest.raises(ApplicationFull):
+                orbit.submit_task("one-too-many", SubmitTask("default", "unserved", None))
         assert credentials.stat().st_mode & 0o777 == 0o600
         assert "POLICY" not in shop.said()
 

@@ -75,17 +75,10 @@ class DevelopmentNode:
         self.password = self._secret("password")
         credentials = development_credentials()
         # The port of the last run if it is free, so that running web processes find the node again.
-        last_port = urlsplit(json.loads(credentials.read_text())["url"]).port if credentials.exists() else None
-        listener = self._stack.enter_context(listen("127.0.0.1", [last_port or 0, 0]))
+        listener = self._stack.enter_context(listen("127.0.0.1", [_last_port(), 0]))
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.url = f"http://{address}"
-        environ = {
-            "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / 'orbit.sqlite3'}",
-            **inherited_environment(),
-            "ORBIT_DEBUG": "1",
-            "ORBIT_SECRET_KEY": self._secret(SECRET_KEY_FILE),
-            "ORBIT_HTTP_ADDR": address,
-        }
+        environ = self._environment(address)
         arguments = [
             *("--application", self._project, "--namespace", self._project, "--policy", self._policy.value),
             *("--environment", "development", "--worker-access", "--output", str(credentials)),
@@ -98,6 +91,22 @@ class DevelopmentNode:
         except NodeDidNotStart:
             raise ConfigError(f"the development node did not start; see {self._log}") from None
         _update_credentials(url=self.url)
+
+    def server_command(self) -> tuple[list[str], dict[str, str]]:
+        """The program and the environment that run one of the server's commands on this node's database."""
+        if not development_credentials().exists():
+            raise ConfigError("there is no development server yet; start `manage.py orbit` first")
+        with self._stack:
+            return self._server(), self._environment(f"127.0.0.1:{_last_port()}")
+
+    def _environment(self, address: str) -> dict[str, str]:
+        return {
+            "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / 'orbit.sqlite3'}",
+            **inherited_environment(),
+            "ORBIT_DEBUG": "1",
+            "ORBIT_SECRET_KEY": self._secret(SECRET_KEY_FILE),
+            "ORBIT_HTTP_ADDR": address,
+        }
 
     def _server(self) -> list[str]:
         """Return the command that runs the server, installing the server first if there is none.
@@ -151,6 +160,12 @@ class DevelopmentNode:
             path.touch(mode=0o600)
             path.write_text(secrets.token_urlsafe(32))
         return path.read_text()
+
+
+def _last_port() -> int:
+    """The port of the node's last run, or 0 before its first."""
+    credentials = development_credentials()
+    return (urlsplit(json.loads(credentials.read_text())["url"]).port or 0) if credentials.exists() else 0
 
 
 def list_queues_in_credentials(client: OrbitClient) -> None:

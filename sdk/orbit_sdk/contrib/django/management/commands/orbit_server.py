@@ -1,19 +1,26 @@
-"""`manage.py orbit_server COMMAND …`: runs a command of the Orbit server with the settings from `OPTIONS["NODE"]`."""
+"""`manage.py orbit_server COMMAND …`: runs a command of the Orbit server that `manage.py orbit` starts."""
 
 import os
 from argparse import REMAINDER, ArgumentParser
+from collections.abc import Sequence
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
+from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.nodes.options import node_options
+from orbit_sdk.contrib.django.development import DevelopmentNode
+from orbit_sdk.contrib.django.nodes.options import node_options, project_folder
 from orbit_sdk.contrib.django.nodes.server import SERVER, server_environment
 from orbit_sdk.errors import ConfigError
 
 
 class Command(BaseCommand):
-    help = 'Run a command of the Orbit server, such as createsuperuser, on the database in OPTIONS["NODE"].'
+    help = (
+        'Run a command of the Orbit server, such as createsuperuser, on the database in OPTIONS["NODE"] or on that of '
+        "the development server."
+    )
     requires_system_checks: list[str] = []  # The server reports invalid settings itself.
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -22,18 +29,21 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, backend: str, server_arguments: list[str], **options: Any) -> None:
         try:
-            environ = _environment(backend)
+            server, environ = _server_command(backend)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
         # The server replaces this process, so that it gets the terminal, the signals and the exit status.
-        os.execve(SERVER[0], [*SERVER, *server_arguments], environ)  # noqa: S606
+        os.execve(server[0], [*server, *server_arguments], environ)  # noqa: S606
 
 
-def _environment(alias: str) -> dict[str, str]:
+def _server_command(alias: str) -> tuple[Sequence[str], dict[str, str]]:
     backend = orbit_backends().get(alias)
     if backend is None:
         raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
     node = node_options(backend.options)
+    is_elsewhere = connection.is_configured(backend.options) and not connection.environment_names_development_node()
+    if node is None and settings.DEBUG and not is_elsewhere:
+        return DevelopmentNode(project_folder().name).server_command()
     if node is None or not node.database_url:
         raise ConfigError(f'TASKS[{alias!r}] has no NODE["DATABASE_URL"] in its OPTIONS')
-    return server_environment(node, node.port)
+    return SERVER, server_environment(node, node.port)

@@ -170,6 +170,23 @@ def test_the_development_node_gets_the_policy_and_works_with_clients_and_server_
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_two_commands_that_start_together_share_one_development_node(tmp_path: Path) -> None:
+    shop = Shop(tmp_path / "shop")
+    shop.manage("migrate", "--verbosity", "0")
+
+    with ExitStack() as ends:
+        for _ in range(2):
+            ends.callback(ends.enter_context(shop.start("orbit")).terminate)
+        eventually(lambda: shop.said().count("orbit: worker") == 2, SECONDS, describe=shop.said)
+
+        (url,) = re.findall(r"node (\S+); its admin", shop.said())
+        assert f"using the node {url}, which another" in shop.said()
+        with OrbitClient.from_credentials_file(shop.folder / ".orbit/credentials.json") as orbit:
+            assert (orbit.credentials.url, orbit.get_queue("default").name) == (url, "default")
+
+
+@pytest.mark.slow
 @pytest.mark.database
 @pytest.mark.parametrize("is_first_start", [True, False])
 def test_a_sigterm_during_the_start_leaves_nothing_running(tmp_path: Path, is_first_start: bool) -> None:

@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Self
+from typing import IO, Self
 from urllib.parse import urlsplit
 
 from orbit_sdk.client.blocking import OrbitClient
@@ -42,8 +42,10 @@ SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user cr
 class DevelopmentNode:
     """A node process on a loopback port, with a namespace, a credential and an operator of its own.
 
-    `policy` applies only when the namespace is created. Use the node in a `with`. Raises ConfigError if there is no
-    server to start, or it does not start.
+    If another command already runs the project's node, that one is used and `is_shared` is true. `policy` applies only
+    when the namespace is created.
+
+    Use it in a `with`. Raises ConfigError if there is no server to start, or it does not start.
     """
 
     def __init__(
@@ -61,7 +63,13 @@ class DevelopmentNode:
         if not (gitignore := self.folder / ".gitignore").exists():
             gitignore.write_text("*\n")
         try:
-            self._start()
+            with (self.folder / "start.lock").open("w") as starting:
+                _lock(starting, wait=True)  # Whoever gets it next finds a node that is ready, or none.
+                self.is_shared = not _lock(self._stack.enter_context((self.folder / "run.lock").open("w")), wait=False)
+                if self.is_shared:
+                    self.url = f"http://127.0.0.1:{_last_port()}"
+                else:
+                    self._start()
         except BaseException:  # Includes Ctrl-C, which would otherwise leave a process running.
             self.__exit__()
             raise
@@ -160,6 +168,17 @@ class DevelopmentNode:
             path.touch(mode=0o600)
             path.write_text(secrets.token_urlsafe(32))
         return path.read_text()
+
+
+def _lock(file: IO[str], *, wait: bool) -> bool:
+    """Lock the file until it is closed or this process ends. Without `wait`, return False if another process has it."""
+    import fcntl  # Windows lacks it, and imports this module too.
+
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def _last_port() -> int:

@@ -89,7 +89,10 @@ class Command(BaseCommand):
         if not credentials.exists():
             self.stdout.write(f"orbit: creating a development node in {folder}")
         with DevelopmentNode(folder.parent.name, self._report, policy=orbit_backend(alias).policy) as node:
-            self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
+            if node.is_shared:
+                self._report(f"using the node {node.url}, which another `manage.py orbit` runs")
+            else:
+                self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
             run_reloading(_command_line(), folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
 
     def _explain_missing_node(self) -> None:

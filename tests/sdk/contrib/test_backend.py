@@ -466,6 +466,16 @@ def test_an_app_shares_the_outbox_and_the_worker(orbit: InMemoryOrbit, tasks: An
     assert (handle.get(timeout=1), handle.state) == ("hello a", "SUCCEEDED")
 
 
+@pytest.mark.django_db(transaction=True)
+def test_a_wait_for_a_task_that_was_rolled_back_does_not_blame_the_relay(orbit: InMemoryOrbit, tasks: Any) -> None:
+    with transaction.atomic():
+        handle = tasks.greet.delay("a")
+        transaction.set_rollback(True)
+
+    with pytest.raises(WaitTimeout, match=r"not in the outbox .* may have been rolled back"):
+        handle.get(timeout=0)
+
+
 @in_turn("key", ["", "with blank"])
 def test_an_app_writes_nothing_under_a_key_that_orbit_would_refuse(tasks: Any, key: str) -> None:
     with pytest.raises(InvalidRequest, match="key"):

@@ -227,7 +227,10 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
 
 
 def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) -> WaitTimeout:
-    code = None if entry is None else entry.error_code
+    if entry is None:
+        commit = "the commit of its transaction, which may have been rolled back"
+        return WaitTimeout(reference, "not in the outbox", seconds, held_back_by="COMMIT", waits_for=commit)
+    code: str | None = entry.error_code
     if code == CANCELING:  # The relay sends the cancel command instead of the entry, so the command has the error.
         pending = OutboxCommand.objects.using(database()).filter(reference=reference, state=OutboxState.PENDING)
         code = pending.order_by("id").values_list("error_code", flat=True).first()

@@ -1,15 +1,16 @@
-"""Reads from a task's history why it is in its state: an open step, a lost worker or the reason for a cancellation.
+"""Reads from a task's history why it is in its state: an open step, a lost worker, a timeout or a cancellation.
 
 These requests only add to a command's result. If one fails, the command prints a warning and keeps its exit status.
 """
 
 import shlex
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
 from typing import TypeVar
 
 from orbit_sdk.cli.session import session
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.models.tasks import Task
+from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import EventType, TaskState
 
 T = TypeVar("T")
@@ -42,6 +43,19 @@ def lost_worker(task: Task) -> str | None:
     if last.late_report is None:
         return loss
     return f"{loss}. It later reported {last.late_report.outcome}: see orbit --json task attempts {task.task_id}"
+
+
+def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:
+    """Describes the attempts that a timeout ended, by number. Such an attempt has no error of its own."""
+    silent = [one for one in attempts if one.state in ("CANCELED", "LOST") and one.finished_at and not one.error]
+    tasks = _read("a timeout", lambda: [session.client.get_task(task_id)]) if silent else []
+    if not tasks or (timeout_ms := tasks[0].attempt_timeout_ms) is None:
+        return {}
+    return {
+        one.attempt: f"ATTEMPT_TIMEOUT: not finished within {timeout_ms / 1000:g} s"
+        for one in silent
+        if one.finished_at and one.finished_at - one.started_at >= timedelta(milliseconds=timeout_ms)
+    }
 
 
 def cancel_reason(task: Task) -> str | None:

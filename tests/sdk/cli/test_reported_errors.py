@@ -38,3 +38,17 @@ def test_attempts_lists_timely_and_late_errors(api: FakeApi, orbit: Orbit) -> No
         ("RUNNING", "-"),
     ]
     assert json.loads(orbit(f"task attempts {TASK} --json").out)["items"] == attempts
+
+
+def test_attempts_shows_which_ones_timed_out(api: FakeApi, orbit: Orbit) -> None:
+    common = {"attempt_id": OTHER, "worker_name": "w", "started_at": "2026-01-01T00:00:00.000000Z"}
+    api.page(
+        {**common, "attempt": 1, "state": "CANCELED", "finished_at": "2026-01-01T00:00:02.100000Z"},
+        {**common, "attempt": 2, "state": "LOST", "finished_at": "2026-01-01T00:00:07.000000Z"},
+        {**common, "attempt": 3, "state": "CANCELED", "finished_at": "2026-01-01T00:00:01.000000Z"},
+    )
+    api.task(state="CANCELED", attempt_timeout_ms=2000)
+
+    errors = [line.split("\t")[4] for line in orbit(f"task attempts {TASK}").out.splitlines()[1:]]
+
+    assert errors == ["ATTEMPT_TIMEOUT: not finished within 2 s", "ATTEMPT_TIMEOUT: not finished within 2 s", "-"]

@@ -187,14 +187,17 @@ def attempts(task_id: TaskId) -> None:
     """List the attempts of a task, with the error that each one reported."""
     found = list(session.client.task_attempts(task_id, page_size=200))
     all_pages = {"items": [attempt.raw for attempt in found]} if len(found) > 200 else None
-    session.show_table(("attempt", "state", "worker", "started", "error"), map(_attempt_row, found), data=all_pages)
+    timeouts = {} if session.json else task_history.timed_out(task_id, found)
+    rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in found]
+    session.show_table(("attempt", "state", "worker", "started", "error"), rows, data=all_pages)
 
 
-def _attempt_row(attempt: Attempt) -> tuple[object, ...]:
+def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
     late = attempt.late_report
     state = attempt.state if late is None else f"{attempt.state} (reported {late.outcome} too late)"
     error = attempt.error or (late.error if late else None)
-    return attempt.attempt, state, attempt.worker_name, attempt.started_at, error and f"{error.code}: {error.message}"
+    reason = timeout if error is None else f"{error.code}: {error.message}"
+    return attempt.attempt, state, attempt.worker_name, attempt.started_at, reason
 
 
 @app.command()

@@ -12,13 +12,19 @@ from tools.steps import Steps, run_main
 USUAL_PORT = 8080
 
 
+def wanted_port(environ: dict[str, str]) -> int:
+    """The port in ORBIT_HTTP_ADDR. The node always listens on the loopback address, because it runs in debug mode."""
+    port = environ.get("ORBIT_HTTP_ADDR", "").strip().rpartition(":")[2]
+    return int(port) if port.isdecimal() else USUAL_PORT
+
+
 def main() -> None:
     environ = debug_environ(ORBIT_DATABASE_URL=DATABASE_URL) | own_settings()  # which the demo ignores
     steps = Steps(f"Orbit · Python {platform.python_version()}", 4)
     ensure_step(steps, RUN_GROUPS)
     set_up(steps, environ)
     with contextlib.ExitStack() as stack:
-        node = start(steps, stack, Node(environ, port=USUAL_PORT))
+        node = start(steps, stack, Node(environ, port=wanted_port(environ)))
         cause = "the one-time login link could not be created"
         link = manage(environ, "orbit_login_link", "--url", node.url, log=SETUP_LOG, cause=cause)
         print(f" Admin:  {link.strip()}")

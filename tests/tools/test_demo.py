@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.server import ROOT
+from tests.support.server import ROOT, free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.usefixtures("the_only_demo")]
 
@@ -61,8 +61,11 @@ def test_the_demo_shows_the_seeds_two_lines_leaves_nothing_running_and_the_docto
 def test_a_node_for_trying_out_ends_with_whoever_started_it():
     before = processes_of_this_checkout()
     command = [ROOT / ".venv" / "bin" / "python", "-m", "tools.run"]
-    running = subprocess.Popen(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, stdout=subprocess.PIPE, text=True)
+    address = f"127.0.0.1:{free_port()}"
+    environ = {"PATH": os.environ["PATH"], "ORBIT_HTTP_ADDR": address}
+    running = subprocess.Popen(command, cwd=ROOT, env=environ, stdout=subprocess.PIPE, text=True)
     assert running.stdout is not None
+    assert address in next(line for line in running.stdout if "API:" in line)
     assert any("Ctrl-C ends it" in line for line in running.stdout)
     assert processes_of_this_checkout() - before
 

@@ -21,7 +21,7 @@ class Command(BaseCommand):
         show = verbs.add_parser("show", help="show the quotas and their current usage")
         change = verbs.add_parser("set", help="set quotas; `none` removes a quota, and omitted quotas are unchanged")
         for verb in (show, change):
-            verb.add_argument("application", metavar="A", help="name of the application")
+            verb.add_argument("application", metavar="APPLICATION", help="name of the application")
             verb.add_argument("--json", action="store_true", help="print a JSON object")
         change.add_argument("--max-unfinished", type=arguments.limit_or_none, metavar="N|none")
         change.add_argument("--max-running", type=arguments.limit_or_none, metavar="N|none")

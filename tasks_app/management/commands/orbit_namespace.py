@@ -20,8 +20,8 @@ class Command(BaseCommand):
         show = verbs.add_parser("show", help="show the priority policy and the limits")
         change = verbs.add_parser("set", help="set limits; omitted limits are unchanged")
         for verb in (show, change):
-            verb.add_argument("application", metavar="A", help="name of the application")
-            verb.add_argument("namespace", metavar="N", help="name of the namespace")
+            verb.add_argument("application", metavar="APPLICATION", help="name of the application")
+            verb.add_argument("namespace", metavar="NAMESPACE", help="name of the namespace")
             verb.add_argument("--json", action="store_true", help="print a JSON object")
         change.add_argument(
             "--resource-limit",

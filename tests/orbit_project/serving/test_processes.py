@@ -170,7 +170,9 @@ def test_processes_drain_together_when_the_node_is_stopped(start_orbit_server: S
         orbit.server.signal(signal.SIGTERM)
         for worker in workers:
             worker.expect("drain")
-        assert orbit.server.readiness() == 503
+        # Both workers may be connected to one process, and the other may not have received the signal yet.
+        eventually(lambda: [event["event"] for event in orbit.server.log_events()].count("drain begins") == 2, 60)
+        eventually(lambda: orbit.server.readiness() == 503, 10)  # A process that exits can drop the connection.
         for worker, offer in zip(workers, offers, strict=True):
             assert worker.finish(offer)["status"] == "COMMITTED"
         assert orbit.server.stop() == 0

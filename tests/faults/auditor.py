@@ -35,17 +35,24 @@ class Report:
 
 
 class History:
-    """What one party was told, appended line by line and flushed before it acts on it."""
+    """What one party was told, appended line by line and flushed before it acts on it.
+
+    SIGKILL can cut a write short, and the next process appends to the same file. So each record begins a line of its
+    own and ends with END. One without END is left out: its writer died before it could act on it.
+    """
+
+    END = "\t"  # JSON has no literal tabs.
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a", buffering=1)
 
     def write(self, event: str, **fields: Any) -> None:
-        self._file.write(json.dumps({"event": event, "at": time.time(), **fields}) + "\n")
+        self._file.write("\n" + json.dumps({"event": event, "at": time.time(), **fields}) + self.END)
 
     @staticmethod
     def read(paths: Iterable[Path]) -> list[dict[str, Any]]:
-        return [json.loads(line) for path in paths if path.exists() for line in path.read_text().splitlines()]
+        lines = (line for path in paths if path.exists() for line in path.read_text().splitlines())
+        return [json.loads(line) for line in lines if line.endswith(History.END)]
 
 
 class Books:

@@ -34,17 +34,18 @@ class Told:
     started: Counter[str] = field(default_factory=Counter)  # task_id -> STARTED answers
     committed: Counter[str] = field(default_factory=Counter)
     errors: list[str] = field(default_factory=list)
-    running_most: int = 0
-    running: int = 0
+    # By queue, from `started` until `finish` is sent. The permit is free again before the reply to `finish` arrives.
+    running: Counter[str] = field(default_factory=Counter)
+    running_most: int = 0  # in any one queue
     by_connection: Counter[int] = field(default_factory=Counter)
     last_at: float = field(default_factory=time.monotonic)
 
 
 class LoadWorker:
-    """One connection that starts and finishes whatever it is offered, at once."""
+    """One connection that starts and finishes whatever it is offered. Each task takes `seconds`."""
 
-    def __init__(self, number: int, told: Told, *, capacity: int) -> None:
-        self._number, self._told, self._capacity = number, told, capacity
+    def __init__(self, number: int, told: Told, *, capacity: int, seconds: float) -> None:
+        self._number, self._told, self._capacity, self._seconds = number, told, capacity, seconds
         self._seq = 0
         self._pending: dict[int, list[dict[str, Any]]] = {}
 
@@ -60,9 +61,10 @@ class LoadWorker:
             hello = {"type": "hello", "protocol": 1, "worker_name": f"load-{self._number}", "capacity": self._capacity,
                      "queues": list(queues), "handlers": [{"handler": "echo", "handler_version": "v1"}]}  # fmt: skip
             await socket.send(json.dumps(hello))
-            while not done.is_set():
-                with contextlib.suppress(TimeoutError):
-                    await self._take(socket, json.loads(await asyncio.wait_for(socket.recv(), 0.5)))
+            async with asyncio.TaskGroup() as self._running:
+                while not done.is_set():
+                    with contextlib.suppress(TimeoutError):
+                        await self._take(socket, json.loads(await asyncio.wait_for(socket.recv(), 0.5)))
 
     async def _take(self, socket: ClientConnection, message: dict[str, Any]) -> None:
         told = self._told
@@ -74,14 +76,11 @@ class LoadWorker:
                     if item["status"] == "STARTED":
                         told.started[offer["task"]["task_id"]] += 1
                         told.by_connection[self._number] += 1
-                        told.running += 1
-                        told.running_most = max(told.running_most, told.running)
-                        await self._send(socket, "finish", [offer], outcome="SUCCEEDED")
+                        self._running.create_task(self._run(socket, offer))
                     elif item["code"] != "LIMITED":
                         told.errors.append(f"start: {item}")
             case "finished":
                 for item, offer in zip(message["items"], self._pending.pop(message["re"]), strict=True):
-                    told.running -= 1
                     told.last_at = time.monotonic()
                     if item["status"] == "COMMITTED":
                         told.committed[offer["task"]["task_id"]] += 1
@@ -89,6 +88,14 @@ class LoadWorker:
                         told.errors.append(f"finish: {item}")
             case "error" | "revoke":
                 told.errors.append(json.dumps(message))
+
+    async def _run(self, socket: ClientConnection, offer: dict[str, Any]) -> None:
+        told, queue_id = self._told, offer["task"]["queue_id"]
+        told.running[queue_id] += 1
+        told.running_most = max(told.running_most, told.running[queue_id])
+        await asyncio.sleep(self._seconds)
+        told.running[queue_id] -= 1
+        await self._send(socket, "finish", [offer], outcome="SUCCEEDED")
 
     async def _send(self, socket: ClientConnection, kind: str, offers: list[dict[str, Any]], **more: Any) -> None:
         self._seq += 1
@@ -109,13 +116,22 @@ def submit(api: Api, queues: Sequence[str], count: int, *, name: str) -> None:
 
 
 async def work(
-    urls: Sequence[str], token: str, queues: Sequence[str], *, workers: int, capacity: int, count: int
+    urls: Sequence[str],
+    token: str,
+    queues: Sequence[str],
+    *,
+    workers: int,
+    capacity: int,
+    count: int,
+    seconds: float = 0,
 ) -> Told:
     """`workers` connections over the nodes in turn, until `count` tasks are committed or nothing happens any more."""
     told, done = Told(), asyncio.Event()
     jobs = [
         asyncio.create_task(
-            LoadWorker(number, told, capacity=capacity).run(urls[number % len(urls)], token, queues, done)
+            LoadWorker(number, told, capacity=capacity, seconds=seconds).run(
+                urls[number % len(urls)], token, queues, done
+            )
         )
         for number in range(workers)
     ]
@@ -174,7 +190,7 @@ def main() -> int:
         faults.append(f"{len(told.committed)} of {options.tasks} tasks were committed")
     print(
         f"{options.tasks} tasks, {options.workers} workers, {options.nodes} nodes: {options.tasks / seconds:,.0f}/s,"
-        f" at most {told.running_most} at once, memory {before} -> {after} MiB, exit {statuses},"
+        f" memory {before} -> {after} MiB, exit {statuses},"
         f" {len(faults)} broken promises"
     )
     for fault in faults[:50]:

@@ -13,13 +13,13 @@ from tests.support.fixtures import RunningOrbit
 TASKS = 1_000
 
 
-def _serve_all(nodes: list[RunningOrbit], *, workers: int, **queue: int) -> tuple[Told, list[str]]:
+def _serve_all(nodes: list[RunningOrbit], *, workers: int, seconds: float = 0, **queue: int) -> tuple[Told, list[str]]:
     site = nodes[0].site
     with Api(nodes[0].url, site.aged.token) as api:
         queues = [str(api.make_queue(**queue)["queue_id"]) for _ in range(4)]
         submit(api, queues, TASKS, name="short")
     urls = [node.websocket_url for node in nodes]
-    told = asyncio.run(work(urls, site.aged.token, queues, workers=workers, capacity=4, count=TASKS))
+    told = asyncio.run(work(urls, site.aged.token, queues, workers=workers, capacity=4, count=TASKS, seconds=seconds))
     with Database(site.database_url) as database:
         return told, audit(database, [])
 
@@ -42,6 +42,6 @@ def test_no_task_is_started_twice_by_several_nodes_and_permits_are_exact(
     start_orbit_server: Callable[..., RunningOrbit], count: int
 ) -> None:
     nodes = [start_orbit_server(ORBIT_NODE_ID=f"node-{number}") for number in range(count)]
-    told, faults = _serve_all(nodes, workers=24, max_running=5)
+    told, faults = _serve_all(nodes, workers=24, seconds=0.1, max_running=5)
     _assert_each_once(told, faults)
-    assert told.running_most <= 4 * 5  # four queues with five permits each, whoever asks
+    assert told.running_most <= 5

@@ -187,6 +187,26 @@ def test_two_commands_that_start_together_share_one_development_node(tmp_path: P
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_worker_that_starts_before_the_development_node_waits_for_it(tmp_path: Path) -> None:
+    shop = Shop(tmp_path / "shop")
+    del shop.environ["ORBIT_URL"]
+    shop.manage("migrate", "--verbosity", "0")
+    with shop.start("orbit") as first, ExitStack() as ends:
+        ends.callback(first.terminate)
+        eventually(lambda: "orbit: worker" in shop.said(), SECONDS, describe=shop.said)
+
+    with ExitStack() as ends:
+        early = ends.enter_context(shop.start("orbit_tasks_worker"))
+        ends.callback(early.terminate)
+        eventually(lambda: early.poll() is not None or "cannot be listed" in shop.said(), SECONDS, describe=shop.said)
+        assert early.poll() is None, shop.said()
+
+        ends.callback(ends.enter_context(shop.start("orbit")).terminate)
+        eventually(lambda: f"-{early.pid}:" in shop.said(), SECONDS, describe=shop.said)  # its "worker" line
+
+
+@pytest.mark.slow
 @pytest.mark.database
 @pytest.mark.parametrize("is_first_start", [True, False])
 def test_a_sigterm_during_the_start_leaves_nothing_running(tmp_path: Path, is_first_start: bool) -> None:

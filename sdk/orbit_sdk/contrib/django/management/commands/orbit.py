@@ -117,7 +117,7 @@ class Command(BaseCommand):
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
             if connection.is_development_node(service.client.credentials):
-                list_queues_in_credentials(service.client)
+                self._list_queues(service)
             with in_background(*service.background_jobs(relay=not options["no_relay"])):
                 if processes.need_supervisor:
                     log = EventLog(quiet=False, as_json=options["json"])
@@ -125,6 +125,13 @@ class Command(BaseCommand):
                 else:
                     with service.discovering_tasks(worker):
                         _require_finished(run_unsupervised(worker, json=options["json"]))
+
+    def _list_queues(self, service: ProjectService) -> None:
+        """The worker does not need the list, so it also starts if the node is not up yet or the file is read-only."""
+        try:
+            list_queues_in_credentials(service.client)
+        except (OrbitError, OSError) as error:
+            self._warn(f"new queues cannot be listed in {connection.development_credentials()}: {error}")
 
     def _work_for(self, supervised: SupervisedProcess, options: dict[str, Any]) -> None:
         service = ProjectService(options["backend"], self._warn)

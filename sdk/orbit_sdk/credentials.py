@@ -31,6 +31,14 @@ class LookupDenied(KeyError):
     """A queue name is not known, and the credential may not list queues."""
 
 
+class UnknownQueue(InvalidRequest):
+    """The credentials do not list a queue with this name. A client responds by looking the name up."""
+
+    def __init__(self, field: str, reason: str, queue: str) -> None:
+        super().__init__(field, reason)
+        self.queue = queue
+
+
 class QueueNames(dict[str, str]):
     """Names of queues with their ids. `ask` looks up a name that is missing, and can raise LookupDenied."""
 
@@ -100,7 +108,7 @@ class _File(Model):
 class Credentials:
     """One credential of one namespace.
 
-    `queues` maps names to ids, `policy` is that of the namespace; both are known only from a credentials file. `path`
+    `queues` maps names to ids, and `policy` is that of the namespace; both come from a credentials file. `path`
     is that file: workers and clients read it again when the token is refused, to pick up a rotated token.
     With `use_proxy=False`, connections ignore `HTTP_PROXY` and the related variables.
     """
@@ -125,24 +133,27 @@ class Credentials:
             raise ConfigError("the token must be printable ASCII without spaces (it is not shown here)")
 
     def queue_id(self, queue: str, *, place: str = "queue") -> str:
-        """The id of a queue given by name or id. Raises InvalidRequest for a name that the credentials file lacks."""
+        """The id of a queue given by name or id. Raises InvalidRequest for an unknown name."""
         try:
             return self.queues[queue]
         except LookupDenied as denied:
-            reason = (
-                f"{queue!r} cannot be looked up, because the credential lacks the permission queues:read. "
-                f"Use a credential that has it, or pass the queue's id; known names: {self._known_names}"
-            )
-            raise InvalidRequest(place, reason) from denied
+            raise self.lookup_denied(queue, place=place) from denied
         except KeyError:
             if is_id(queue):
                 return queue
-        if not self.queues and self.path is None:
-            raise InvalidRequest(place, f"{queue!r} is not a queue id; using a queue name requires a credentials file")
         reason = f"{queue!r} is not a queue id or a known queue name; known names: {self._known_names}"
-        if not isinstance(self.queues, QueueNames):
-            reason += ". For a queue that the credentials file does not list, pass its id from list_queues()"
-        raise InvalidRequest(place, reason)
+        was_looked_up = isinstance(self.queues, QueueNames)
+        if was_looked_up or not isinstance(queue, str):
+            raise InvalidRequest(place, reason)
+        raise UnknownQueue(place, reason, queue)
+
+    def lookup_denied(self, queue: str, *, place: str) -> InvalidRequest:
+        """Return the error for a queue name that this credential may not look up."""
+        reason = (
+            f"{queue!r} cannot be looked up, because the credential lacks the permission queues:read. "
+            f"Use a credential that has it, or pass the queue's id; known names: {self._known_names}"
+        )
+        return InvalidRequest(place, reason)
 
     @property
     def _known_names(self) -> str:

@@ -59,7 +59,7 @@ def test_each_item_ends_in_one_of_four_answers(api: FakeApi, client: OrbitClient
         (items(33), "1 to 32"),
         (items(1) * 2, r"items\[1\].key: duplicates the key of items\[0\]"),
         ([*items(1), BatchItem("a b", a_task())], r"items\[1\]\.key"),
-        (items(1, queue="nowhere"), r"items\[0\]\.task\.queue"),
+        (items(1, queue=7), r"items\[0\]\.task\.queue"),
         (items(3, payload="x" * (200 * 1024)), "524288"),
     ],
 )

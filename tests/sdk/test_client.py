@@ -79,7 +79,7 @@ def test_a_key_that_breaks_the_rule_is_not_sent(api: FakeApi, client: OrbitClien
 @in_turn(
     ("changes", "complaint"),
     [
-        ({"queue": "unknown"}, "task.queue"),
+        ({"queue": None}, "task.queue"),
         ({"payload": float("nan")}, "JSON"),
         ({"payload": {1: 2}}, "not a string"),
         ({"payload": {"lines": [1, {"at": datetime.now(UTC)}]}}, r"^payload\.lines\[1\]\.at: .* datetime"),

@@ -113,7 +113,7 @@ def test_without_a_file_a_queue_is_given_by_its_id() -> None:
     credentials = Credentials("http://h", TOKEN)
 
     assert credentials.queue_id(QUEUE) == QUEUE
-    with pytest.raises(InvalidRequest, match="requires a credentials file"):
+    with pytest.raises(InvalidRequest, match="not a queue id or a known queue name; known names: none"):
         credentials.queue_id("reports")
 
 
@@ -178,10 +178,3 @@ def test_a_file_that_went_away_leaves_the_credentials_as_they_are(tmp_path: Path
     path.unlink()
 
     assert credentials.read_again() is credentials
-
-
-def test_a_name_that_the_file_does_not_list_is_refused_with_the_way_to_its_id(tmp_path: Path) -> None:
-    credentials = Credentials("http://h", TOKEN, path=tmp_path / "credentials.json")
-
-    with pytest.raises(InvalidRequest, match=r"known names: none\. .* does not list, pass its id from list_queues"):
-        credentials.queue_id("imports")

@@ -54,6 +54,7 @@ def test_ends_are_the_servers() -> None:
 
 def test_the_coroutine_client_has_every_action_and_awaits_all_but_the_lists() -> None:
     verbs = {name: verb for name, verb in vars(OrbitClient).items() if not name.startswith("_")}
+    del verbs["plan_definition"]  # The async client inherits it, because it is not a coroutine.
 
     assert verbs.keys() == {name for name in vars(AsyncOrbitClient) if not name.startswith("_")}
     for name, verb in verbs.items():

@@ -1,6 +1,7 @@
 """The async client, which runs the methods of the blocking one on an async transport."""
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar
@@ -29,7 +30,17 @@ def _awaitable(method: "Method[P, T]") -> "Method[P, Coroutine[Any, Any, T]]":
 
 
 def _iterable(method: "Method[P, Iterator[T]]") -> "Method[P, AsyncIterator[T]]":
-    return method  # type: ignore[return-value]  # it returns the async generator of `_items`
+    @wraps(method)
+    def iterator(*args, **kwargs):  # type: ignore[no-untyped-def]  # for Jedi too
+        items: Any = method(*args, **kwargs)  # an async generator, or a coroutine that first looks up a queue
+        return _items_after(items) if inspect.iscoroutine(items) else items
+
+    return iterator
+
+
+async def _items_after(lookup: Coroutine[Any, Any, AsyncIterator[T]]) -> AsyncIterator[T]:
+    async for item in await lookup:
+        yield item
 
 
 class AsyncOrbitClient(BaseClient[AsyncTransport]):
@@ -66,6 +77,11 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
 
     async def _drive(self, script: Script[T]) -> T:
         return await adrive(script, lambda step: self.call(step) if isinstance(step, Call) else asyncio.sleep(step))
+
+    async def _drive_then(self, script: Script[None], method: Callable[[], Any]) -> Any:
+        await self._drive(script)
+        result = method()
+        return await result if inspect.iscoroutine(result) else result
 
     async def _items(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
         while call is not None:

@@ -56,7 +56,7 @@ class BaseClient(Generic[TransportT]):
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
         decimals: bool = False,
     ) -> Self:
-        """Create a client from a credentials file, which lets you refer to queues by name. Raises ConfigError."""
+        """Create a client from a credentials file. Raises ConfigError."""
         return cls.from_credentials(Credentials.from_file(path, url=url), timeout=timeout, decimals=decimals)
 
     @classmethod

@@ -6,7 +6,7 @@ exactly one of those three, and returns that result untouched (docs/internals/de
 
 import enum
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from functools import partial
@@ -18,9 +18,11 @@ from orbit_sdk.client import answers
 from orbit_sdk.client.answers import Page, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.cancellations import cancel_all_pages
-from orbit_sdk.client.repeating import Script, until_answered, until_ended, until_known
+from orbit_sdk.client.queue_lookup import learn_queue_names, looks_up_queues
+from orbit_sdk.client.repeating import Repetition, Script, until_answered, until_ended, until_known
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import HttpTransport, Transport
+from orbit_sdk.credentials import UnknownQueue
 from orbit_sdk.driven import drive
 from orbit_sdk.encoding.wire import Answer, Call, Request, check_id, get, long_poll, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
@@ -54,7 +56,7 @@ class OrbitClient(BaseClient[Transport]):
 
     Any request can raise `ApiError` (Orbit rejected it; one subclass per code), `ConnectionLost` (no response),
     `UnverifiableResponse` (the response does not match the request) or `InvalidRequest` (local validation failed and
-    nothing was sent). The client does not retry or split submissions, or generate idempotency keys. To retry a
+    the request was not sent). The client does not retry or split submissions, or generate idempotency keys. To retry a
     submission, use `submit_task_until_known`.
 
     `timeout` is in seconds. With `decimals=True`, fractional numbers in payloads and results are returned as exact
@@ -90,6 +92,10 @@ class OrbitClient(BaseClient[Transport]):
     def _drive(self, script: Script[T]) -> T:
         return drive(script, lambda step: self.call(step) if isinstance(step, Call) else time.sleep(step))
 
+    def _drive_then(self, script: Script[None], method: Callable[[], T]) -> T:
+        self._drive(script)
+        return method()
+
     def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
         while call is not None:
             found = self.call(call)
@@ -105,6 +111,7 @@ class OrbitClient(BaseClient[Transport]):
 
     # -- Tasks
 
+    @looks_up_queues
     def submit_task(self, key: str, task: SubmitTask) -> Accepted:
         """Submit one task.
 
@@ -117,8 +124,9 @@ class OrbitClient(BaseClient[Transport]):
 
         A rejection is raised immediately. At the deadline, the last error is raised; keep the key to retry later.
         """
-        return self._drive(until_known(_submission(key, task.as_json(self.credentials)), deadline))
+        return self._drive(_submit_until_known(self, key, task, Repetition(deadline)))
 
+    @looks_up_queues
     def submit_tasks(self, items: Sequence[BatchItem]) -> BatchResult:
         """Submit 1 to 32 independent tasks in one request. The batch is not atomic: check each item's result."""
         document = batch_document(items, self.credentials)
@@ -137,6 +145,7 @@ class OrbitClient(BaseClient[Transport]):
         """
         return self._drive(until_ended(task_id, _task_poll, timeout))
 
+    @looks_up_queues
     def list_tasks(
         self,
         *,
@@ -181,6 +190,7 @@ class OrbitClient(BaseClient[Transport]):
         """
         return self.call(_task_action(task_id, ":cancel", revision=revision, reason=reason, children=children or None))
 
+    @looks_up_queues
     def cancel_tasks(
         self,
         *,
@@ -263,6 +273,7 @@ class OrbitClient(BaseClient[Transport]):
         verify = accepted(key, replayed_from=task_id)
         return self.call(post(_task_path(task_id, ":replay"), document, verify, _OK_OR_CREATED, key=key))
 
+    @looks_up_queues
     def replay_tasks(
         self,
         key: str,
@@ -327,7 +338,7 @@ class OrbitClient(BaseClient[Transport]):
         key_max_running: int | None = None,
         key_start_rate: StartRate | None = None,
     ) -> Queue:
-        """Create a queue, which this client can then refer to by name. A limit of None means unlimited.
+        """Create a queue. A limit of None means unlimited.
 
         `key_max_running` and `key_start_rate` apply to each fairness key separately.
         """
@@ -353,10 +364,12 @@ class OrbitClient(BaseClient[Transport]):
     def list_queues(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Queue]:
         return self._items(page("/v1/queues", Queue, page_size, cursor))
 
+    @looks_up_queues
     def get_queue(self, queue: str) -> Queue:
         queue_id = self.credentials.queue_id(queue)
         return self.call(get(f"/v1/queues/{queue_id}", one(Queue, "queue", queue_id=queue_id)))
 
+    @looks_up_queues
     def update_queue(
         self,
         queue: str,
@@ -386,16 +399,20 @@ class OrbitClient(BaseClient[Transport]):
         changes = {name: value for name, value in document.items() if value is not UNSET}
         return self.call(_queue_action(self.credentials.queue_id(queue), "", changes, method="PATCH"))
 
+    @looks_up_queues
     def pause_queue(self, queue: str, *, reason: str | None = None) -> Queue:
         """Pause a queue. It still accepts tasks, but none are claimed or started. Safe to retry."""
         return self.call(_queue_action(self.credentials.queue_id(queue), ":pause", without_none({"reason": reason})))
 
+    @looks_up_queues
     def resume_queue(self, queue: str) -> Queue:
         return self.call(_queue_action(self.credentials.queue_id(queue), ":resume", {}))
 
+    @looks_up_queues
     def queue_stats(self, queue: str) -> QueueStats:
         return self.call(get(f"/v1/queues/{self.credentials.queue_id(queue)}/stats", one(QueueStats, "stats")))
 
+    @looks_up_queues
     def set_queue_key(
         self,
         queue: str,
@@ -414,6 +431,7 @@ class OrbitClient(BaseClient[Transport]):
         path = f"/v1/queues/{self.credentials.queue_id(queue)}/keys"
         return self.call(post(path, {"key": key, **without_none(settings)}, one(QueueKey, "key", key=key)))
 
+    @looks_up_queues
     def list_queue_keys(
         self, queue: str, *, key: str | None = None, page_size: int | None = None, cursor: str | None = None
     ) -> Iterator[QueueKey]:
@@ -425,6 +443,8 @@ class OrbitClient(BaseClient[Transport]):
         return self._items(page(path, QueueKey, page_size, cursor, query_of(**asked), **asked))
 
     # -- Plans
+
+    plan_definition = looks_up_queues(BaseClient.plan_definition)
 
     def create_plan(self, name: str, definition: Mapping[str, Any]) -> Plan:
         document = {"name": name, "definition": definition}
@@ -514,6 +534,15 @@ class OrbitClient(BaseClient[Transport]):
             return Reconciliation(operation=operation, lookup=answer.member("lookup", Any))
 
         return self.call(post(_operation_path(gid, ":reconcile"), document, verify))
+
+
+def _submit_until_known(client: BaseClient[Any], key: str, task: SubmitTask, retries: Repetition) -> Script[Accepted]:
+    try:
+        document = task.as_json(client.credentials)
+    except UnknownQueue as unknown:
+        yield from learn_queue_names(client, unknown, retries)
+        document = task.as_json(client.credentials)
+    return (yield from until_known(_submission(key, document), retries.seconds_left))
 
 
 def _submission(key: str, document: Mapping[str, Any]) -> Call[Accepted]:

@@ -1,4 +1,4 @@
-"""Looks up queues by name that the credentials file does not list, because they were made later."""
+"""Credentials that look up a queue's name wherever it is used. Clients do it themselves, see `queue_lookup.py`."""
 
 import time
 from contextlib import suppress

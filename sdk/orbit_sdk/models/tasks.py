@@ -116,7 +116,7 @@ class SubmitTask:
         for name in ("priority", "delay_ms", "expires_in_ms", "attempt_timeout_ms"):
             if type(document.get(name, 0)) is not int:
                 raise InvalidRequest(f"{place}.{name}", "must be an integer")
-        return {"queue_id": credentials.queue_id(document.pop("queue"), place=f"{place}.queue"), **document}
+        return {"queue_id": credentials.queue_id(document.pop("queue", None), place=f"{place}.queue"), **document}
 
 
 @dataclass(frozen=True)

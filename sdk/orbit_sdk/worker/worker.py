@@ -9,9 +9,10 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any, Self, TypeVar
 
-from orbit_sdk.credentials import Credentials
+from orbit_sdk.client.queue_names import with_asked_names
+from orbit_sdk.credentials import Credentials, UnknownQueue
 from orbit_sdk.encoding.names import checked_integer, checked_name
-from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
@@ -65,7 +66,7 @@ class Worker:
         tracebacks: bool = True,
         decimals: bool = False,
     ) -> None:
-        self.credentials = credentials = credentials or Credentials(url=url, token=token)
+        credentials = credentials or Credentials(url=url, token=token)
         self.concurrency = checked_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
         self._keeps_reserve = prefetch is None
         prefetch = concurrency if prefetch is None else prefetch
@@ -75,7 +76,10 @@ class Worker:
             raise ConfigError("normal_reserved_slots has no meaning in an AGED namespace")
         self.name = checked_name(name or _default_name(), "the worker's name")
         self._app_version = _app_version()
-        self.queue_ids = _checked_queues(credentials, queues)
+        self.credentials = _with_names_of(credentials, queues)
+        self.queue_ids = [self.credentials.queue_id(queue) for queue in queues]
+        if len(set(self.queue_ids)) != len(self.queue_ids):
+            raise ConfigError("queues must not list a queue twice")
         self.resource_keys = resource_keys
         if not drain_timeout >= 0:
             raise ConfigError("drain_timeout must not be negative")
@@ -293,13 +297,29 @@ def _default_name() -> str:
     return "".join(character if character.isprintable() else "?" for character in name)[-NAME_LENGTH_MAX:].strip()
 
 
-def _checked_queues(credentials: Credentials, queues: Sequence[str]) -> list[str]:
+def _with_names_of(credentials: Credentials, queues: Sequence[str]) -> Credentials:
+    """Return credentials that know these queues. Names that they lack are looked up in Orbit. Raises ConfigError."""
     if isinstance(queues, str) or not 1 <= len(queues) <= HELLO_QUEUES_MAX:
         raise ConfigError(f"queues must be a list of 1 to {HELLO_QUEUES_MAX} names or ids")
     try:
-        queue_ids = [credentials.queue_id(queue, place="queues") for queue in queues]
+        for queue in queues:
+            credentials = _with_name_of(credentials, queue)
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
-    if len(set(queue_ids)) != len(queue_ids):
-        raise ConfigError("queues must not list a queue twice")
-    return queue_ids
+    return credentials
+
+
+def _with_name_of(credentials: Credentials, queue: str) -> Credentials:
+    with suppress(UnknownQueue):
+        credentials.queue_id(queue, place="queues")
+        return credentials
+    asking = with_asked_names(credentials)
+    try:
+        asking.queue_id(queue, place="queues")
+    except InvalidRequest:
+        raise
+    except OrbitError as error:
+        raise ConfigError(
+            f"queues: {queue!r} is not listed in a credentials file, and looking it up failed: {error}"
+        ) from error
+    return credentials.with_queues(asking.queues)

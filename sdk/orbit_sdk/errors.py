@@ -39,10 +39,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
+from orbit_sdk.picklable import PicklableException
+
 Detail = Mapping[str, Any]  # {"field": "items[3].task.priority", "reason": "…", …}
 
 
-class OrbitError(Exception):
+class OrbitError(PicklableException, Exception):
     """Base class for the SDK's errors."""
 
     outcome_unknown: ClassVar[bool] = False

@@ -17,6 +17,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_te
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
+from orbit_sdk.picklable import PicklableException
 
 _RETRY_REQUESTED = "the handler requested a retry"
 # How deep a result and the details of an error are nested in a `finish` message.
@@ -26,7 +27,7 @@ _TRACEBACK_BYTES_MAX = 16 * 1024
 _PACKAGE = __file__.rpartition("outcomes")[0]
 
 
-class HandlerExit(Exception):
+class HandlerExit(PicklableException, Exception):
     """Base class for exceptions that a handler raises to set its outcome."""
 
 
@@ -61,7 +62,7 @@ class DuplicateStep(Fail):
         super().__init__("DUPLICATE_STEP", f"this attempt already has a step named {name!r}")
 
 
-class Unknown(BaseException):
+class Unknown(PicklableException):
     """Report that the work may or may not have happened, for example after a provider timeout.
 
     The task waits for an operator to reconcile it. This is not an Exception subclass, so `except Exception` does not
@@ -75,7 +76,7 @@ class Unknown(BaseException):
         super().__init__(self.message)
 
 
-class ChildFailed(Exception):
+class ChildFailed(PicklableException, Exception):
     """At least one child of `ctx.gather` did not succeed. `outcomes` lists every child's outcome, in order."""
 
     def __init__(self, outcomes: Sequence[Any]) -> None:

@@ -32,14 +32,15 @@ def continue_command(task: Task, step: str) -> str:
 
 
 def lost_worker(task: Task) -> str | None:
-    """Describes the loss of the worker, if that is how the task's last attempt ended."""
+    """Describes the loss of the lease, if that is how the task's last attempt ended."""
     if not task.losses:
         return None
     attempts = _read("a lost worker", lambda: session.client.task_attempts(task.task_id, page_size=200))
     if not attempts or attempts[-1].state != "LOST":
         return None
     last = attempts[-1]
-    loss = f"worker lost: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"
+    why = "timed out" if task.error and task.error.code == "ATTEMPT_TIMEOUT" else "worker lost"
+    loss = f"{why}: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"
     if last.late_report is None:
         return loss
     return f"{loss}. It later reported {last.late_report.outcome}: see orbit --json task attempts {task.task_id}"

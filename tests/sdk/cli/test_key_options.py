@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sdk.cli.conftest import Orbit, write
-from tests.sdk.fake_api import FakeApi, accepted_object
+from tests.sdk.fake_api import FakeApi, accepted_object, queue_object
 
 PROGRAM = """
 from orbit_sdk import App, Config, Debounce
@@ -67,3 +67,12 @@ def test_a_key_is_not_changed_with_the_settings_of_another(orbit: Orbit, api: Fa
 
     assert orbit("queue pause-key reports mine").code == 3
     assert [seen.method for seen in api.seen] == ["GET"]
+
+
+def test_the_queue_list_shows_the_start_rate(orbit: Orbit, api: FakeApi) -> None:
+    api.page(queue_object(start_rate={"starts": 100, "per_ms": 60_000}))
+
+    header, row = orbit("queue list").out.splitlines()
+
+    assert header.endswith("start rate")
+    assert row.endswith("100/1m")

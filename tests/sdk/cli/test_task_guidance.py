@@ -105,6 +105,14 @@ def test_show_names_a_lost_worker_only_for_the_last_attempt(
     assert (lines.get("cause"), lines.get("open step")) == (cause, None)
 
 
+def test_show_does_not_blame_the_worker_for_a_timeout(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN", attempts=1, losses=1, error={"code": "ATTEMPT_TIMEOUT", "message": "too long"})
+    api.page(PRICE)
+    api.page(attempt(1, "LOST"))
+
+    assert shown(orbit)["cause"] == "timed out: the lease of attempt 1 expired before w-1 reported an outcome"
+
+
 def test_show_prints_an_unknown_task_even_if_its_history_cannot_be_read(api: FakeApi, orbit: Orbit) -> None:
     api.task(state="UNKNOWN", attempts=1, losses=1)
     api.failure(404, "NOT_FOUND")

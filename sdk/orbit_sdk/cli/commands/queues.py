@@ -22,6 +22,7 @@ app = Typer(help="Manage queues and their fairness keys.", no_args_is_help=True)
 
 _COUNTS = ("waiting", "scheduled", "reserved", "running", "unknown", "failed")
 STATUS_HEADERS = ("queue", *_COUNTS, "oldest wait", "wait reason")
+_LIST_HEADERS = ("queue", "id", "paused", "max unfinished", "max running", "weight", "default priority", "start rate")
 _LIMIT_HEADERS = ("queue", "max unfinished", "max running", "start rate", "key max running", "key start rate")
 Rate = Annotated[str | None, Option(metavar="RATE", help="Task starts in the queue, such as 100/1m.")]
 KeyMaxRunning = Annotated[str | None, Option(metavar="N", help="Running tasks of each fairness key.")]
@@ -91,10 +92,19 @@ def _row(queue: Queue, stats: QueueStats) -> tuple[object, ...]:
 def list_(limit: Limit = 200, cursor: Cursor = None) -> None:
     """List one page of queues."""
     rows = [
-        (q.name, q.queue_id, "yes" if q.paused else "no", q.max_unfinished, q.max_running, q.weight, q.default_priority)
+        (
+            q.name,
+            q.queue_id,
+            "yes" if q.paused else "no",
+            q.max_unfinished,
+            q.max_running,
+            q.weight,
+            q.default_priority,
+            rate_text(q.start_rate),
+        )
         for q in session.one_page.list_queues(page_size=limit, cursor=cursor)
     ]
-    session.show_page(("queue", "id", "paused", "max unfinished", "max running", "weight", "default priority"), rows)
+    session.show_page(_LIST_HEADERS, rows)
 
 
 @app.command()

@@ -185,7 +185,11 @@ class Configuration:
         5_000, 0, 600_000, "How long a worker can still report a result after the task's deadline or attempt timeout"
     )
     max_losses: int = _count(
-        3, 1, 100, "A task with retries fails after this many attempts that lost their worker or hung"
+        3,
+        1,
+        100,
+        "A task with retries fails once this many of its attempts have lost their worker or ignored their timeout, "
+        "even if it has attempts left",
     )
     claim_pool: int = _count(
         4, 1, 64, "Threads per node for claims. A claim is a database transaction that reserves tasks for a worker"

@@ -1,13 +1,15 @@
 """Extends `django.tasks` tasks with Orbit's options."""
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from numbers import Number
-from typing import Any, Self
+from typing import Any, Self, SupportsIndex
 
 from asgiref.sync import sync_to_async
+from django.utils.module_loading import import_string
 
 from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch
 from orbit_sdk.contrib.django.deferred import DeferredFields
@@ -98,6 +100,15 @@ class OrbitTask(_DeferrableTask):
         own = {name: changes[name] for name in CALL_NAMES if changes.get(name) is not None}
         return replace(Task.using(self, **for_django), **own)
 
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        """Pickle the task's path and what `using()` changed, because its function and lambdas cannot be pickled."""
+        declared = _declared_task(self)
+        if declared is None:
+            return Task.__reduce_ex__(self, protocol)
+        values = {member.name: getattr(self, member.name) for member in fields(self)}
+        changes = {name: value for name, value in values.items() if value is not getattr(declared, name)}
+        return _unpickle_task, (self.module_path, changes)
+
     def __copy__(self) -> "OrbitTask":
         copied: OrbitTask = copy_task(self)
         return copied
@@ -133,6 +144,17 @@ class OrbitTask(_DeferrableTask):
         if result.task.func != self.func:
             raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
         return result
+
+
+def _declared_task(task: OrbitTask) -> OrbitTask | None:
+    """Return the task as its decorator created it, or None if its module does not have it under its name."""
+    found = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
+    return found if type(found) is type(task) and found.func is task.func else None
+
+
+def _unpickle_task(path: str, changes: dict[str, Any]) -> Any:
+    """Stored pickles refer to this function by its name."""
+    return replace(import_string(path), **changes)
 
 
 def copy_task(task: Any) -> Any:

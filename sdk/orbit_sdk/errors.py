@@ -7,7 +7,7 @@
     ├── OutcomeUnknown                 retry with the same key and content
     │   ├── ConnectionLost             no response was received
     │   └── UnverifiableResponse       the response does not match the request
-    ├── BatchItemError                 the error of one batch item (returned in results, never raised)
+    ├── BatchItemError                 the error of one batch item (in results; `ctx.gather` raises it)
     └── ApiError                       Orbit rejected the request; one class for each code
         ├── InvalidArgument            INVALID_ARGUMENT
         ├── PayloadTooLarge            PAYLOAD_TOO_LARGE

@@ -23,7 +23,7 @@ FULL = "QUEUE_FULL"
 CHILDREN = 2  # of an order, wherever tests have one
 
 # What a task may end with: its handler never works, its workers died too often, its children found no place or no node.
-FAILURES = ("RuntimeError", "WORKER_LOST", "BatchItemError", "Unavailable")
+FAILURES = ("RuntimeError", "WORKER_LOST", "QueueFull", "ApplicationFull", "BatchItemError", "Unavailable")
 
 
 @dataclass

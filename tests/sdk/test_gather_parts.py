@@ -1,6 +1,6 @@
 """The limits of a gather that waits for room in a queue. `real/test_steps.py` tests the wait itself."""
 
-from orbit_sdk import App, Config
+from orbit_sdk import App, BatchItemError, Config, QueueFull
 from orbit_sdk.worker.handling.gather_parts import GatherParts, has_room_for, new_part
 
 
@@ -41,3 +41,24 @@ def test_a_replay_that_fills_the_queue_itself_does_not_wait(orbit):
     orbit.run_pending(app)
 
     assert "QUEUE_FULL" in orbit.get_task(replay.task_id).error.message
+
+
+def test_one_except_clause_handles_a_full_queue_in_gather_and_publish(orbit):
+    orbit.create_queue("small", max_unfinished=1)
+    app = App(Config(default_queue="small"), client=orbit)
+    leaf = app.task(name="leaf")(lambda: None)
+    caught = []
+
+    @app.task(steps=True)
+    def parent(ctx):
+        for submit in (lambda: ctx.gather([ctx.child(leaf)]), lambda: ctx.publish(leaf)):
+            try:
+                submit()
+            except QueueFull as error:
+                caught.append(error)
+
+    parent.delay()
+    orbit.run_pending(app)
+
+    assert [(error.code, error.status) for error in caught] == [("QUEUE_FULL", 429)] * 2
+    assert isinstance(caught[0], BatchItemError)

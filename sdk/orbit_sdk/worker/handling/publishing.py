@@ -25,11 +25,11 @@ from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
+from orbit_sdk.worker.handling import full_errors
 
 T = TypeVar("T")
 
 REPEAT_SECONDS = 30.0  # how long a request with an unknown outcome is retried; idempotency keys make that safe
-_FULL = ("QUEUE_FULL", "APPLICATION_FULL")
 
 
 @dataclass(frozen=True)
@@ -104,8 +104,8 @@ class ChildPublisher:
                 for index, task_id in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
                     task_ids[first + index] = task_id
         except (ApiError, BatchItemError) as error:
-            if error.code in _FULL:
-                raise NoRoom(error, task_ids) from error
+            if error.code in full_errors.BY_CODE:
+                raise NoRoom(full_errors.as_api_error(error), task_ids) from error
             raise
         return list(task_ids.values())
 
@@ -129,7 +129,7 @@ class ChildPublisher:
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
         # An item with an unknown outcome may have been accepted, so it matters even after one that found no room.
-        first_error = next((one for one in results if one.error is not None and one.error.code not in _FULL), None)
+        first_error = next((one for one in results if one.error and one.error.code not in full_errors.BY_CODE), None)
         if first_error is not None and first_error.to_repeat:
             raise OutcomeUnknown(str(first_error.error))
         return results

@@ -140,7 +140,7 @@ class Configuration:
     node_id: str = _setting(
         values.printable(NODE_ID_LENGTH_MAX),
         None,
-        "The node's name in worker sessions, operation intents and logs. Must be unique and stable across restarts",
+        "The node's name in the admin site, operation intents and logs. Must be unique and stable across restarts",
         default_note="the host name, a slash and ORBIT_HTTP_ADDR",
     )
     node_addr: Address | None = _setting(
@@ -177,7 +177,12 @@ class Configuration:
         HOUR_MS,
         "How long a worker has to start a task that is reserved for it. After that, the task is queued again",
     )
-    lease_ms: int = _ms(30_000, 300, 24 * HOUR_MS, "How long a running task's lease lasts unless its worker renews it")
+    lease_ms: int = _ms(
+        30_000,
+        300,
+        24 * HOUR_MS,
+        "How long a worker keeps its exclusive right to run a task (its lease) unless it renews it",
+    )
     scan_cycle_ms: int = _ms(
         1_000, 10, 60_000, "The scan cycle: how often the node polls the database for tasks to give to idle workers"
     )
@@ -188,8 +193,8 @@ class Configuration:
         3,
         1,
         100,
-        "A task with retries fails once this many of its attempts have lost their worker or ignored their timeout, "
-        "even if it has attempts left",
+        "A task with retries fails once this many of its attempts have lost their worker or kept running past their "
+        "timeout, even if it has attempts left",
     )
     claim_pool: int = _count(
         4, 1, 64, "Threads per node for claims. A claim is a database transaction that reserves tasks for a worker"
@@ -202,8 +207,7 @@ class Configuration:
     claim_pacing: str = _setting(
         values.choice("work", "literal"),
         "work",
-        "With `literal`, ORBIT_CLAIMS_PER_CYCLE limits all claims. With `work`, it limits only those that the node "
-        "makes without knowing that a task is ready",
+        "With `literal`, ORBIT_CLAIMS_PER_CYCLE limits all claims. With `work`, it limits only polling",
     )
     max_connections: int = _count(128, 1, 10_000, "Maximum number of worker connections per node")
     hello_timeout_ms: int = _ms(5_000, 100, 60_000, "How long a worker has to send its hello message after it connects")

@@ -1,8 +1,7 @@
-"""Made-up input by the thousand: documents, frames, and steps of state machines that have a model.
+"""Tests Orbit with generated input: JSON documents, protocol frames, and random steps that are compared with a model.
 
-`python -m tests.faults.inputs --share 0.02 --seed 1` is what every change is tried with; with a share of 1 it is the
-numbers in `COUNTS`. Whatever is not refused must be right, a node answers nothing with a fault of its own, and what it
-took for its callers it gives back.
+`python -m tests.faults.inputs --share 0.02 --seed 1` runs 2% of the numbers in `COUNTS`. Accepted input must be handled
+correctly, and a node must neither answer with a server error nor leak resources.
 """
 
 import argparse
@@ -342,7 +341,7 @@ def run(share: float, number: int, only: str) -> list[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--share", type=float, default=0.02, help="of the numbers in COUNTS")
+    parser.add_argument("--share", type=float, default=0.02, help="the fraction of the numbers in COUNTS to run")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--only", default="", help="an expression: documents, frames, a node, steps")
     options = parser.parse_args()

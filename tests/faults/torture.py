@@ -522,11 +522,11 @@ def _look(url: str, check: Callable[[Database], list[str]]) -> list[str] | None:
 
 def main() -> int:
     parser = argument_parser(__doc__, minutes=10, pause=PAUSE_SECONDS, patience=PATIENCE_SECONDS)
-    parser.add_argument("--tasks", type=int, default=0, help="be done when so many were accepted, and fail if not")
+    parser.add_argument("--tasks", type=int, default=0, help="stop after this many accepted tasks, or fail")
     parser.add_argument("--bulk", type=float, default=0, help="tasks per second to add in batches; they end at once")
     parser.add_argument("--beside", type=Path, help="a checkout of another version, for a rolling upgrade and back")
     parser.add_argument("--clock-steps", action="store_true", help="also step the clocks of nodes; needs libfaketime")
-    parser.add_argument("--inputs", type=float, default=0, help="then try this share of the made-up input, 1 for all")
+    parser.add_argument("--inputs", type=float, default=0, help="then run this fraction of the generated inputs")
     options = parser.parse_args()
     own = {name: getattr(options, name) for name in ("seed", "tasks", "patience", "beside", "clock_steps", "bulk")}
     hits_min = options.tasks // 10_000 if options.tasks else max(1, int(options.minutes / 3))

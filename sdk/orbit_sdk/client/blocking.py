@@ -18,7 +18,7 @@ from orbit_sdk.client import answers
 from orbit_sdk.client.answers import Page, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.cancellations import cancel_all_pages
-from orbit_sdk.client.queue_lookup import learn_queue_names, looks_up_queues
+from orbit_sdk.client.queue_lookup import after_lookup, learn_queue_names, looks_up_queues
 from orbit_sdk.client.repeating import Repetition, Script, until_answered, until_ended, until_known
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import HttpTransport, Transport
@@ -541,7 +541,7 @@ def _submit_until_known(client: BaseClient[Any], key: str, task: SubmitTask, ret
         document = task.as_json(client.credentials)
     except UnknownQueue as unknown:
         yield from learn_queue_names(client, unknown, retries)
-        document = task.as_json(client.credentials)
+        document = after_lookup(partial(task.as_json, client.credentials))
     return (yield from until_known(_submission(key, document), retries.seconds_left))
 
 

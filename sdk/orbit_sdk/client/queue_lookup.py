@@ -9,7 +9,7 @@ from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.repeating import Repetition, Script, until_known
 from orbit_sdk.credentials import UnknownQueue
 from orbit_sdk.encoding.wire import Call
-from orbit_sdk.errors import PermissionDenied
+from orbit_sdk.errors import InvalidRequest, PermissionDenied
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.queues import Queue
 
@@ -29,7 +29,7 @@ def looks_up_queues(method: F) -> F:
             return method(self, *args, **kwargs)
         except UnknownQueue as unknown:
             lookup = learn_queue_names(self, unknown)
-        return self._drive_then(lookup, partial(method, self, *args, **kwargs))
+        return self._drive_then(lookup, partial(after_lookup, partial(method, self, *args, **kwargs)))
 
     return cast(F, with_lookup)
 
@@ -46,6 +46,14 @@ def learn_queue_names(
             raise client.credentials.lookup_denied(unknown.queue, place=unknown.field) from denied
         client.credentials = client.credentials.with_queues({queue.name: queue.queue_id for queue in found.items})
         call = found.following
+
+
+def after_lookup(function: Callable[[], T]) -> T:
+    """Call the function, and report a name that is still unknown as a plain InvalidRequest."""
+    try:
+        return function()
+    except UnknownQueue as unknown:
+        raise InvalidRequest(unknown.field, unknown.reason) from None
 
 
 def _once(call: Call[T]) -> Script[T]:

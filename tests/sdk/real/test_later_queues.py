@@ -62,8 +62,9 @@ def test_a_client_finds_a_later_queue(node, orbit, queue, run):
     assert [key.key for key in results["list_queue_keys"]] == ["customer"]
     assert orbit.get_queue(queue).paused
     for call in CALLS.values():
-        with pytest.raises(InvalidRequest, match="'typo' is not a queue id or a known queue name"):
+        with pytest.raises(InvalidRequest, match="'typo' is not a queue id or a known queue name") as raised:
             run(node, call, "typo")
+        assert raised.type is InvalidRequest  # The class's name becomes the error code of a task that fails with it.
 
 
 def test_a_plan_definition_finds_a_later_queue(node, orbit, queue):

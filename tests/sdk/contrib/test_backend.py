@@ -20,6 +20,7 @@ from orbit_sdk import ApiError, InvalidRequest, Policy, SubmitTask, TaskState, W
 from orbit_sdk.contrib.django import compat, outbox
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, package, task_backends
+from orbit_sdk.contrib.django.connection import needs_development_node
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.relay import Relay
@@ -531,25 +532,28 @@ def test_the_command_says_what_is_missing(no_orbit: None) -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "variables", "is_explained"),
+    ("variables", "options", "files", "is_needed"),
     [
-        ("orbit", {}, True),
-        ("orbit", {"ORBIT_URL": "http://127.0.0.1:1"}, False),
-        ("orbit", {"ORBIT_CREDENTIALS_FILE": "other.json"}, False),
-        ("orbit_tasks_worker", {}, False),
+        ({}, {}, [], True),
+        ({}, {}, ["credentials.json", "secret-key"], True),
+        ({}, {}, ["credentials.json"], False),  # The project keeps a file of its own there.
+        ({}, {"URL": "http://127.0.0.1:1"}, [], False),
+        ({"ORBIT_URL": "http://127.0.0.1:1"}, {}, [], False),
+        ({"ORBIT_CREDENTIALS_FILE": "other.json"}, {}, [], False),
     ],
 )
-def test_the_command_says_why_it_starts_no_development_node(
-    no_orbit, monkeypatch, tmp_path, capsys, command, variables, is_explained
+def test_naming_the_development_credentials_does_not_configure_another_server(
+    no_orbit, monkeypatch, tmp_path, variables, options, files, is_needed
 ):
     monkeypatch.chdir(tmp_path)
+    (tmp_path / ".orbit").mkdir()
+    for name in files:
+        (tmp_path / ".orbit" / name).touch()
     for name, value in {"ORBIT_CREDENTIALS_FILE": ".orbit/credentials.json", **variables}.items():
         monkeypatch.setenv(name, value)
 
-    with override_settings(TASKS=settings_of(), DEBUG=True, BASE_DIR=tmp_path), pytest.raises(CommandError):
-        call_command(command)  # It fails because the file does not exist.
-
-    assert ("does not start the development node" in capsys.readouterr().err) is is_explained
+    with override_settings(BASE_DIR=tmp_path):
+        assert needs_development_node(options) is is_needed
 
 
 def test_a_worker_serves_all_queues_and_tasks_of_the_project(orbit: InMemoryOrbit, tasks: Any) -> None:

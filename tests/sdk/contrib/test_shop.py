@@ -196,6 +196,7 @@ def test_a_worker_that_starts_before_the_development_node_waits_for_it(tmp_path:
         ends.callback(first.terminate)
         eventually(lambda: "orbit: worker" in shop.said(), SECONDS, describe=shop.said)
 
+    shop.environ["ORBIT_CREDENTIALS_FILE"] = ".orbit/credentials.json"  # as in a shell that runs the `orbit` command
     with ExitStack() as ends:
         early = ends.enter_context(shop.start("orbit_tasks_worker"))
         ends.callback(early.terminate)

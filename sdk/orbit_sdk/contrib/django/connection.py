@@ -30,8 +30,25 @@ def development_credentials() -> Path:
 def is_configured(options: Mapping[str, Any]) -> bool:
     """Whether the options or the environment configure a server, so that no development node is needed."""
     in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
+    return in_environment or _is_in_options(options)
+
+
+def _is_in_options(options: Mapping[str, Any]) -> bool:
     is_given = "CLIENT" in options or options.get("NODE") is not None
-    return is_given or bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
+    return is_given or bool(options.get("URL") or options.get("CREDENTIALS_FILE"))
+
+
+def needs_development_node(options: Mapping[str, Any]) -> bool:
+    """Whether no server is configured, or the environment only names the development node's credentials file.
+
+    The worker that `manage.py orbit` starts for that node also gets its URL, so it does not start another.
+    """
+    if not is_configured(options):
+        return True
+    if _is_in_options(options) or os.environ.get(URL_VARIABLE, "").strip():
+        return False
+    is_users_file = development_credentials().exists() and not (development_folder() / SECRET_KEY_FILE).exists()
+    return environment_names_development_node() and not is_users_file
 
 
 def environment_names_development_node() -> bool:

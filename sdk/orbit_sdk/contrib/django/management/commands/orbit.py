@@ -3,7 +3,6 @@
 In development it also starts an Orbit node, and restarts the worker when the code changes.
 """
 
-import os
 import signal
 import sys
 from argparse import ArgumentParser
@@ -62,13 +61,12 @@ class Command(BaseCommand):
         with command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
             supervised = SupervisedProcess.attach(processes)
-            is_configured = connection.is_configured(orbit_backend(options["backend"]).options)
+            needs_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
             if supervised is not None:
                 self._work_for(supervised, options)
-            elif self.starts_node and settings.DEBUG and not is_configured:
+            elif self.starts_node and settings.DEBUG and needs_node:
                 self._develop(options["backend"])
             else:
-                self._explain_missing_node()
                 # After call_command(), the calling program decides what happens to its process.
                 is_program = self._called_from_command_line  # type: ignore[attr-defined]
                 report = self._warn if options["json"] else self._report
@@ -94,14 +92,6 @@ class Command(BaseCommand):
             else:
                 self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
             run_reloading(_command_line(), folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
-
-    def _explain_missing_node(self) -> None:
-        is_reloaded_worker = URL_VARIABLE in os.environ  # `_develop` sets both variables
-        if self.starts_node and not is_reloaded_worker and connection.environment_names_development_node():
-            self._warn(
-                f"{FILE_VARIABLE} is set, so this command does not start the development node. "
-                "Unset it, unless another `manage.py orbit` is running"
-            )
 
     def _report(self, message: str) -> None:
         self.stdout.write(f"orbit: {message}")

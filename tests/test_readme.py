@@ -21,14 +21,14 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sql
 
 
 def test_the_first_task_returns_its_result(orbit_server: RunningOrbit, tmp_path: Path) -> None:
-    settings, tasks, enqueue, more_tasks = re.findall(
+    settings, tasks, enqueue, *more_tasks = re.findall(
         r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL
     )
     shell = Shell.in_new_namespace(tmp_path, orbit_server, "default", policy="AGED")
     shell.environ["DJANGO_SETTINGS_MODULE"] = "settings"
     (tmp_path / "shop").mkdir()
     shell.write("shop/__init__.py", "")
-    shell.write("shop/tasks.py", tasks + more_tasks)
+    shell.write("shop/tasks.py", "\n".join([tasks, *more_tasks]))
     shell.write("settings.py", BASE_SETTINGS + settings)
     manage = shell.write("manage.py", MANAGE)
 

@@ -38,6 +38,15 @@ def test_a_result_can_be_refreshed_after_unpickling(settings):
     assert unpickled(result).return_value == 7
 
 
+def test_a_task_can_be_copied_after_its_queue_has_left_the_settings(settings):
+    settings.TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES": ["default", "old"]}}
+    moved = invoice.using(queue_name="old")
+    settings.TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
+
+    assert copy.deepcopy(moved) == unpickled(moved) == moved
+    assert invoice.queue_name == "default"
+
+
 @pytest.mark.skipif(django.VERSION >= (6, 1), reason="Django itself copies a task by its name")
 def test_a_task_that_its_module_does_not_name_can_still_be_copied():
     other = task(unpickled, retry=2)

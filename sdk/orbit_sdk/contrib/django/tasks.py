@@ -153,8 +153,11 @@ def _declared_task(task: OrbitTask) -> OrbitTask | None:
 
 
 def _unpickle_task(path: str, changes: dict[str, Any]) -> Any:
-    """Stored pickles refer to this function by its name."""
-    return replace(import_string(path), **changes)
+    """Stored pickles refer to this function by its name. It does not validate, as the settings may have changed."""
+    task = copy_task(import_string(path))
+    for name, value in changes.items():
+        object.__setattr__(task, name, value)
+    return task
 
 
 def copy_task(task: Any) -> Any:

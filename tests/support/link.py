@@ -21,6 +21,10 @@ class SilentLink:
     def fall_silent(self) -> None:
         self._passes.clear()
 
+    def reset(self) -> None:
+        """Breaks the open connections, losing what they have not passed on. New connections work."""
+        self._close(list(self._sockets))
+
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
             while True:
@@ -42,7 +46,10 @@ class SilentLink:
         return self
 
     def __exit__(self, *error: object) -> None:
-        for one in [self._listener, *self._sockets]:
+        self._close([self._listener, *self._sockets])
+
+    def _close(self, sockets: list[socket.socket]) -> None:
+        for one in sockets:
             with contextlib.suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)  # a close alone would wait for the thread that reads from it
             one.close()

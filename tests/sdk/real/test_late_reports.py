@@ -2,11 +2,13 @@
 
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
 from orbit_sdk import OrbitClient, SubmitTask, TaskState, Worker
 from tests.support.fixtures import RunningOrbit, Site
+from tests.support.link import SilentLink
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import serving
 
@@ -37,3 +39,28 @@ def test_a_stuck_handler_that_returns_leaves_its_result_as_evidence(
 
     assert (late.outcome, late.result) == ("SUCCEEDED", "R-77")
     assert orbit.get_task(task_id).state is TaskState.UNKNOWN
+
+
+def test_the_evidence_survives_a_network_outage(
+    orbit: OrbitClient, orbit_server: RunningOrbit, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("orbit_sdk.worker.stuck.GRACE_SECONDS", 0.1)
+    queue_id, bank_answers = orbit.create_queue("outage").queue_id, threading.Event()
+    task_id = orbit.submit_task("outage", SubmitTask(queue_id, "charge", None, attempt_timeout_ms=1000)).task_id
+
+    def has_logged(event: str) -> bool:
+        return any(getattr(record, "orbit_event", None) == event for record in caplog.records)
+
+    with SilentLink(orbit_server.server.port) as link:
+        worker = Worker.from_credentials(replace(orbit.credentials, url=link.url), queues=[queue_id])
+        worker.handler("charge")(lambda ctx, payload: bank_answers.wait(60) and "R-77")
+        with worker:
+            assert orbit.wait_task(task_id, timeout=30).state is TaskState.UNKNOWN
+            eventually(lambda: has_logged("stuck"), 30)
+            link.fall_silent()
+            bank_answers.set()
+            eventually(lambda: has_logged("result_discarded"), 30)
+            link.reset()
+            late = eventually(lambda: next(orbit.task_attempts(task_id)).late_report, 30)
+
+    assert (late.outcome, late.result) == ("SUCCEEDED", "R-77")

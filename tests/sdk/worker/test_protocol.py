@@ -240,6 +240,24 @@ def test_an_outcome_after_a_lost_lease_is_sent_once_as_evidence(talk: Talk, atte
     assert talk.core.slots.idle and talk.core.slots.free == 4 and talk.say() == []
 
 
+@pytest.mark.parametrize("was_sent", [False, True], ids=["not sent", "not acknowledged"])
+def test_a_late_outcome_survives_reconnects_until_it_is_acknowledged(talk: Talk, attempt: Attempt, was_sent: bool):
+    talk.core.abandon(attempt)
+    talk.core.report_late(attempt, DONE)
+    if was_sent:
+        talk.say()
+    talk.core.disconnected()
+
+    talk.connect()
+    (finish,) = talk.say(wire.Finish)
+    talk.answer(finish, Answer.LOST)
+    talk.core.disconnected()
+    talk.connect()
+
+    assert [item.attempt_id for item in finish.items] == [attempt.attempt_id]
+    assert talk.say(wire.Finish) == []
+
+
 def test_a_handler_that_stopped_for_its_lost_lease_sends_nothing(talk: Talk, attempt: Attempt) -> None:
     talk.now += 11
     talk.answer(*talk.say(wire.Renew), Answer.LOST)

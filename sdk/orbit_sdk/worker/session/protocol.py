@@ -79,6 +79,7 @@ class WorkerProtocol:
         self.leases = LeaseClock()
         self._requests = Requests()
         self._outgoing = Outgoing(self._requests)
+        self._late_reports: set[Attempt] = set()  # Not acknowledged yet. These attempts have left `slots`.
         self.offers = Offers(self.slots, self._outgoing, self.leases, self._run)
 
     @property
@@ -292,6 +293,7 @@ class WorkerProtocol:
         outgoing = self._outgoing
         for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
             queue.clear()
+        outgoing.finishes.extend(self._late_reports)
         successors = {attempt.successor for attempt in self.slots}  # Their start is resent with a `finish`.
         for attempt in list(self.slots):
             if attempt.phase is Phase.OFFERED:
@@ -419,7 +421,8 @@ class WorkerProtocol:
             attempt.fail_pending_steps()
 
     def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        if attempt.lost and attempt.phase is not Phase.REPORTING:  # Nothing depends on the reply to `report_late`.
+        if attempt in self._late_reports:
+            self._late_reports.remove(attempt)
             return
         status = item["status"]
         if attempt.successor is not None and "next" in item:
@@ -497,12 +500,13 @@ class WorkerProtocol:
     def report_late(self, attempt: Attempt, report: Report | None) -> None:
         """Send the outcome of a handler that ended after it had lost its lease.
 
-        The task does not change, but the server keeps the outcome as evidence for an operator. It is not resent after
-        a reconnect. A handler that merely stopped as it was told has no outcome to send.
+        The task does not change, but the server keeps the outcome as evidence for an operator. A handler that
+        merely stopped as it was told has no outcome to send.
         """
         self._log_attempt("result_discarded", attempt)
         if report is not None and report.outcome in ("SUCCEEDED", "FAILED"):
             attempt.report = report
+            self._late_reports.add(attempt)
             self._outgoing.finishes.append(attempt)
 
     def abandon(self, attempt: Attempt) -> None:

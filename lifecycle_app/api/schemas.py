@@ -19,6 +19,7 @@ from tasks_app.wire.json_schema import (
     integer,
     listed,
     one_of,
+    open_object,
     ref,
     shown,
     text,
@@ -32,14 +33,25 @@ _REQUESTER: Final[Schema] = text(
     1, limits.REQUESTER_LENGTH_MAX, description="Printable characters, compared byte for byte."
 )
 
-_EVIDENCE: Final[Schema] = shown(
-    ["request", "status", "answer", "fault"],
-    kind=one_of([kind.value for kind in Kind]),
-    at=ref("Instant"),
-    request=STRING,
-    status=INTEGER,
-    answer=STRING,
-    fault=STRING,
+_EVIDENCE: Final[Schema] = open_object(
+    required={"kind": one_of([kind.value for kind in Kind]), "at": ref("Instant")},
+    optional={
+        "request": described(STRING, "SUBMIT, LOOKUP: the method and path of the call to the upstream."),
+        "status": described(INTEGER, "SUBMIT, LOOKUP: the HTTP status. REPORT: the storage node's status code."),
+        "answer": described(STRING, "SUBMIT, LOOKUP: an excerpt of the response body."),
+        "fault": described(STRING, "SUBMIT, LOOKUP: why the call got no complete response."),
+        "elapsed_ms": described(INTEGER, "SUBMIT, LOOKUP: how long the call took."),
+        "result": described(STRING, "SUBMIT: how Orbit interpreted the upstream's response."),
+        "found": described(BOOLEAN, "LOOKUP: whether the upstream has an operation for the gid."),
+        "known_generation": described(STRING, "LOOKUP: the operation id that the upstream returned."),
+        "owner": described(STRING, "RECOVERED: the Orbit node that did not record the outcome of its call."),
+        "recovered_by": described(STRING, "RECOVERED: the Orbit node that marked the operation as UNKNOWN."),
+        "storage_node": described(STRING, "REPORT, NODE_ERROR: the name of the storage node."),
+        "error": described(STRING, "REPORT, NODE_ERROR: the error that the storage node reported."),
+        "revision": described(INTEGER, "REPORT: the report's revision."),
+        "progress": described(integer(0, 100), "REPORT: the reported progress, in percent."),
+        "names_operation": described(BOOLEAN, "REPORT: false if the report had no operation id. Otherwise omitted."),
+    },
 )
 
 COMPONENTS: Final[Mapping[str, Schema]] = {
@@ -80,7 +92,7 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         reason=text(1, REASON_LENGTH_MAX),
     ),
     "Lookup": shown(
-        ["operation_id", "request", "status", "answer", "contents_hidden"],
+        ["operation_id", "request", "status", "answer", "elapsed_ms", "contents_hidden"],
         found=BOOLEAN,
         operation_id={
             **ref("Id"),
@@ -89,8 +101,10 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         request=STRING,
         status=INTEGER,
         answer=STRING,
+        elapsed_ms=INTEGER,
         contents_hidden=described(
-            BOOLEAN, "`request`, `status` and `answer` are omitted if the credential lacks `operations:read`."
+            BOOLEAN,
+            "`request`, `status`, `answer` and `elapsed_ms` are omitted if the credential lacks `operations:read`.",
         ),
     ),
 }

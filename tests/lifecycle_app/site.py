@@ -9,6 +9,7 @@ from typing import Any, Self
 
 from django.db import DatabaseError
 from django.db.models import F
+from jsonschema import Draft202012Validator
 
 from lifecycle_app.domain import deletion, delivery, ownership, reconciliation, recovery, reporting, storage_nodes
 from lifecycle_app.domain.creation import Generation
@@ -24,6 +25,7 @@ from tasks_app import ids
 from tasks_app.domain.audit import Actor
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.models import ActorKind, AuditEntry, Namespace, Node
+from tests.tasks_app.api.openapi_conformance import document
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import Tenant, make_tenant, rows_of
 from tools.lifecycle_fakes import upstream as fake
@@ -198,7 +200,13 @@ class Site:
         return self.intent(gid).state
 
     def evidence(self, gid: int) -> list[dict[str, Any]]:
-        return entries_of(self.intent(gid).evidence)
+        """Fails for an entry with a field that the OpenAPI document does not describe."""
+        entries, components = entries_of(self.intent(gid).evidence), document()["components"]
+        schema = components["schemas"]["Operation"]["properties"]["evidence"]["items"]
+        validator = Draft202012Validator({**schema, "additionalProperties": False, "components": components})
+        for entry in entries:
+            validator.validate(entry)
+        return entries
 
     def usage(self, gid: int) -> list[UsageEntry]:
         return list(UsageEntry.objects.filter(namespace_id=self.namespace_id, gid=gid))

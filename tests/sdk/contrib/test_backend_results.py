@@ -200,3 +200,13 @@ def test_a_result_of_an_alias_with_another_connection_does_not_exist(no_orbit: N
         assert task_backends["other"].get_result(result.id).backend == "other"
         with pytest.raises(compat.TaskResultDoesNotExist, match="other"):
             task_backends["default"].get_result(result.id)
+
+
+def test_a_test_finds_the_result_of_a_task_that_a_view_enqueued(orbit: InMemoryOrbit, task: Any) -> None:
+    task.enqueue(0, "earlier")
+    task.enqueue(0, "sent")
+    orbit.run_pending()
+
+    newest = next(orbit.list_tasks(handler=task.module_path))
+
+    assert task.get_result(newest.task_id).return_value == "sent"

@@ -1,4 +1,4 @@
-"""`on_settled` after Orbit has rejected the saved cursor of the event feed."""
+"""How `on_settled` saves its cursor in the event feed, and recovers when Orbit rejects it."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.test import override_settings
 
-from orbit_sdk import App, InvalidArgument, Unknown
+from orbit_sdk import App, InvalidArgument, SubmitTask, Unknown
 from orbit_sdk.app import settled
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.contrib.django import task
@@ -126,7 +126,7 @@ def test_an_app_runs_each_follower_once_across_a_new_secret_key(
 
 
 def test_a_rejected_cursor_is_replaced_even_if_the_feed_is_empty(orbit: InMemoryOrbit, feed: SignedFeed) -> None:
-    FeedPosition.objects.create(cursor="unsigned")
+    FeedPosition.objects.create(pk=7, cursor="unsigned")
 
     assert SettledTasks(orbit).run_once() == 0
 
@@ -140,9 +140,26 @@ def test_another_invalid_argument_keeps_the_cursor(orbit: InMemoryOrbit, monkeyp
         return EventPage((), "start")
 
     monkeypatch.setattr(orbit, "events", events)
-    FeedPosition.objects.create(cursor="saved")
+    FeedPosition.objects.create(pk=7, cursor="saved")
 
     with pytest.raises(InvalidArgument):
         SettledTasks(orbit).run_once()
 
     assert FeedPosition.objects.get().cursor == "saved"
+
+
+@pytest.mark.parametrize("aliases", [("default", "billing", "mail"), ("billing", "mail", "default")])
+def test_backends_in_different_namespaces_keep_their_own_cursors(
+    aliases: tuple[str, ...], caplog: pytest.LogCaptureFixture
+) -> None:
+    servers = {alias: InMemoryOrbit(queues=["default"]) for alias in aliases}
+    for alias, server in servers.items():
+        server.events = SignedFeed(server.events)
+        server.events.secret_key = alias
+        server.submit_task("one", SubmitTask("default", "work", None))
+
+    with override_settings(TASKS={alias: settings_of(CLIENT=server)["default"] for alias, server in servers.items()}):
+        events_read = [SettledTasks(servers[alias], backend=alias).run_once() for alias in aliases * 2]
+
+    assert events_read == [1, 1, 1, 0, 0, 0]
+    assert restarts(caplog) == []

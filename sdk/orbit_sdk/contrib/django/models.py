@@ -130,7 +130,7 @@ class OutboxCommand(models.Model):
 
 
 class FeedPosition(models.Model):
-    """The project's position in Orbit's event feed, used for `on_settled`. The table has one row."""
+    """The project's position in Orbit's event feed, used for `on_settled`. Each destination has one row."""
 
     cursor: Text = models.TextField()  # of the last processed event
 

@@ -51,8 +51,9 @@ class ProjectService:
 
     def background_jobs(self, *, relay: bool) -> list[Job]:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
+        settled = SettledTasks(self.client, backend=self._alias)
         jobs: list[Job] = [
-            partial(SettledTasks(self.client).run, is_needed=lambda: self._tasks.follow_settled),
+            partial(settled.run, is_needed=lambda: self._tasks.follow_settled),
             UnknownTasks(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]

@@ -8,6 +8,7 @@ several processes read the feed. The tasks of the project's Apps are followed in
 
 import logging
 import threading
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +17,7 @@ from django.db import router, transaction
 
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.outbox import OutboxConflict
@@ -31,13 +32,18 @@ from orbit_sdk.tasks.settled import follower_key, follower_kwargs, pause_after, 
 _log = logging.getLogger("orbit_sdk.settled")
 WAIT_MS = 1000
 IDLE_SECONDS = 1.0
+_OTHER_POSITION_IDS_FROM = 2**32
 
 
 class SettledTasks:
-    """Reads the feed of one namespace for one project."""
+    """Reads the feed of one namespace for one project.
 
-    def __init__(self, client: OrbitClient) -> None:
+    `backend` is the alias in TASKS that `client` belongs to, by default the main one.
+    """
+
+    def __init__(self, client: OrbitClient, *, backend: str | None = None) -> None:
         self._client = client
+        self._destination = destination_of(backend)
 
     def run(self, stopping: threading.Event, is_needed: Callable[[], bool] = lambda: True) -> None:
         """Read events while `is_needed()`, until `stopping` is set. After an error, the read is retried."""
@@ -51,7 +57,7 @@ class SettledTasks:
 
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""
-        position = FeedPosition.objects.using(router.db_for_write(FeedPosition)).first() or FeedPosition()
+        position = _position_of(self._destination)
         page, restarted = read_feed(self._client, position.cursor or None, wait_ms=wait_ms)
         if page.items or restarted:
             self._follow_app_tasks([event for event in page.items if event.type is EventType.RECONCILED])
@@ -87,6 +93,17 @@ class SettledTasks:
             return None
         kwargs = follower_kwargs(follower.func, call.args, call.kwargs, settled, takes_context=follower.takes_context)
         return follower.using(key=follower_key(event)), call.args, kwargs
+
+
+def _position_of(destination: str) -> FeedPosition:
+    """Return the row for one destination's cursor. A cursor is valid only in the namespace that issued it.
+
+    The main destination has the first row, which earlier releases also use. The other ids are derived from the alias.
+    """
+    positions = FeedPosition.objects.using(router.db_for_write(FeedPosition))
+    if destination == MAIN:
+        return positions.filter(pk__lt=_OTHER_POSITION_IDS_FROM).first() or positions.get_or_create(pk=1)[0]
+    return positions.get_or_create(pk=_OTHER_POSITION_IDS_FROM + zlib.crc32(destination.encode()))[0]
 
 
 def _enqueue(follower: Any, args: list[Any], kwargs: dict[str, Any]) -> None:

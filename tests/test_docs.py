@@ -14,7 +14,6 @@ import yaml
 from jsonschema import Draft202012Validator
 
 from orbit_project.config.configuration import BY_NAME, load
-from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from tasks_app.api.errors import STATUS
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT, bootstrap
@@ -140,9 +139,8 @@ def test_the_example_of_an_environment_file_is_a_valid_configuration():
 )
 def test_the_files_for_deployment_name_only_settings_that_there_are(name: str):
     text = (DEPLOY / name).read_text()
-    of_clients = {FILE_VARIABLE, URL_VARIABLE} if name.endswith(".md") else set()
 
-    assert set(re.findall(r"\bORBIT_[A-Z_]+\b", text)) - {"ORBIT_PORT"} <= set(BY_NAME) | of_clients
+    assert set(re.findall(r"\bORBIT_[A-Z_]+\b", text)) - {"ORBIT_PORT"} <= set(BY_NAME)
     if name.endswith(".yaml"):
         assert list(yaml.safe_load_all(text))
 

@@ -1,0 +1,58 @@
+"""`manage.py orbit --backend ALIAS` follows `on_settled` in the namespace of that alias."""
+
+import shutil
+
+from tests.sdk.shell import Shell
+from tests.test_readme import MANAGE
+
+SETTINGS = """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["shop", "orbit_sdk.contrib.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+TASKS = {
+    alias: {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"CREDENTIALS_FILE": f"{alias}.json"}}
+    for alias in ("default", "billing")
+}
+"""
+TASKS = """
+from orbit_sdk.contrib.django import task
+
+@task(backend="billing", on_settled="shop.tasks.settled")
+def charge(): ...
+
+@task(backend="billing")
+def settled(outcome): ...
+"""
+SAVE_THE_MAIN_CURSOR = """
+from orbit_sdk.contrib.django.models import FeedPosition
+FeedPosition.objects.create(pk=1, cursor="main")
+"""
+PRINT_THE_MAIN_CURSOR_AFTER_AN_EVENT = """
+import time
+from orbit_sdk.contrib.django.models import FeedPosition
+from shop.tasks import charge
+
+charge.enqueue().wait(timeout=60)
+while not FeedPosition.objects.exclude(cursor__in=["", "main"]).exists():
+    time.sleep(0.05)
+print(FeedPosition.objects.get(pk=1).cursor)
+"""
+
+
+def test_the_worker_of_a_second_alias_leaves_the_main_cursor_alone(orbit_server, tmp_path):
+    for alias in ("default", "billing"):
+        shell = Shell.in_new_namespace(tmp_path, orbit_server, "default", policy="AGED")
+        shutil.copy(tmp_path / "orbit.json", tmp_path / f"{alias}.json")
+    shell.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    (tmp_path / "shop").mkdir()
+    shell.write("shop/__init__.py", "")
+    shell.write("shop/tasks.py", TASKS)
+    shell.write("settings.py", SETTINGS)
+    manage = shell.write("manage.py", MANAGE)
+    shell.python(manage, "migrate")
+    shell.python(manage, "shell", "--command", SAVE_THE_MAIN_CURSOR)
+
+    with shell.in_background(manage, "orbit", "--backend", "billing"):
+        printed = shell.python(manage, "shell", "--verbosity", "0", "--command", PRINT_THE_MAIN_CURSOR_AFTER_AN_EVENT)
+
+    assert printed == "main\n"

@@ -54,7 +54,10 @@ def markdown(results: Results) -> str:
     if results.delay_ms is not None:
         parts.append(f"Each round trip to the distant database took {results.delay_ms:.2f} ms longer.")
     if (spread := _largest_spread(results)) > 0:
-        parts.append(f"In the noisiest measurement, the rounds' rates differed by {spread:.0%} of their median.")
+        parts.append(
+            "In the noisiest measurement, the gap between the fastest and the slowest round was "
+            f"{spread:.0%} of the median."
+        )
     problems = [f"- Skipped {system}: {reason}" for system, reason in results.skipped.items()]
     parts.append("\n".join(problems + [f"- Failed: {failure}" for failure in results.failures]))
     return "\n\n".join(part for part in parts if part) + "\n"

@@ -61,7 +61,7 @@ class Bursts:
         self._open[burst_id] = OpenBurst(new.task.task_id, began_at, new.task.available_at)
         self._changed[burst_id] = BurstRow(burst_id, new.task.task_id, began_at)
 
-    def store(self, tx: Tx) -> bool:
+    def try_store(self, tx: Tx) -> bool:
         """Writes the changed bursts. Returns False if a concurrent submit has inserted one of them first.
 
         That can happen because a locking read of an absent row locks nothing. The caller must then roll back.

@@ -13,10 +13,11 @@ from tasks_app.domain import audit
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import quotas, resource_keys
+from tasks_app.domain.tasks.bursts import Bursts
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.registry import References
-from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.submission_types import NewTask
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
@@ -65,11 +66,15 @@ def insert_tasks(tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], ref
     tx.after_commit(lambda: _notify(principal, new_tasks, references))
 
 
-def insert_with_ledger(
-    ledger: Ledger, principal: Principal, new_tasks: Sequence[NewTask], references: References
-) -> dict[str, TaskRow]:
-    """Like `insert_tasks`, in a transaction that also changes tasks. Returns the new rows; the caller flushes."""
-    tx, tasks = ledger.tx, [new.task for new in new_tasks]
+def insert_and_cancel_replaced(
+    tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], references: References, bursts: Bursts
+) -> None:
+    """Like `insert_tasks`, but also cancels the debounced tasks that the new ones replace.
+
+    One ledger counts both changes, so a replacement fits in a full queue. `insert_tasks` is faster without a ledger.
+    """
+    ledger = Ledger(tx)
+    tasks = [new.task for new in new_tasks]
     rows = [_rows_of(tx, principal, new, references) for new in new_tasks]
     tx.script(_task_inserts(rows))
     for statement in _related_inserts(rows, tasks):
@@ -78,7 +83,8 @@ def insert_with_ledger(
     for task in inserted.values():
         ledger.add(task)
     tx.after_commit(lambda: _notify(principal, new_tasks, references))
-    return inserted
+    bursts.cancel_replaced(ledger, inserted, principal.actor)
+    ledger.flush()
 
 
 def _task_inserts(rows: Sequence[_Rows]) -> list[Query]:

@@ -33,7 +33,7 @@ class Unregistered(Exception):
         self.resource_keys = resource_keys
 
 
-def references_for(namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]) -> References:
+def require_references(namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]) -> References:
     """Returns the references of the tasks from the cache and `resource_refs`, without a query. Raises Unregistered."""
     handlers = {(task.handler, task.handler_version) for task in tasks}
     resource_keys = {task.resource_key for task in tasks if task.resource_key is not None}

@@ -1,22 +1,23 @@
 """Accepts submitted tasks.
 
-Every task is created here, whether it comes from a submit, a batch, a replay or a plan (a recurring schedule). One
-transaction reads what it needs, decides on each submission, and inserts the new tasks. The caller gets the outcomes
-only after the commit.
+Every task is created here, whether it comes from a submit, a batch, a replay or a plan (a recurring schedule). Each
+submission has an idempotency key, and one of three outcomes:
 
-- `admission.py` has the rules that accept or refuse a submission.
-- `inserts.py` writes the rows.
-- `submission_retries.py` runs the transaction again after a race or a lost connection.
+- A duplicate: the key is known, with the same content. It gets the receipt of the earlier task.
+- Refused: it breaks one of the rules in `admission.py`. Nothing is written for it.
+- New: `inserts.py` writes the task. The caller gets its receipt only after the commit.
 """
 
 from collections.abc import Sequence
+from functools import partial
+
+from django.db import IntegrityError
 
 from tasks_app import errors
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx
-from tasks_app.domain.tasks import admission, duplicates, inserts, registry, submission_retries
-from tasks_app.domain.tasks.duplicates import find_receipt
-from tasks_app.domain.tasks.submission_retries import KeyTaken
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, violated
+from tasks_app.domain.tasks import admission, duplicates, inserts, registry
+from tasks_app.domain.tasks.submission_commit import run_and_commit
 from tasks_app.domain.tasks.submission_types import (
     Accepted,
     Candidate,
@@ -26,14 +27,17 @@ from tasks_app.domain.tasks.submission_types import (
     Submission,
     any_accepted,
 )
-from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import PAYLOAD_BYTES_MAX
 from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import semantic_fault
 
-__all__ = ["Accepted", "Outcome", "Receipt", "Submission", "accept", "accept_some", "find_receipt"]
+__all__ = ["Accepted", "Outcome", "Receipt", "Submission", "accept", "accept_some"]
+
+
+class _KeyTaken(Exception):
+    """A concurrent request committed the same idempotency key or debounce key first."""
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
@@ -64,57 +68,62 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
         for submission in _prefix_that_fits(submissions)
     ]
     try:
-        # This runs `_accept_in` in a transaction, and again after KeyTaken or another race.
-        outcomes = submission_retries.run_until_decided(_accept_in, principal, candidates)
+        outcomes = _accept_with_retries(principal, candidates)
     except CommitOutcomeUnknown:
         return [errors.Unavailable() for _ in candidates]
     _record_metrics(outcomes)
     return outcomes
 
 
+def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
+    """Repeats the transaction until it returns outcomes. The cause of each repetition is gone on the next try."""
+    while True:
+        try:
+            return run_and_commit(partial(_accept_in, principal=principal, candidates=candidates))
+        except _KeyTaken:
+            continue  # The next transaction will find the other request's row.
+        except IntegrityError as error:  # The same race, noticed by the unique index.
+            if not violated(error, "idempotency_key_unique"):
+                raise
+        except registry.Unregistered as missing:  # The first use of a handler or resource key.
+            registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
+        except OrbitError as refusal:  # The credential is invalid, or a quota ran out after it was read.
+            if len(candidates) == 1:
+                return [refusal]
+            candidates = candidates[:1]  # The first may still fit. The caller submits the others again.
+
+
 def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
-    """Runs the steps of one transaction: read, decide, write."""
+    """Looks up the keys and queues, sorts the candidates into duplicate, refused and new, and inserts the new ones."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
-    # This also runs the `before_insert` hooks, and adds the new debounced tasks to `snapshot.bursts`.
     decisions = admission.admit(tx, snapshot, candidates)
-    _retry_if_a_refusal_is_now_a_duplicate(tx, principal, decisions)
+
+    # A concurrent request with the same key may be what filled the queue. Then ours is a duplicate, not refused.
+    if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
+        raise _KeyTaken
 
     if decisions.new_tasks:
         _write_tasks(tx, snapshot, decisions.new_tasks)
         _run_after_insert_hooks(tx, decisions.new_tasks)
         crash_points.point("accept.before_commit")
     if not any_accepted(decisions.outcomes):
-        tx.set_rollback()  # The `before_insert` hook of a refused submission may have written rows.
+        tx.set_rollback()  # `admit` runs the `before_insert` hook, which may have written rows before the refusal.
     return decisions.outcomes
 
 
-def _retry_if_a_refusal_is_now_a_duplicate(tx: Tx, principal: Principal, decisions: admission.Decisions) -> None:
-    """Reading an absent idempotency key locks nothing, so another request may have committed the same key since.
-
-    If that request filled the queue, for example, our refusal is wrong: the submission must get that request's receipt.
-    """
-    if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
-        raise KeyTaken
-
-
 def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTask]) -> None:
-    """Inserts the new tasks. A debounced task cancels the unstarted one with the same debounce key (its *burst*)."""
-    principal, bursts = snapshot.principal, snapshot.bursts
+    principal = snapshot.principal
     tasks = [new.task for new in new_tasks]
-    # The first use of a handler or a resource key raises Unregistered. It is then registered, and we start again.
-    references = registry.references_for(principal.namespace_id, tasks, snapshot.resource_refs)
-    stored = bursts.store(tx)
-    if not stored:  # A concurrent request inserted the same debounce key.
-        raise KeyTaken
+    references = registry.require_references(principal.namespace_id, tasks, snapshot.resource_refs)
 
-    if not bursts.replaced:  # The usual case only inserts, which is faster without a ledger.
+    # A burst is a series of tasks with one debounce key. `admit` has noted which waiting tasks the new ones replace.
+    bursts = snapshot.bursts
+    if not bursts.try_store(tx):
+        raise _KeyTaken
+    if bursts.replaced:
+        inserts.insert_and_cancel_replaced(tx, principal, new_tasks, references, bursts)
+    else:
         inserts.insert_tasks(tx, principal, new_tasks, references)
-        return
-    # The inserts and the cancellations share one ledger (a batch of writes), so a replacement fits in a full queue.
-    ledger = Ledger(tx)
-    inserted = inserts.insert_with_ledger(ledger, principal, new_tasks, references)
-    bursts.cancel_replaced(ledger, inserted, principal.actor)
-    ledger.flush()
 
 
 def _run_after_insert_hooks(tx: Tx, new_tasks: Sequence[NewTask]) -> None:

@@ -12,7 +12,7 @@ from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer, Held, Result
 from tasks_app.rules.endings import Running
 from tasks_app.rules.retries import RetryPolicy
-from tasks_app.states import Steps, TaskState
+from tasks_app.states import Lane, Steps, TaskState
 
 
 @dataclass(slots=True)
@@ -67,6 +67,10 @@ class TaskRow:
     def has_lease(self, now_us: int) -> bool:
         """Whether the lease is valid. An expired lease is invalid even before a sweep has processed it."""
         return self.lease_until is not None and self.lease_until > now_us
+
+    def yield_has_ended(self, now_us: int) -> bool:
+        """Whether the task was hidden to let higher priorities run, and that time is over."""
+        return self.lane == Lane.YIELDED and self.visible_at is not None and self.visible_at <= now_us
 
     def is_held_by(self, held: Held, state: TaskState) -> bool:
         """Whether the task is in `state` under exactly this attempt and fencing token."""

@@ -21,7 +21,7 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.set_aside import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
-from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
+from tasks_app.states import NOT_STARTED, EventType, TaskState
 
 _selector = BatchSelector()  # remembers, from one sweep to the next, whose turn it is and what to skip
 
@@ -40,16 +40,36 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
     due, more = _selector.next_batch(load)
     if due:
         crash_points.point("sweep.read")
-    changed = sum(_sweep_isolating_failures(part) for part in _selector.split_off_earlier_failures(due))
+    changed = 0
+    for part in _selector.split_off_earlier_failures(due):
+        changed += _sweep_batch(part)
     if not more:
-        _selector.forget_locked_tasks()  # The backlog is done, so the next sweep tries the locked rows again.
+        _selector.forget_busy_tasks()  # The backlog is done, so the next sweep retries the rows that it could not lock.
     return Swept(len(due), changed, more)
+
+
+def _sweep_batch(due: Sequence[DueTask]) -> int:
+    """Sweeps these rows and returns how many changed. Raises only errors that no particular row caused."""
+    try:
+        with short_lock_timeout():
+            changed = run_transaction(partial(_sweep_in, due=due))
+    except Exception as error:
+        if not may_be_caused_by_a_row(error):
+            raise
+        parts = _split(due, error)
+        if not parts:
+            _report_and_skip(due[0], error)
+            return 0
+        return sum(_sweep_batch(part) for part in parts)
+    crash_points.point("sweep.committed")
+    _selector.record_success(due)
+    return changed
 
 
 def _sweep_in(tx: Tx, due: Sequence[DueTask]) -> int:
     """Runs the transaction of one batch, and returns how many rows changed."""
     rows = lock(tx, [task.task_id for task in due], skip_locked=True)
-    _selector.record_locked_tasks(task for task in due if task.task_id not in rows)
+    _selector.record_busy_tasks(task for task in due if task.task_id not in rows)
     ledger = Ledger(tx)
     changed = sum(_apply_due_transition(ledger, row) for row in rows.values())
     ledger.flush()
@@ -65,7 +85,7 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         ledger.move(row, TaskState.READY)
-    elif row.lane == Lane.YIELDED and row.visible_at is not None and row.visible_at <= now:
+    elif row.yield_has_ended(now):
         ledger.requeue_yielded(row)  # A READY task that was hidden for a while, to let higher priorities run.
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
@@ -78,33 +98,22 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
     return True
 
 
-def _sweep_isolating_failures(due: Sequence[DueTask]) -> int:
-    """Sweeps these rows and returns how many changed. Raises only errors that no particular row caused."""
-    try:
-        with short_lock_timeout():
-            changed = run_transaction(partial(_sweep_in, due=due))
-    except Exception as error:
-        if not may_be_caused_by_a_row(error):
-            raise
-        return _isolate_failure(due, error)
-    crash_points.point("sweep.committed")
-    _selector.record_success(due)
-    return changed
-
-
-def _isolate_failure(due: Sequence[DueTask], error: Exception) -> int:
-    """Sweeps the parts of a failed batch separately, or records the failure if its cause is already isolated."""
+def _split(due: Sequence[DueTask], error: Exception) -> list[Sequence[DueTask]]:
+    """Splits a failed batch by application, or else in half. Returns no parts if that cannot narrow down the cause."""
     applications = _by_application(due)
     if len(applications) > 1:
-        return sum(_sweep_isolating_failures(part) for part in applications)
-    if is_lock_error(error):  # A locked counter or key blocks every row of the application.
-        _selector.record_locked_application(due[0].application_id, error)
-        return 0
-    if len(due) == 1:
-        _selector.record_failed_task(due[0], error)
-        return 0
+        return applications
+    if len(due) == 1 or is_lock_error(error):  # A locked counter or key blocks every row of the application.
+        return []
     middle = len(due) // 2
-    return _sweep_isolating_failures(due[:middle]) + _sweep_isolating_failures(due[middle:])
+    return [due[:middle], due[middle:]]
+
+
+def _report_and_skip(task: DueTask, error: Exception) -> None:
+    if is_lock_error(error):
+        _selector.record_locked_application(task.application_id, error)
+    else:
+        _selector.record_failed_task(task, error)
 
 
 def _by_application(due: Sequence[DueTask]) -> list[Sequence[DueTask]]:

@@ -105,7 +105,7 @@ class WorkerConnection:
             if self.session is None:
                 raise ProtocolError("the first message must be hello", seq=message.seq)
         except ProtocolError as error:
-            self.end(CloseCode.PROTOCOL, error.message, re=error.seq)
+            self.end(CloseCode.PROTOCOL, error.message, in_reply_to=error.seq)
             return
         self.session.message_received()
         await self._in_flight.acquire()
@@ -120,7 +120,7 @@ class WorkerConnection:
     async def _hello(self, hello: client_messages.Hello) -> None:
         """Opens or resumes the session in the database, and answers with `welcome`. Raises ProtocolError."""
         node, principal = self._node, self.principal
-        self._hello_wait.require_first_hello()
+        self._hello_wait.accept_hello()
         hello.check_policy(principal.policy)
         try:
             # This runs in a database thread. `key` gives each application its fair share of those threads.
@@ -135,6 +135,10 @@ class WorkerConnection:
             telemetry.failed("hello", error)
             self.end(CloseCode.NODE_RESTARTS, "the session could not be opened; reconnect")
             return
+        await self._begin_session(hello, opened)
+
+    async def _begin_session(self, hello: client_messages.Hello, opened: sessions.OpenedSession) -> None:
+        node, principal = self._node, self.principal
         node.clock.note(opened.now_us)
         session = self.session = Session(hello, opened, connection=self, node=node)
         node.take_over(opened.session_id, self)
@@ -143,7 +147,8 @@ class WorkerConnection:
         )
         await self.send(handshake.welcome(principal, hello, opened, node_id=node.node_id))
         session.repeat_cancel_requests(opened.held)  # The worker may have missed them while it was disconnected.
-        if self.has_started_closing:  # `end` may have run during the awaits above, but `lost` cannot.
+        # `end` may have run meanwhile. `lost` has not, because the consumer calls it only after `received` returns.
+        if self.has_started_closing:
             session.offers.stop()
         elif node.is_draining:
             session.drain_for_shutdown()
@@ -153,10 +158,10 @@ class WorkerConnection:
     async def send(self, text: str) -> None:
         await self._outlet.send(text)
 
-    def end(self, code: CloseCode, reason: str, *, re: int | None = None) -> None:
+    def end(self, code: CloseCode, reason: str, *, in_reply_to: int | None = None) -> None:
         """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers.
 
-        `re` is the `seq` of the message that caused it, if any.
+        `in_reply_to` is the `seq` of the message that caused it, if any.
         """
         if self.has_started_closing:
             return
@@ -166,13 +171,13 @@ class WorkerConnection:
             self.session.offers.stop()
         session_id = None if self.session is None else self.session.session_id
         telemetry.connection_closed(session_id=session_id, code=code, reason=reason)
-        self._background.spawn(self._close(code, reason, re))
+        self._background.spawn(self._close(code, reason, in_reply_to))
 
-    async def _close(self, code: CloseCode, reason: str, re: int | None) -> None:
+    async def _close(self, code: CloseCode, reason: str, in_reply_to: int | None) -> None:
         if self._answering:
             await asyncio.wait(self._answering, timeout=CLOSE_WAIT_SECONDS)
         if code in closing.ERROR_CODES:
-            await self.send(server_messages.error(code=closing.ERROR_CODES[code], message=reason, re=re))
+            await self.send(server_messages.error(code=closing.ERROR_CODES[code], message=reason, re=in_reply_to))
         await self._outlet.close(code, reason)
 
     async def lost(self) -> None:

@@ -34,8 +34,8 @@ class HelloWait:
         self._state = HelloState.AWAITED
         self._timer = asyncio.get_running_loop().call_later(seconds, on_timeout, f"no hello within {seconds:g} s")
 
-    def require_first_hello(self) -> None:
-        """Raises ProtocolError unless this is the awaited `hello`."""
+    def accept_hello(self) -> None:
+        """Stops the timeout. Raises ProtocolError unless this is the awaited `hello`."""
         if self._state is not HelloState.AWAITED:
             raise ProtocolError("hello was already sent")
         self.stop()

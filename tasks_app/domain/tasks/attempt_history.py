@@ -1,9 +1,11 @@
-"""Reads the attempts of a task, with the errors and late reports that workers sent for them."""
+"""Reads recorded attempts, with the errors and late reports that workers sent for them."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from django.db.models.functions import Coalesce, Length
 
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import KIB
@@ -35,3 +37,14 @@ def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -
         if total >= PAGE_REPORTS_LENGTH_MAX:
             break
     return list(later.filter(number__in=numbers)), numbers[-1] if len(lengths) > len(numbers) else None
+
+
+def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
+    """Maps the ids of started attempts within the scope to task ids, for a worker that has opened a new session."""
+    started = with_ids(Attempt, attempt_ids)
+    rows = started.values_list("attempt_id", "task_id", "task__namespace_id", "task__queue_id")
+    return {
+        attempt_id: task_id
+        for attempt_id, task_id, task_namespace_id, queue_id in rows
+        if task_namespace_id == namespace_id and (queue_scope is None or queue_id in queue_scope)
+    }

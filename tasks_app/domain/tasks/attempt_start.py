@@ -55,9 +55,22 @@ class StartBatch:
     def limits_of_key(self, row: TaskRow) -> _StartLimits | None:
         return None if row.fairness_key is None else self.keys.get((row.queue_id, row.fairness_key))
 
+    def exhaust_budgets(self) -> None:
+        """Treats every start budget as used up, so that only tasks without a rate limit start."""
+        for limits in (*self.queues.values(), *self.applications.values(), *self.keys.values()):
+            if limits.budget is not None:
+                limits.budget = 0
+
+    def count_finishes(self, ledger: Ledger) -> None:
+        """Updates the limits for the attempts that this transaction has ended. Call it once, before any start."""
+        for identity, limits in (*self.queues.items(), *self.applications.items()):
+            limits.over_limit += ledger.running_change(identity)
+        for (queue_id, key), limits in self.keys.items():
+            limits.over_limit += ledger.keys.running_change(queue_id, key)
+
 
 def lock_and_authorize(
-    tx: Tx, items: Sequence[StartItem], *, wait: bool, may_spend_budgets: bool, also_lock: Collection[str] = ()
+    tx: Tx, items: Sequence[StartItem], *, wait: bool, also_lock: Collection[str] = ()
 ) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
 
@@ -76,30 +89,26 @@ def lock_and_authorize(
         if has_key_limits:
             with_key_limits.add(queue_id)
         queue, application = gates_from(gate_columns)
-        queues[queue_id] = _start_limits(tx, queue, may_spend_budgets=may_spend_budgets, paused=paused)
-        applications[application_id] = _start_limits(tx, application, may_spend_budgets=may_spend_budgets)
+        queues[queue_id] = _start_limits(tx, queue, paused=paused)
+        applications[application_id] = _start_limits(tx, application)
     rows = [row for row in map(tasks.rows.get, task_ids) if row is not None and row.queue_id in with_key_limits]
-    return StartBatch(
-        tasks, consumers, queues, applications, _key_limits(tx, rows, may_spend_budgets=may_spend_budgets)
-    )
+    return StartBatch(tasks, consumers, queues, applications, _key_limits(tx, rows))
 
 
-def _key_limits(tx: Tx, rows: Sequence[TaskRow], *, may_spend_budgets: bool) -> dict[tuple[str, str], _StartLimits]:
+def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
     keys_by_queue: dict[str, set[str]] = defaultdict(set)
     for row in rows:
         if row.fairness_key is not None:
             keys_by_queue[row.queue_id].add(row.fairness_key)
     return {
-        (queue_id, key): _start_limits(tx, gate, may_spend_budgets=may_spend_budgets, paused=gate.paused)
+        (queue_id, key): _start_limits(tx, gate, paused=gate.paused)
         for queue_id, keys in keys_by_queue.items()
         for key, gate in key_gates.read(tx, queue_id, keys).items()
     }
 
 
-def _start_limits(tx: Tx, gate: Gate | KeyGate, *, may_spend_budgets: bool, paused: bool = False) -> _StartLimits:
-    starts_left = None
-    if gate.budget is not None:
-        starts_left = gate.budget.left(tx.now_us) if may_spend_budgets else 0
+def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _StartLimits:
+    starts_left = None if gate.budget is None else gate.budget.left(tx.now_us)
     return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
 
 
@@ -141,20 +150,15 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
     ]
 
 
-def start_after_finishes(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result | None]:
-    """Starts attempts in the transaction that has freed their slots. None: the item needs a separate `start`.
+def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
+    """Starts an attempt in the transaction that has freed its slot. Returns None if it needs a separate `start`.
 
     A start must not hold up the finishes. So it is left out if its task is locked, if it must spend a start budget,
     which can fail, or if recorded steps must be read for it.
     """
-    for identity, limits in (*batch.queues.items(), *batch.applications.items()):
-        limits.over_limit += ledger.running_change(identity)
-    for (queue_id, key), limits in batch.keys.items():
-        limits.over_limit += ledger.keys.running_change(queue_id, key)
-    return [
-        None if _needs_separate_start(batch, item) else _start_one(ledger, batch, item, steps_fit=True)
-        for item in items
-    ]
+    if _needs_separate_start(batch, item):
+        return None
+    return _start_one(ledger, batch, item, steps_fit=True)
 
 
 def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:

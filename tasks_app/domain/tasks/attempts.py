@@ -13,13 +13,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tasks_app.databases import crash_points
-from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.fairness.backlogs import KeyLimit
 from tasks_app.domain.tasks import attempt_finish, attempt_release, attempt_renewal, attempt_start
 from tasks_app.domain.tasks.rows import LockedTasks
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.models import Attempt
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Held, RenewItem, Result, StartItem
 
 _START_TRIES_MAX = 8  # transactions per start, if it keeps losing the race for a start budget
@@ -36,24 +34,24 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
 
 def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Result]:
     """A rate limit allows a *budget* of starts. This tries again if another transaction has spent it first."""
+
+    def run(tx: Tx, *, is_last_try: bool = False) -> list[Result]:
+        batch = attempt_start.lock_and_authorize(tx, items, wait=wait)
+        if is_last_try:
+            batch.exhaust_budgets()  # Stop competing: tasks with a rate limit are answered LIMITED, the others start.
+        ledger = Ledger(tx)
+        results = attempt_start.start_all(ledger, batch, items)
+        ledger.flush()
+        attempt_start.spend_budgets(tx, batch)
+        crash_points.point("start.before_commit")
+        return results
+
     for _ in range(_START_TRIES_MAX):
         try:
-            return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, may_spend_budgets=True))
+            return run_idempotent_transaction(run)
         except (attempt_start.BudgetConflict, KeyLimit):
             continue  # Since our read, another transaction has spent a budget, or paused or filled a fairness key.
-    # Stop competing for the budgets: tasks with a start rate are answered LIMITED, and the others start.
-    return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, may_spend_budgets=False))
-
-
-def _start_in(tx: Tx, items: Sequence[StartItem], *, wait: bool, may_spend_budgets: bool) -> list[Result]:
-    """Without `may_spend_budgets`, every budget counts as used up."""
-    batch = attempt_start.lock_and_authorize(tx, items, wait=wait, may_spend_budgets=may_spend_budgets)
-    ledger = Ledger(tx)
-    results = attempt_start.start_all(ledger, batch, items)
-    ledger.flush()
-    attempt_start.spend_budgets(tx, batch)
-    crash_points.point("start.before_commit")
-    return results
+    return run_idempotent_transaction(lambda tx: run(tx, is_last_try=True))
 
 
 def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
@@ -95,33 +93,29 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
 
 def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
     """Like `finish`, in the caller's transaction. The caller flushes the ledger."""
+    if any(item.next_start is not None for item in items):
+        return _finish_and_start_successors(ledger, items, wait=wait)
+    tasks = LockedTasks(ledger.tx, {item.held.task_id for item in items}, wait=wait)
+    return attempt_finish.finish_all(ledger, tasks, items)
+
+
+def _finish_and_start_successors(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
+    # One statement locks the finishing tasks and their successors.
     finishing_ids = {item.held.task_id for item in items}
     successors = [item.next_start for item in items if item.next_start is not None]
-    if not successors:
-        return attempt_finish.finish_all(ledger, LockedTasks(ledger.tx, finishing_ids, wait=wait), items)
+    batch = attempt_start.lock_and_authorize(ledger.tx, successors, wait=wait, also_lock=finishing_ids)
 
-    # One statement locks the successors and the finishing tasks. A successor with a rate limit needs its own `start`.
-    batch = attempt_start.lock_and_authorize(
-        ledger.tx, successors, wait=wait, may_spend_budgets=False, also_lock=finishing_ids
-    )
-    results = attempt_finish.finish_all(ledger, batch.tasks, items)
-    return _start_successors(ledger, batch, items, results)
+    finishes = attempt_finish.finish_all(ledger, batch.tasks, items)
+    batch.count_finishes(ledger)
 
-
-def _start_successors(
-    ledger: Ledger, batch: attempt_start.StartBatch, items: Sequence[FinishItem], results: Sequence[Result]
-) -> list[Result]:
-    """Starts the successor of each attempt that has ended. Returns `results`, with that start's result as `next`."""
-    successor_by_index = {
-        index: item.next_start
-        for index, item in enumerate(items)
-        if item.next_start is not None and results[index].answer in FREES_SLOT
-    }
-    starts = attempt_start.start_after_finishes(ledger, batch, list(successor_by_index.values()))
-    with_starts = list(results)
-    for index, start_result in zip(successor_by_index, starts, strict=True):
-        with_starts[index] = replace(results[index], next=start_result)
-    return with_starts
+    results = []
+    for item, finished in zip(items, finishes, strict=True):
+        if item.next_start is not None and finished.answer in FREES_SLOT:
+            started = attempt_start.start_successor(ledger, batch, item.next_start)
+            results.append(replace(finished, next=started))
+        else:
+            results.append(finished)
+    return results
 
 
 def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:
@@ -139,14 +133,3 @@ def release_and_flush(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> li
     ledger.flush()
     crash_points.point("release.before_commit")
     return results
-
-
-def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
-    """Maps the ids of started attempts within the scope to task ids, for a worker that has opened a new session."""
-    started = with_ids(Attempt, attempt_ids)
-    rows = started.values_list("attempt_id", "task_id", "task__namespace_id", "task__queue_id")
-    return {
-        attempt_id: task_id
-        for attempt_id, task_id, task_namespace_id, queue_id in rows
-        if task_namespace_id == namespace_id and (queue_scope is None or queue_id in queue_scope)
-    }

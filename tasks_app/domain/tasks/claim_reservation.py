@@ -10,6 +10,7 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.tasks import claim_candidates
 from tasks_app.domain.tasks.attempt_start import authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claim_capacity import Capacity
 from tasks_app.domain.tasks.claim_types import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer
@@ -21,35 +22,47 @@ from tasks_app.rules.attempt_items import Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
 
-class Reservation:
-    """The tasks that one claim has assigned to its session so far."""
+class ClaimInProgress:
+    """The tasks that one claim has tried and assigned so far, and the capacity that it has left."""
 
     def __init__(self, ledger: Ledger, request: ClaimRequest, capacity: Capacity, *, wait: bool) -> None:
-        self.offers: list[Offer] = []
-        self.tried: set[str] = set()  # the ids of the chosen tasks, assigned or not
+        self._offers: list[Offer] = []
+        self._tried: set[str] = set()  # the ids of the chosen tasks, assigned or not
         self._ledger = ledger
         self._request = request
         self._capacity = capacity
         self._permits = _ResourcePermits(ledger.tx, wait=wait)
 
     @property
-    def skipped_a_task(self) -> bool:
-        return len(self.offers) < len(self.tried)
+    def is_full(self) -> bool:
+        return self._capacity.remaining < 1
+
+    @property
+    def has_skipped_any_task(self) -> bool:
+        return len(self._offers) < len(self._tried)
+
+    def read_untried_candidates(self) -> list[Candidate]:
+        return claim_candidates.read(self._ledger, self._request, self._capacity, self._tried)
+
+    def choose(self, candidates: Sequence[Candidate]) -> list[Candidate]:
+        """Applies the request's fairness policy. The default, `in_order`, takes the first candidates that fit."""
+        capacity = self._capacity
+        return self._request.allocate(candidates, capacity.remaining, capacity.weights, capacity.urgent_left)
 
     def lock_and_assign(self, chosen: Sequence[Candidate]) -> None:
         """Assigns the tasks and subtracts them from the capacity. Skips one that is locked, expired or blocked."""
-        self.tried.update(candidate.task_id for candidate in chosen)
+        self._tried.update(candidate.task_id for candidate in chosen)
         locked = lock_tasks(self._ledger.tx, self._request, chosen)
         self._permits.lock(locked.unassigned)
-        self.offers += assign_tasks(self._ledger, self._request, locked, self._capacity, self._permits)
+        self._offers += assign_tasks(self._ledger, self._request, locked, self._capacity, self._permits)
 
     def outcome(self) -> ClaimOutcome:
         """Returns the offers, with what the scheduler needs in order to decide when to claim again."""
         capacity = self._capacity
         reason_if_empty = EmptyReason.KEY_LIMIT if capacity.has_fairness_limits else EmptyReason.NO_WORK
         return ClaimOutcome(
-            offers=tuple(self.offers),
-            reason=None if self.offers else reason_if_empty,
+            offers=tuple(self._offers),
+            reason=None if self._offers else reason_if_empty,
             retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
             may_have_more=capacity.may_have_more or self._permits.skipped_a_resource_key,
             needs_free_slot=capacity.needs_free_slot,

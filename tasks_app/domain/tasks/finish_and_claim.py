@@ -45,7 +45,7 @@ def _in_one_transaction(items: Sequence[FinishItem], request: ClaimRequest) -> t
 
     def verify(unconfirmed: tuple[list[Result], ClaimOutcome]) -> tuple[list[Result], ClaimOutcome]:
         _, claimed = unconfirmed
-        return attempts.finish(items, wait=False), claims.committed_part(claimed)
+        return attempts.finish(items, wait=False), claims.confirm_offers(claimed)
 
     results, outcome = run_verified_transaction(run, on_unknown_commit=verify)
     crash_points.point("finish.committed")

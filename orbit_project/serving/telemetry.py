@@ -30,6 +30,7 @@ REFUSED = Counter(
 THROTTLED = Counter("orbit_throttled_total", "Jobs delayed because their caller is overloading the node", ["kind"])
 WEBSOCKETS_CUT = Counter("orbit_websockets_cut_total", "WebSocket connections closed because the peer stopped reading")
 
+STATUS_UNANSWERED = 499  # as in nginx: the connection closed before the node sent a response
 KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PATCH", "PUT", "DELETE", "OPTIONS"})
 
 

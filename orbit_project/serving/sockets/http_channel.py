@@ -201,7 +201,7 @@ class OrbitRequest(http.Request):
             self.server.exchanges.discard(self)
             telemetry.access(
                 self.head,
-                status=self.code,
+                status=self.code if self.startedWriting else telemetry.STATUS_UNANSWERED,
                 response_headers=self._response_headers,
                 response_bytes=self.sentLength,
                 seconds=time.monotonic() - self._started_at,

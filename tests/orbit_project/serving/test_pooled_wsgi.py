@@ -85,7 +85,7 @@ def test_client_that_leaves_before_its_turn_is_never_run_and_gives_its_place_to_
     leaver, waiter = node.hold(), node.hold()
     eventually(lambda: node.get("/v1/echo").status == 503)  # all three are taken
     leaver.close()
-    node.await_line("client_gone=True")
+    node.await_line("client_gone=True .*status=499")
     newcomer = node.hold()
     node.get("/state")  # by now it is queued or refused
     node.release()

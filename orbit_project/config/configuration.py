@@ -244,7 +244,7 @@ class Configuration:
         100,
         25_000,
         "Time limit for one request that submits or replays several tasks. "
-        "Tasks that it does not reach in time get the status NOT_ATTEMPTED",
+        "Tasks that the node has not processed by then get the status NOT_ATTEMPTED",
     )
     auth_failures_per_minute: int = _count(
         20,

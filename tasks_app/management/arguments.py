@@ -114,6 +114,7 @@ def as_command_errors() -> Iterator[None]:
     except (OperationalError, ProgrammingError) as error:
         if any(part in str(error) for part in _NO_SUCH_TABLE):
             raise CommandError(
-                f"the database schema is missing or out of date ({error}); run: manage.py migrate"
+                f"the database schema is missing or out of date ({error}); run the server's manage.py migrate"
+                " (in a Django project, manage.py orbit_server migrate)"
             ) from error
         raise CommandError(f"the database cannot be used: {error}") from error

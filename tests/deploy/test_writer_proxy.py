@@ -1,4 +1,4 @@
-"""Runs `haproxy-writer.cfg` in HAProxy. Every Galera server accepts writes, so the proxy must use only one at a time."""
+"""Runs `haproxy-writer.cfg` in HAProxy. Every Galera server accepts writes, so the proxy must use only one."""
 
 import shutil
 import socket

@@ -4,7 +4,7 @@ import pytest
 
 from orbit_project.serving.http.messages import origin_form
 from tasks_app import limits
-from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, head, trickling
+from tests.orbit_project.serving.conftest import StartNode, TinyNode, head, trickling
 from tests.support.waiting import eventually
 
 KIB = 1024
@@ -72,16 +72,9 @@ def test_a_refused_upload_is_not_kept_in_memory(node: TinyNode) -> None:
 
 def test_bodies_together_stay_within_the_budget(start_node: StartNode) -> None:
     node = start_node(UPLOADS_BYTES_MAX=300_000)
+    first = node.connect(head("POST /v1/echo", "Content-Length: 250000") + b"x" * 249_999)
+    eventually(lambda: node.state("uploads_bytes") == 249_999)
 
-    def is_full() -> RawConnection | None:
-        """An upload that takes most of the budget; None if the probe came before it had arrived."""
-        upload = node.connect(head("POST /v1/echo", "Content-Length: 250000") + b"x" * 249_999)
-        if node.post("/v1/echo", 100_000).status == 503:
-            return upload
-        upload.close()
-        return None
-
-    first = eventually(is_full)
     node.post("/v1/echo", 100_000).assert_refusal(503, "UNAVAILABLE")
     assert first.send(b"x").read_reply().status == 200
     assert node.post("/v1/echo", 100_000).status == 200

@@ -43,6 +43,7 @@ class State:
     revision = 1
     released = threading.Event()
     threads: set[int] = set()
+    node: Any = None
 
 
 def echo(request: HttpRequest) -> HttpResponse:
@@ -96,6 +97,7 @@ def state(request: HttpRequest) -> HttpResponse:
             "threads": len(State.threads),
             "rss_kib": int(re.findall(r"VmRSS:\s*(\d+)", Path("/proc/self/status").read_text())[0]),
             "revision": State.revision,
+            "uploads_bytes": State.node._server.uploads_bytes,
             "callers": sorted(set(SOCKETS.callers.values())),
         }
     )
@@ -206,7 +208,7 @@ def main(
     listener.bind(("127.0.0.1", 0))
     port = listener.getsockname()[1]
     configuration = load({"ORBIT_DEBUG": "1", "ORBIT_TRUSTED_PROXIES": proxies})
-    node = Node(
+    node = State.node = Node(
         dataclasses.replace(configuration, api_pool=threads, silence_timeout_ms=1000 * silence),
         roles=roles,
         parts=[Part(is_drained)],

@@ -62,12 +62,13 @@ class InMemoryOrbit(SimulatedOrbit):
 
 
 @contextmanager
-def orbit_in_memory(*, policy: Policy | str = Policy.AGED) -> Iterator[InMemoryOrbit]:
+def orbit_in_memory(*, policy: Policy | str | None = None) -> Iterator[InMemoryOrbit]:
     """Make every App and `TASKS` backend use an in-memory Orbit inside the `with` block.
 
+    `policy` defaults to the POLICY option of a Django project's main backend, or else to AGED.
     Queues are created on first use. At the end, it warns about a requested worker crash that did not happen.
     """
-    orbit = InMemoryOrbit(policy=policy)
+    orbit = InMemoryOrbit(policy=_default_policy() if policy is None else policy)
     make_missing_queues(orbit)
     before, in_memory.orbit = in_memory.orbit, orbit
     try:
@@ -78,3 +79,11 @@ def orbit_in_memory(*, policy: Policy | str = Policy.AGED) -> Iterator[InMemoryO
         # The test would otherwise pass without the crash that it is meant to check.
         message = f"No worker died at the step {step!r}. Check the name in die_after() or die_before_report()."
         warnings.warn(message, RuntimeWarning, stacklevel=3)
+
+
+def _default_policy() -> Policy:
+    if not is_in_a_django_project():
+        return Policy.AGED
+    from orbit_sdk.contrib.django.destinations import policy_in_settings  # not at the top: it needs Django
+
+    return policy_in_settings() or Policy.AGED

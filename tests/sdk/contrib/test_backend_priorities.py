@@ -47,6 +47,21 @@ def test_small_priorities_run_in_their_order(policy: Policy) -> None:
 
 
 @pytest.mark.django_db
+def test_the_in_memory_server_takes_its_policy_from_the_settings() -> None:
+    with override_settings(TASKS=settings_of(POLICY="STRICT")), orbit_in_memory() as orbit:
+        add = fresh_tasks().add
+        result = add.using(priority=-50).enqueue(1)
+        orbit.run_pending()
+
+        assert add.get_result(result.id).status == "SUCCESSFUL"
+
+
+def test_the_policy_argument_overrides_the_settings() -> None:
+    with override_settings(TASKS=settings_of(POLICY="STRICT")), orbit_in_memory(policy="AGED") as orbit:
+        assert orbit.credentials.policy is Policy.AGED
+
+
+@pytest.mark.django_db
 def test_a_process_without_credentials_writes_levels_that_every_namespace_takes(no_orbit: None) -> None:
     with override_settings(TASKS=settings_of()):
         add = fresh_tasks().add

@@ -6,6 +6,7 @@ name the same connection have the same destination.
 
 from typing import Any
 
+from django.apps import apps
 from django.conf import settings
 
 from orbit_sdk.states import Policy
@@ -43,6 +44,14 @@ def policy_of(destination: str) -> Policy | None:
     backends = orbit_backends()
     backend = next(iter(backends.values()), None) if destination == MAIN else backends.get(destination)
     return None if backend is None else backend._known_policy()
+
+
+def policy_in_settings() -> Policy | None:
+    """The main backend's POLICY option, if it is set. Unlike `policy_of`, this never reads a credentials file."""
+    if not apps.is_installed("orbit_sdk.contrib.django"):
+        return None  # The project may have no tasks library, and use the name TASKS for something else.
+    main = next(iter(orbit_backends().values()), None)
+    return main.policy if main is not None and main.options.get("POLICY") else None
 
 
 def _connection(options: dict[str, Any]) -> tuple[object, ...]:

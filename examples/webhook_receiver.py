@@ -25,6 +25,14 @@ BODY_BYTES_MAX = 64 * 1024
 PAGERDUTY_URL = os.environ.get("PAGERDUTY_URL", "https://events.pagerduty.com/v2/enqueue")
 
 
+def signing_key(secret: str) -> bytes:
+    """Decode the secret. Raises ValueError if it is malformed or empty: anyone could sign with an empty key."""
+    key = base64.b64decode(secret.removeprefix("whsec_"))
+    if not key:
+        raise ValueError("the secret is empty")
+    return key
+
+
 def is_genuine(secret: str, headers: Mapping[str, str], body: bytes) -> bool:
     """Return whether the body was signed with the secret in the last few minutes. One matching signature is enough."""
     try:
@@ -34,7 +42,7 @@ def is_genuine(secret: str, headers: Mapping[str, str], body: bytes) -> bool:
         return False
     if abs(time.time() - timestamp) > TOLERANCE_SECONDS:
         return False
-    key = base64.b64decode(secret.removeprefix("whsec_"))
+    key = signing_key(secret)
     digest = hmac.new(key, f"{message_id}.{timestamp}.".encode() + body, hashlib.sha256).digest()
     expected = "v1," + base64.b64encode(digest).decode()
     return any(hmac.compare_digest(expected.encode(), one.encode()) for one in signatures)
@@ -78,4 +86,8 @@ class Receiver(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
+    try:
+        signing_key(os.environ.get("WEBHOOK_SECRET", ""))
+    except ValueError as error:
+        sys.exit(f"WEBHOOK_SECRET must be the webhook's signing secret: {error}")
     ThreadingHTTPServer(("", int(sys.argv[1])), Receiver).serve_forever()

@@ -55,13 +55,13 @@ class StartBatch:
     def limits_of_key(self, row: TaskRow) -> _StartLimits | None:
         return None if row.fairness_key is None else self.keys.get((row.queue_id, row.fairness_key))
 
-    def exhaust_budgets(self) -> None:
+    def treat_budgets_as_spent(self) -> None:
         """Treats every start budget as used up, so that only tasks without a rate limit start."""
         for limits in (*self.queues.values(), *self.applications.values(), *self.keys.values()):
             if limits.budget is not None:
                 limits.budget = 0
 
-    def count_finishes(self, ledger: Ledger) -> None:
+    def free_finished_slots(self, ledger: Ledger) -> None:
         """Updates the limits for the attempts that this transaction has ended. Call it once, before any start."""
         for identity, limits in (*self.queues.items(), *self.applications.items()):
             limits.over_limit += ledger.running_change(identity)

@@ -1,8 +1,9 @@
 """Starts, renews, finishes and releases attempts on behalf of workers.
 
 Each operation takes a batch of items and returns one result per item. It runs one transaction, which locks the tasks,
-applies each item and writes the changes. The rules for one item are in `attempt_start.py`, `attempt_renewal.py`,
-`attempt_finish.py` and `attempt_release.py`. `rules/endings.py` decides whether a finished task is retried.
+collects each item's changes in a `Ledger`, and writes them with `flush`. The rules for one item are in
+`attempt_start.py`, `attempt_renewal.py`, `attempt_finish.py` and `attempt_release.py`. `rules/endings.py` decides
+whether a finished task is retried.
 
 An item must match the attempt id and fencing token in the locked row, so a worker that has lost its lease is refused
 however late its message arrives. A refused item never affects the others. With `wait=False`, an item whose task is
@@ -20,7 +21,7 @@ from tasks_app.domain.tasks.rows import LockedTasks
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Held, RenewItem, Result, StartItem
 
-_START_TRIES_MAX = 8  # transactions per start, if it keeps losing the race for a start budget
+_START_TRIES_MAX = 8  # how often a start may lose the race for a start budget before it stops competing
 
 
 def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
@@ -38,7 +39,7 @@ def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Resul
     def run(tx: Tx, *, is_last_try: bool = False) -> list[Result]:
         batch = attempt_start.lock_and_authorize(tx, items, wait=wait)
         if is_last_try:
-            batch.exhaust_budgets()  # Stop competing: tasks with a rate limit are answered LIMITED, the others start.
+            batch.treat_budgets_as_spent()  # Tasks with a rate limit are answered LIMITED, the others start.
         ledger = Ledger(tx)
         results = attempt_start.start_all(ledger, batch, items)
         ledger.flush()
@@ -106,7 +107,7 @@ def _finish_and_start_successors(ledger: Ledger, items: Sequence[FinishItem], *,
     batch = attempt_start.lock_and_authorize(ledger.tx, successors, wait=wait, also_lock=finishing_ids)
 
     finishes = attempt_finish.finish_all(ledger, batch.tasks, items)
-    batch.count_finishes(ledger)
+    batch.free_finished_slots(ledger)
 
     results = []
     for item, finished in zip(items, finishes, strict=True):

@@ -45,7 +45,7 @@ class ClaimInProgress:
         return claim_candidates.read(self._ledger, self._request, self._capacity, self._tried)
 
     def choose(self, candidates: Sequence[Candidate]) -> list[Candidate]:
-        """Applies the request's fairness policy. The default, `in_order`, takes the first candidates that fit."""
+        """Shares the remaining capacity among the queues. The default policy, `in_order`, takes the first tasks."""
         capacity = self._capacity
         return self._request.allocate(candidates, capacity.remaining, capacity.weights, capacity.urgent_left)
 

@@ -37,7 +37,7 @@ _TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last pla
 def claim(request: ClaimRequest) -> ClaimOutcome:
     """Reserves or starts up to `request.limit` tasks for the session, or says why it found none."""
     with telemetry.CLAIM_SECONDS.time():
-        outcome = _commit_with_retries(request)
+        outcome = _claim_and_commit(request)
     record_metrics(outcome)
     crash_points.point("claim.committed")
     return outcome
@@ -61,12 +61,12 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait: bool = True) -> Cla
         if in_progress.is_full:
             break
         if len(chosen) == len(candidates) and not in_progress.has_skipped_any_task:
-            break  # The queues have no more tasks.
+            break  # Every candidate was taken, so none needs a replacement.
         candidates = in_progress.read_untried_candidates()
     return in_progress.outcome()
 
 
-def _commit_with_retries(request: ClaimRequest) -> ClaimOutcome:
+def _claim_and_commit(request: ClaimRequest) -> ClaimOutcome:
     if request.is_empty:
         return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)
 

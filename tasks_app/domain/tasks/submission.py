@@ -6,6 +6,8 @@ submission has an idempotency key, and one of three outcomes:
 - A duplicate: the key is known, with the same content. It gets the receipt of the earlier task.
 - Refused: it breaks one of the rules in `admission.py`. Nothing is written for it.
 - New: `inserts.py` writes the task. The caller gets its receipt only after the commit.
+
+If the database connection is lost and the commit cannot be verified, the outcome is Unavailable: the task may exist.
 """
 
 from collections.abc import Sequence
@@ -76,7 +78,7 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
 
 
 def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
-    """Repeats the transaction until it returns outcomes. The cause of each repetition is gone on the next try."""
+    """Repeats the transaction until it returns outcomes. A lost race is not an error for the client."""
     while True:
         try:
             return run_and_commit(partial(_accept_in, principal=principal, candidates=candidates))
@@ -96,9 +98,10 @@ def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) 
 def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
     """Looks up the keys and queues, sorts the candidates into duplicate, refused and new, and inserts the new ones."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
-    decisions = admission.admit(tx, snapshot, candidates)
+    decisions = admission.admit(tx, snapshot, candidates)  # This runs `before_insert` and updates `snapshot.bursts`.
 
-    # A concurrent request with the same key may be what filled the queue. Then ours is a duplicate, not refused.
+    # Reading an absent key locks nothing, so a concurrent request may have committed the same key since. A submission
+    # that we refused, for example because that request filled the queue, is then a duplicate instead.
     if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
         raise _KeyTaken
 
@@ -107,7 +110,7 @@ def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) ->
         _run_after_insert_hooks(tx, decisions.new_tasks)
         crash_points.point("accept.before_commit")
     if not any_accepted(decisions.outcomes):
-        tx.set_rollback()  # `admit` runs the `before_insert` hook, which may have written rows before the refusal.
+        tx.set_rollback()  # The `before_insert` hook of a refused submission may have written rows.
     return decisions.outcomes
 
 

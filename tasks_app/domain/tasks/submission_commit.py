@@ -10,7 +10,7 @@ from tasks_app.domain.tasks.submission_types import Outcome, any_accepted
 
 
 def run_and_commit(accept: Callable[[Tx], list[Outcome]]) -> list[Outcome]:
-    """Raises CommitOutcomeUnknown if the tasks may or may not exist. Any other exception has rolled them back."""
+    """Runs `accept` in a transaction. Raises CommitOutcomeUnknown if the tasks may or may not exist."""
     outcomes = run_transaction(accept, on_unknown=partial(_resolve_unknown_commit, accept))
     if any_accepted(outcomes):
         crash_points.point("accept.committed")

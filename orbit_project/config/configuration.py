@@ -181,7 +181,7 @@ class Configuration:
         30_000,
         300,
         24 * HOUR_MS,
-        "How long a worker keeps its exclusive right to run a task (its lease) unless it renews it",
+        "How long a worker keeps its exclusive right to run a task (its lease) without a renewal",
     )
     scan_cycle_ms: int = _ms(
         1_000, 10, 60_000, "The scan cycle: how often the node polls the database for tasks to give to idle workers"

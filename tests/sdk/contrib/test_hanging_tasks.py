@@ -63,6 +63,11 @@ def stops(context):
     context.wait_cancelled(600)
     context.raise_if_cancelled()
 
+@task
+async def without_timeout():
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.1)
+
 @task(timeout=600)
 def in_time():
     pass
@@ -131,3 +136,18 @@ def test_each_attempt_that_exceeds_its_timeout_is_one_event_with_its_stack(proje
             (project.folder / "release").touch()
 
     assert reported(project) == EXPECTED
+
+
+def test_a_timeout_that_is_set_for_one_call_cancels_a_coroutine(project):
+    enqueue = """
+from shop import tasks
+result = tasks.without_timeout.using(timeout=0.5).enqueue().wait(60)
+assert result.metadata["orbit_state"] == "FAILED", result.metadata
+"""
+    with project.worker():
+        try:
+            project.manage("shell", "-c", enqueue)
+        finally:
+            (project.folder / "release").touch()
+
+    assert settled(project, "without_timeout").error.code == "ATTEMPT_TIMEOUT"

@@ -139,7 +139,8 @@ def _call(task: Any, options: TaskOptions, middleware: list[Middleware], result:
         ctx._steps = None  # The in-memory Orbit offers steps to every handler, which would hide a missing option.
     with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):
         args = [context, *ctx.args] if task.takes_context else ctx.args
-        if iscoroutinefunction(task.func) and (ctx._steps is not None or options.timeout is not None):
+        has_timeout = ctx.task.attempt_timeout_ms is not None  # `options` lacks a timeout that `using()` has set.
+        if iscoroutinefunction(task.func) and (ctx._steps is not None or has_timeout):
             if ctx._steps is not None:
                 ctx._steps.in_coroutine = True
             value = async_to_sync(ctx._await_handler)(_until_timeout(task.func(*args, **ctx.kwargs), ctx))

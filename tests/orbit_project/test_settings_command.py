@@ -39,7 +39,7 @@ def test_orbit_settings_lists_every_setting_without_secrets():
         "unit": "ms",
         "range": "an integer from 300 to 86400000",
         "secret": False,
-        "meaning": "How long a worker keeps its exclusive right to run a task (its lease) unless it renews it",
+        "meaning": next(variable.meaning for variable in VARIABLES if variable.name == "ORBIT_LEASE_MS"),
     }
     assert lines["ORBIT_SCAN_CYCLE_MS"]["source"] == "default"
     assert lines["ORBIT_NODE_ADDR"]["value"] is None

@@ -93,7 +93,7 @@ class Outcome:
     message: Words
     secret: str | None = None
     document: Mapping[str, Any] | None = None  # the credentials file that holds the secret
-    is_bad: bool = False  # shown as a warning
+    is_warning: bool = False  # shown as a warning
     is_gone: bool = False  # the object was deleted
     address: str | None = None  # the page to show next, such as that of a new object
 
@@ -116,7 +116,7 @@ class AdminAction:
     is_seen_readable: bool = False  # `seen` means something to an operator, unlike a revision number
     is_dangerous: bool = False
     is_at_once: bool = False  # a button without a confirmation page, for an action that can be undone
-    is_global: bool = False  # refused to operators who are tied to applications
+    is_global: bool = False  # refused to operators who are restricted to specific applications
     template: str = "action.html"  # in templates/orbit/; another template should extend this one
 
     def is_open_to(self, operator: Operator) -> bool:

@@ -46,7 +46,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     is_large = True
     list_display = ("time", "shown_action", "shown_object", "shown_actor", "reason")
     list_select_related = ("namespace__application",)
-    list_filter = (ActorKindFilter, filters.MadeFilter)
+    list_filter = (ActorKindFilter, filters.CreatedFilter)
     search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=request_id")
     search_help_text = _("Exact object ID, username, credential ID, action or request ID")
     unindexed_search = ("=actor", "=action", "=request_id")

@@ -35,7 +35,7 @@ from tasks_app.admin.tenant_scope import application_ids, only_own
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
-from tasks_app.errors import PermissionDenied as RightMissing
+from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
 # The `select_related` path for each list column whose text includes the names of related objects.
 _RELATED: Final = {
@@ -265,7 +265,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             outcome = action.run(operator_of_request(request), target, form.cleaned_data)
         except RevisionConflict:
             return self._stale_page(request, action, form, self.get_object(request, str(target.pk)) or target)
-        except RightMissing as error:
+        except DomainPermissionDenied as error:
             raise PermissionDenied from error
         except OrbitError as error:
             if action.fits(target):
@@ -283,7 +283,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             # The secret appears only in this `no-store` response, never in a message or the session.
             file = None if outcome.document is None else _as_download(request, outcome.document)
             return self.render(request, "secret.html", action.title, outcome=outcome, file=file, back=back)
-        messages.add_message(request, messages.WARNING if outcome.is_bad else messages.SUCCESS, str(outcome.message))
+        messages.add_message(
+            request, messages.WARNING if outcome.is_warning else messages.SUCCESS, str(outcome.message)
+        )
         return redirect(back)
 
     def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:

@@ -40,12 +40,12 @@ def relative_time(at: datetime | None, now_us: int | None = None) -> str:
     """Renders "5 min ago" or "in 2 h", with the exact time as a tooltip."""
     if at is None:
         return EMPTY
-    words = relative_text(from_datetime(at), process_now_us() if now_us is None else now_us)
+    text = relative_text(from_datetime(at), process_now_us() if now_us is None else now_us)
     try:
         exact = f"{timezone.localtime(at):%Y-%m-%d %H:%M:%S %Z}"
     except OverflowError:  # The local time is after the year 9999.
         exact = format_rfc3339(at)
-    return format_html('<time class="orbit-time" datetime="{}" title="{}">{}</time>', format_rfc3339(at), exact, words)
+    return format_html('<time class="orbit-time" datetime="{}" title="{}">{}</time>', format_rfc3339(at), exact, text)
 
 
 def relative_text(at_us: int, now_us: int) -> str:

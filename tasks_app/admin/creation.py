@@ -9,7 +9,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from tasks_app.admin.actions import ActionForm, AdminAction, operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.errors import OrbitError
-from tasks_app.errors import PermissionDenied as RightMissing
+from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
 
 class CreateForm(ActionForm):
@@ -56,7 +56,7 @@ class CreatingAdmin(OrbitModelAdmin):
     def _create(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
         try:
             outcome = action.run(operator_of_request(request), None, form.cleaned_data)
-        except RightMissing as error:
+        except DomainPermissionDenied as error:
             raise PermissionDenied from error
         except OrbitError as error:
             form.add_domain_error(error)

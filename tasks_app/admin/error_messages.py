@@ -70,14 +70,14 @@ _PATTERNS: Final = {
 
 def explain(error: OrbitError) -> str:
     """Returns the message to show to an operator whose action was rejected."""
-    sentence = in_readers_language(error.message)
+    sentence = translate(error.message)
     summary = gettext(error.default_message)
     if sentence != error.message or summary == error.default_message:
         return sentence
     return f"{summary} ({error.message})"
 
 
-def in_readers_language(message: str) -> str:
+def translate(message: str) -> str:
     """Translates a domain error message, or returns it unchanged if it has no translation."""
     whole = gettext(message)
     if whole != message:

@@ -75,7 +75,7 @@ class ConditionFilter(PlainLabel, DropdownFilter):
             message = gettext("%(filter)s: choose one of the values under Filters.")
             return queryset.filter(reject(request, message % {"filter": capfirst(self.title)}))
         if len(values) > 1:
-            # What one value's condition tells the scan, such as its range of keys, does not hold for the others.
+            # The scan hints that one value's condition sets, such as its key range, do not apply to the others.
             request = copy(request)
             vars(request).pop("orbit_scan", None)
         options = [self.options[value] for value in sorted(values)]
@@ -98,7 +98,7 @@ def _created_within(seconds: int) -> Callable[[HttpRequest], Q]:
     return lambda request: within_keys(request, Q(pk__gte=id_floor(seconds_ago(seconds))))
 
 
-class MadeFilter(ConditionFilter):
+class CreatedFilter(ConditionFilter):
     """Filters by creation time. The model's primary key must be time-ordered."""
 
     title = _("Created")
@@ -115,10 +115,10 @@ class MadeFilter(ConditionFilter):
 _sessions_of: Callable[[str, list[str]], list[str]] | None = None
 
 
-def know_sessions_by(look_up: Callable[[str, list[str]], list[str]]) -> None:
-    """Registers `look_up(worker_name, namespace_ids) -> session IDs`."""
+def know_sessions_by(lookup: Callable[[str, list[str]], list[str]]) -> None:
+    """Registers `lookup(worker_name, namespace_ids) -> session IDs`."""
     global _sessions_of
-    _sessions_of = look_up
+    _sessions_of = lookup
 
 
 def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:

@@ -80,7 +80,7 @@ class PlanFiringAdmin(OrbitModelAdmin):
         return columns.badge(_RUN_TONES.get(run.status, "warning"), run.get_status_display())
 
 
-class SilentNodeFilter(filters.SilentFilter):
+class UnresponsiveNodeFilter(filters.SilentFilter):
     heartbeat = "heartbeat_at"
     condition = ~Q(state=models.NodeState.STOPPED)
 
@@ -89,7 +89,7 @@ class SilentNodeFilter(filters.SilentFilter):
 class NodeAdmin(OrbitModelAdmin):
     tenant_path = NOBODYS
     list_display = ("node_id", "status", "last_sign", "roles", "version", "connections", "started")
-    list_filter = (SilentNodeFilter,)
+    list_filter = (UnresponsiveNodeFilter,)
 
     started = columns.time_column("started_at", _("started at"))
 

@@ -55,7 +55,7 @@ class Scanned:
 
 @dataclass(slots=True)
 class Scan:
-    """What the filters and the search of one request tell the list about reading its rows."""
+    """Hints on how to query the list, set by the filters and the search of one request."""
 
     is_indexed: bool = False  # an index finds the rows, so the scan needs no limit
     narrowed: Scanned | None = None  # the part of an index that has every match; other filters are applied to it
@@ -164,13 +164,13 @@ class KeysetChangeList(ChangeList):
         size, key = self.list_per_page, self.model_admin.keyset
         before, after = self._key(request, BEFORE), self._key(request, AFTER)
         self.had_invalid_filter = ERROR_FLAG in request.GET  # Django has redirected to the unfiltered list.
-        _forget_parameters(request, AFTER, BEFORE, ERROR_FLAG)
+        _remove_parameters(request, AFTER, BEFORE, ERROR_FLAG)
         backwards = before is not None
         cursor = before if backwards else after
-        found, edge = self._window(request, cursor, ascending=self.is_oldest_first != backwards)
+        found, boundary = self._window(request, cursor, ascending=self.is_oldest_first != backwards)
         rows = list(found[: size + 1])
-        is_incomplete = edge is not None and len(rows) <= size
-        resume_at = getattr(rows[size - 1], key) if len(rows) > size else edge
+        is_incomplete = boundary is not None and len(rows) <= size
+        resume_at = getattr(rows[size - 1], key) if len(rows) > size else boundary
         rows = rows[:size]
         if backwards:
             rows.reverse()
@@ -184,7 +184,7 @@ class KeysetChangeList(ChangeList):
         self.continue_address = self.previous_address if backwards else self.next_address
 
         now_us = database_now_us()
-        self.searched_until = _creation_time(edge, now_us) if is_incomplete else None
+        self.searched_until = _creation_time(boundary, now_us) if is_incomplete else None
         for row in rows:
             row.listed_at_us = now_us  # Relative times use the database's clock (see `columns.py`).
         self.model_admin.complete(rows)
@@ -201,7 +201,7 @@ class KeysetChangeList(ChangeList):
         """Yields `columns` and the key of every matching row, oldest first. Each query reads a bounded range."""
         key, size, cursor = self.model_admin.keyset, size or BATCH_ROWS, None
         while True:
-            found, edge = self._window(request, cursor, ascending=True)
+            found, boundary = self._window(request, cursor, ascending=True)
             found = found.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
             rest = found
             while rows := list(rest[:size]):
@@ -210,9 +210,9 @@ class KeysetChangeList(ChangeList):
                 yield rows
                 if is_last:
                     break
-            if edge is None:
+            if boundary is None:
                 return
-            cursor = edge
+            cursor = boundary
 
     def _window(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> tuple[QuerySet[Any], Any]:
         """Returns the matches among the next `LOOKED_MAX` rows, and the last of those rows' keys if more may follow."""
@@ -220,21 +220,24 @@ class KeysetChangeList(ChangeList):
         order = key if ascending else f"-{key}"
         beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
         window = Q() if cursor is None else Q((beyond, cursor))
-        edge, index, scope = None, None, Q()
+        boundary, index, scope = None, None, Q()
         if not scan.is_indexed or scan.search_in_range:
             scanned = self.model_admin.scanned(request, self.root_queryset)
-            edge = _edge(scanned, window & scan.key_range, key, ascending=ascending)
+            boundary = _scan_boundary(scanned, window & scan.key_range, key, ascending=ascending)
             if not scan.is_indexed:
                 index, scope = scanned.index, scanned.scope
         elif scan.narrowed is not None:
-            edge, index = _edge(scan.narrowed, window & scan.key_range, key, ascending=ascending), scan.narrowed.index
-        if edge is not None:
-            window &= Q((within, edge))
+            boundary, index = (
+                _scan_boundary(scan.narrowed, window & scan.key_range, key, ascending=ascending),
+                scan.narrowed.index,
+            )
+        if boundary is not None:
+            window &= Q((within, boundary))
         found = self.queryset
         if scan.search_in_range and scan.unsearched is not None:
-            lowest, highest = (cursor, edge) if ascending else (edge, cursor)
+            lowest, highest = (cursor, boundary) if ascending else (boundary, cursor)
             found = scan.unsearched.filter(scan.search_in_range(lowest, highest))
-        return using_index(found.filter(scope, window).order_by(order), index), edge
+        return using_index(found.filter(scope, window).order_by(order), index), boundary
 
     def _key(self, request: HttpRequest, name: str) -> Any | None:
         text = request.GET.get(name)
@@ -258,20 +261,21 @@ class UnpagedChangeList(KeysetChangeList):
         self.result_list = []
 
 
-def _edge(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
+def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
     """Returns the key at which a scan of `LOOKED_MAX` rows ends, or None if there are fewer rows."""
     order, within = (key, f"{key}__lte") if ascending else (f"-{key}", f"{key}__gte")
     rows = using_index(scanned.rows, scanned.index).filter(scanned.scope, key_range)
     keys = rows.order_by(order).values_list(key, flat=True)
     last = slice(LOOKED_MAX - 1, LOOKED_MAX)
-    # Several parts must be sorted together. No part contributes keys beyond its own edge, which bounds that sort.
+    # Several parts must be sorted together. No part contributes keys beyond its own boundary, which bounds that sort.
     for part in scanned.parts:
-        if (part_edge := keys.filter(part)[last].first()) is not None:
-            keys = keys.filter(Q((within, part_edge)))
-    edge: Any = keys[last].first()
-    if scanned.has_other_tenants and is_id(edge):  # The edge appears in links, so it must not be another tenant's ID.
-        return edge[:_ID_TIME_DIGITS].ljust(len(edge), "f" if ascending else "0")
-    return edge
+        if (part_boundary := keys.filter(part)[last].first()) is not None:
+            keys = keys.filter(Q((within, part_boundary)))
+    boundary: Any = keys[last].first()
+    if scanned.has_other_tenants and is_id(boundary):
+        # The boundary appears in links, so it must not be another tenant's ID.
+        return boundary[:_ID_TIME_DIGITS].ljust(len(boundary), "f" if ascending else "0")
+    return boundary
 
 
 def _creation_time(key: Any, now_us: int) -> str | None:
@@ -280,7 +284,7 @@ def _creation_time(key: Any, now_us: int) -> str | None:
     return relative_text(int(key[:12], 16) * US_PER_MS, now_us) if is_uuid7 else None
 
 
-def _forget_parameters(request: HttpRequest, *names: str) -> None:
+def _remove_parameters(request: HttpRequest, *names: str) -> None:
     """The theme copies the query string into the filter form. With a cursor, a new filter would skip earlier rows."""
     query = request.GET.copy()
     for name in names:

@@ -21,9 +21,9 @@ def shown_values(form: ActionForm) -> str:
 
 
 def edits_in(stale: ActionForm) -> FormData:
-    """Returns the cleaned values that the operator changed, and those of the fields that belong to them.
+    """Returns the cleaned values that the operator changed, and those of the other fields in the same group.
 
-    Half of one operator's start rate or schedule and half of another's would be nobody's.
+    Merging a start rate or a schedule field by field could produce a value that neither operator entered.
     """
     edited = _differing_from_shown(stale, stale)
     for group in (*stale.side_by_side, *stale.edited_together):

@@ -12,15 +12,15 @@ from tasks_app.domain.reports.attention import only_of
 from tasks_app.models import Namespace
 
 NOBODYS: Final = ""  # the `tenant_path` of rows that belong to no tenant, such as nodes
-_REMEMBERED: Final = "_orbit_application_ids"
+_CACHE_ATTRIBUTE: Final = "_orbit_application_ids"
 
 
 def application_ids(request: HttpRequest) -> frozenset[str] | None:
     """Returns the applications that the user is restricted to, or None for all. Cached on the request."""
-    if not hasattr(request, _REMEMBERED):
+    if not hasattr(request, _CACHE_ATTRIBUTE):
         user_id = getattr(request.user, "pk", None)
-        setattr(request, _REMEMBERED, None if user_id is None else rights.application_ids_of(user_id))
-    found: frozenset[str] | None = getattr(request, _REMEMBERED)
+        setattr(request, _CACHE_ATTRIBUTE, None if user_id is None else rights.application_ids_of(user_id))
+    found: frozenset[str] | None = getattr(request, _CACHE_ATTRIBUTE)
     return found
 
 
@@ -32,15 +32,15 @@ def namespace_ids(request: HttpRequest) -> list[str]:
 
 def only_own(request: HttpRequest, rows: QuerySet[Any], path: str) -> QuerySet[Any]:
     """Keeps the rows whose `path` leads to one of the user's namespaces or applications."""
-    tied = application_ids(request)
-    if tied is None or path == NOBODYS:
+    allowed_ids = application_ids(request)
+    if allowed_ids is None or path == NOBODYS:
         return rows
     if path.rpartition("__")[2] == "application_id":
-        return rows.filter(**{f"{path}__in": sorted(tied)})
+        return rows.filter(**{f"{path}__in": sorted(allowed_ids)})
     return rows.filter(**{f"{path}__in": namespace_ids(request)})
 
 
-class OwnRelatedFilter(RelatedDropdownFilter):
+class TenantRelatedFilter(RelatedDropdownFilter):
     """A drop-down of related rows, without those of other tenants."""
 
     def field_choices(self, field: Any, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:

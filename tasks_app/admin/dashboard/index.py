@@ -86,7 +86,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     """Adds the dashboard's data to the context of the index page. This is UNFOLD["DASHBOARD_CALLBACK"]."""
     now_us = database_now_us()
     visible = [tile for tile in _tiles.values() if request.user.has_perm(tile.right)]
-    needs = [_shown(tile, need_of(tile.name, request), now_us) for tile in visible]
+    needs = [_shown(tile, tile_result(tile.name, request), now_us) for tile in visible]
     context["title"] = _("Dashboard")
     context["getting_started"] = getting_started.steps(request)
     context["needs"] = needs
@@ -94,7 +94,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     context["passed"] = [need for need in needs if need["is_clear"]]
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
-        context["trend"] = current_trend(application_ids(request), need_of("unknown", request).latest, now_us)
+        context["trend"] = current_trend(application_ids(request), tile_result("unknown", request).latest, now_us)
     return context
 
 
@@ -124,7 +124,7 @@ def badge_of(name: str, find: Callable[[Tenants], Need] | None = None) -> Callab
     """
 
     def count(request: HttpRequest) -> str:
-        need = need_of(name, request) if find is None else _cached(f"{name} badge", find, request)
+        need = tile_result(name, request) if find is None else _cached(f"{name} badge", find, request)
         return need.count_text if need.count else ""
 
     return count
@@ -139,7 +139,7 @@ def forget_needs() -> None:
     cache.delete(_CACHE_KEY)
 
 
-def need_of(name: str, request: HttpRequest) -> Need:
+def tile_result(name: str, request: HttpRequest) -> Need:
     """Returns what the named tile finds in the user's applications. The result is cached for `CACHE_SECONDS`."""
     return _cached(name, _tiles[name].find, request)
 

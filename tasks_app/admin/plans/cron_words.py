@@ -23,7 +23,7 @@ def in_words(expression: str) -> str:
     """`expression` must be valid."""
     minute, hour, day, month, weekday = standard_form(expression).split()
     minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
-    hour = _written_out(hour) if minute.isdecimal() else hour
+    hour = _expand_hours(hour) if minute.isdecimal() else hour
     parts: list[str] = []
     on = _("weekdays (Monday to Friday)") if weekday in ("1-5", "MON-FRI") else _named(weekday, _DAY_NAMES, _DAYS)
     if not (day.startswith("*") or weekday.startswith("*")):
@@ -72,7 +72,7 @@ def _uneven_step_as_list(field: str, size: int) -> str:
     return ",".join(map(str, range(0, size, int(step))))
 
 
-def _written_out(hour: str) -> str:
+def _expand_hours(hour: str) -> str:
     """Expands short ranges of hours: `9-17/4` is 9, 13 and 17 o'clock."""
     hours: list[int] = []
     for piece in hour.split(","):

@@ -230,4 +230,4 @@ def _refusal(firing: PlanFiring) -> str | None:
     if firing.error is None:
         return None
     error = json.loads(firing.error)
-    return f"{error['code']}: {error_messages.in_readers_language(error['message'])}"
+    return f"{error['code']}: {error_messages.translate(error['message'])}"

@@ -22,7 +22,7 @@ from tasks_app.admin.tenant_scope import NOBODYS, application_ids
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import NotFound
-from tasks_app.errors import PermissionDenied as RightMissing
+from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 from tasks_app.ids import is_id
 from tasks_app.models import BulkOperation, BulkVerb
 
@@ -104,7 +104,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
                 progress = bulk.get(operator, bulk_id)
         except NotFound:
             raise Http404 from None
-        except RightMissing as error:
+        except DomainPermissionDenied as error:
             raise PermissionDenied from error
         context = _summary(progress) | _results_page(request, progress)
         context["is_running"] = request.method == "POST" and progress.remaining > 0
@@ -136,4 +136,4 @@ def _translated(result: bulk.Result | None) -> bulk.Result | None:
     """Refusals are stored in English."""
     if result is None or result.is_done:
         return result
-    return bulk.Result(False, error_messages.in_readers_language(result.text))
+    return bulk.Result(False, error_messages.translate(result.text))

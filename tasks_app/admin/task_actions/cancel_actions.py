@@ -95,10 +95,10 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
         left = _describe(found) if _may_have_children(found) else _unknown_note(found)
     is_canceled = Task.objects.filter(task_id=task.pk, state=TaskState.CANCELED).exists()
     result = _("The task was canceled.") if is_canceled else _("The worker was asked to stop the task.")
-    return Outcome(sentences(result, _children_canceled(count) if count else None, left), is_bad=left is not None)
+    return Outcome(sentences(result, _children_canceled(count) if count else None, left), is_warning=left is not None)
 
 
-def _has_left_children_behind(task: Task) -> bool:
+def _can_cancel_only_children(task: Task) -> bool:
     if not task.attempts or _is_cancelable(task):
         return False
     found = count_unfinished(task.pk)
@@ -116,10 +116,10 @@ class CancelChildrenForm(ReasonForm):
     _("Cancel child tasks"),
     _("Waiting child tasks are canceled immediately. Running ones are asked to stop. This task does not change."),
     form=CancelChildrenForm,
-    fits=_has_left_children_behind,
+    fits=_can_cancel_only_children,
 )
 def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)
     count = children.cancel_descendants(principal, task.pk, reason=data["reason"], actor=operator.actor)
     left = _unknown_note(count_unfinished(task.pk))
-    return Outcome(sentences(_children_canceled(count), left), is_bad=left is not None)
+    return Outcome(sentences(_children_canceled(count), left), is_warning=left is not None)

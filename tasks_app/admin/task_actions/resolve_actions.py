@@ -35,7 +35,7 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 def example_result(task: Task, name: str) -> str | None:
     """Returns a recent result of the same step in another task of the same handler."""
     latest = Step.objects.order_by("-step_id").values_list("task_id", "name", "state", "decided_by")[:EXAMPLE_STEPS_MAX]
-    found = [one for one, *what in latest if what == [name, StepState.DONE, None]]
+    found = [task_id for task_id, *columns in latest if columns == [name, StepState.DONE, None]]
     same = Task.objects.filter(task_id__in=found, namespace_id=task.namespace_id, handler__handler=task.handler.handler)
     steps = Step.objects.filter(name=name, task_id=same.order_by("-task_id").values_list("task_id", flat=True).first())
     return steps.values_list("result", flat=True).first()
@@ -229,5 +229,5 @@ def _send_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
     signal(principal, task.pk, name, data["payload"], key=data["key"], reason=data["reason"], actor=operator.actor)
     if awaited and name not in awaited:
         message = _("The signal “%(name)s” was stored, but the task is still waiting for %(names)s.")
-        return Outcome(message % {"name": name, "names": listed(awaited)}, is_bad=True)
+        return Outcome(message % {"name": name, "names": listed(awaited)}, is_warning=True)
     return Outcome(_("The signal “%(name)s” was sent.") % {"name": name})

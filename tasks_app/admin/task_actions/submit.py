@@ -202,7 +202,7 @@ def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
     receipt = accept(principal, Submission(key, request, digest(request, principal.policy), operator.actor)).receipt
     page = reverse("admin:tasks_app_task_change", args=[receipt.task_id])
     if receipt.deduplicated:
-        return Outcome(_("This task was already submitted. No second task was created."), address=page, is_bad=True)
+        return Outcome(_("This task was already submitted. No second task was created."), address=page, is_warning=True)
     if is_known:
         return Outcome(_("The task was submitted."), address=page)
     message = _(

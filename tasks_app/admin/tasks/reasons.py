@@ -12,7 +12,7 @@ from tasks_app.instants import parse_rfc3339, to_datetime
 from tasks_app.models import Task, Wait
 from tasks_app.states import Lane, TaskState
 
-OF_FAIRNESS_KEY: Final = frozenset({Reason.KEY_PAUSED, Reason.KEY_LIMIT, Reason.KEY_START_RATE})
+FAIRNESS_KEY_REASONS: Final = frozenset({Reason.KEY_PAUSED, Reason.KEY_LIMIT, Reason.KEY_START_RATE})
 
 
 def sentence(waiting: Waiting) -> str:
@@ -41,7 +41,7 @@ def sentence(waiting: Waiting) -> str:
             "The fairness key “%(fairness_key)s” has reached its start rate. Its next task can start at %(next_at)s."
         ),
         Reason.NO_FREE_WORKER: _("All worker slots are busy (workers: %(workers)s, slots: %(capacity)s)."),
-        Reason.BEHIND_OTHERS: _behind(detail),
+        Reason.BEHIND_OTHERS: _queue_position(detail),
     }
     return texts[waiting.reason] % detail
 
@@ -64,7 +64,7 @@ def utc_text(moment: datetime) -> str:
     return f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _behind(detail: Mapping[str, Any]) -> str:
+def _queue_position(detail: Mapping[str, Any]) -> str:
     if detail.get("scope") != "key":
         if detail.get("more"):
             return _("More than %(ahead)s tasks are ahead of it in the queue.")

@@ -46,7 +46,7 @@ class _TaskRecordAdmin(OrbitModelAdmin):
 class AttemptAdmin(_TaskRecordAdmin):
     tenant_path = "task__namespace_id"
     list_display = ("attempt", "task_link", "state", "worker", "started", "finished")
-    list_filter = ("state", filters.MadeFilter)
+    list_filter = ("state", filters.CreatedFilter)
     list_filter_submit = True
     search_fields = ("=attempt_id", "=task_id", "=worker_name", "=session_id")
     search_help_text = _("Attempt ID, task ID, worker name or session ID")
@@ -71,7 +71,7 @@ class AttemptAdmin(_TaskRecordAdmin):
 @admin.register(Event)
 class EventAdmin(_TaskRecordAdmin):
     list_display = ("type", "task_link", "state", "revision", "created")
-    list_filter = ("type", filters.MadeFilter)
+    list_filter = ("type", filters.CreatedFilter)
     list_filter_submit = True
     search_fields = ("=event_id", "=task_id")
     search_help_text = _("Event ID or task ID")
@@ -81,7 +81,7 @@ class EventAdmin(_TaskRecordAdmin):
 @admin.register(IdempotencyRecord)
 class IdempotencyRecordAdmin(_TaskRecordAdmin):
     list_display = ("key", "task_link", "operation", "namespace", "created")
-    list_filter = (filters.MadeFilter,)
+    list_filter = (filters.CreatedFilter,)
     list_filter_submit = True
     search_fields = ("=idempotency_key", "=record_id", "=task_id")
     search_help_text = _("Idempotency key or task ID")

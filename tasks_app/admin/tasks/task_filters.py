@@ -18,7 +18,7 @@ from tasks_app.admin import key_links, search
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.filters import (
     ConditionFilter,
-    MadeFilter,
+    CreatedFilter,
     NameFilter,
     PlainLabel,
     handlers_named,
@@ -29,7 +29,7 @@ from tasks_app.admin.filters import (
 )
 from tasks_app.admin.labels import state_label
 from tasks_app.admin.paging import Scanned, mark_indexed, scan_of
-from tasks_app.admin.tenant_scope import OwnRelatedFilter, application_ids, namespace_ids
+from tasks_app.admin.tenant_scope import TenantRelatedFilter, application_ids, namespace_ids
 from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago
@@ -90,7 +90,7 @@ class StateFilter(ConditionFilter):
     options = {state.value: (state_label(state), _in_state(state)) for state in TaskState}
 
 
-def _needing(attention: str) -> Callable[[HttpRequest], Q]:
+def _needing_attention(attention: str) -> Callable[[HttpRequest], Q]:
     def condition(request: HttpRequest) -> Q:
         namespaces = listed_namespace_ids(request) or namespace_ids(request)
         return _in_index(request, "task_needing_attention", Q(namespace_id__in=namespaces, attention=attention))
@@ -101,7 +101,10 @@ def _needing(attention: str) -> Callable[[HttpRequest], Q]:
 class AttentionFilter(ConditionFilter):
     title = _("Needs attention")
     parameter_name = "attention"
-    options = {"UNKNOWN": (_("Unknown outcomes"), _needing("UNKNOWN")), "DEAD": (_("Dead letters"), _needing("DEAD"))}
+    options = {
+        "UNKNOWN": (_("Unknown outcomes"), _needing_attention("UNKNOWN")),
+        "DEAD": (_("Dead letters"), _needing_attention("DEAD")),
+    }
 
 
 def _leased(request: HttpRequest) -> Q:
@@ -150,7 +153,7 @@ class PriorityFilter(ConditionFilter):
     }
 
 
-class OwnerFilter(PlainLabel, OwnRelatedFilter):
+class OwnerFilter(PlainLabel, TenantRelatedFilter):
     def has_output(self) -> bool:
         return True  # Django ignores the URL parameter of a filter that it hides for having only one choice.
 
@@ -174,7 +177,8 @@ class FairnessKeyFilter(NameFilter):
         of_key = Q(queue_id__in=_queue_ids(request), state__in=states or list(TaskState), fairness_key=name)
         if not _has_many_entries(_KEY_INDEX, of_key):
             return _in_index(request, _KEY_INDEX, of_key)
-        # The index does not sort by ID, so the list scans. A flood may be old, so the scan starts at its last task.
+        # The index does not sort by ID, so the list scans. The key's tasks may all be old, so the scan is limited to
+        # their range of IDs.
         span = search.span_of(using_index(Task.objects.filter(of_key), _KEY_INDEX))
         return Q(fairness_key=name) & (Q() if span is None else within_keys(request, Q(pk__range=span)))
 
@@ -260,7 +264,7 @@ class PayloadFilter(NameFilter):
 
     def condition(self, request: HttpRequest, name: str) -> Q:
         contains = json_contains("payload__contains", name)
-        if any(request.GET.get(start.parameter_name, "").strip() for start in (MadeFilter, CreatedFromFilter)):
+        if any(request.GET.get(start.parameter_name, "").strip() for start in (CreatedFilter, CreatedFromFilter)):
             return contains
         end_us = _parse_time(request.GET.get(CreatedBeforeFilter.parameter_name, ""))
         if end_us is None:

@@ -55,7 +55,7 @@ class TaskList(OrbitModelAdmin):
         task_filters.HandlerFilter,
         task_filters.FairnessKeyFilter,
         task_filters.PayloadFilter,
-        filters.MadeFilter,
+        filters.CreatedFilter,
         task_filters.CreatedFromFilter,
         task_filters.CreatedBeforeFilter,
         task_filters.ErrorCodeFilter,

@@ -76,7 +76,7 @@ class TaskPage(OrbitModelAdmin):
             "submitted_key": idempotency_keys([target.task_id]).get(target.task_id),
             "elapsed": elapsed_text((target.finished_at or now) - target.created_at),
             "why": None if why is None else reasons.sentence(why),
-            "is_held_by_key": why is not None and why.reason in reasons.OF_FAIRNESS_KEY,
+            "is_held_by_key": why is not None and why.reason in reasons.FAIRNESS_KEY_REASONS,
             "key_page": target.fairness_key and key_links.page(target.queue_id, target.fairness_key),
             "key_tasks": target.fairness_key and key_links.tasks(target.queue_id, target.fairness_key),
             "blockers": _tasks(blocker_ids),

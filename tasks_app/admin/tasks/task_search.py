@@ -21,7 +21,7 @@ ERROR_MODE: Final = "error"
 CANDIDATES_MAX: Final = 500  # up to this many filtered tasks, looking up their keys is faster than a scan
 _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 
-# No index leads from a task to its idempotency record. But both IDs start with a timestamp in milliseconds and are
+# No index maps a task to its idempotency record. But both IDs start with a timestamp in milliseconds and are
 # created together, so a short range of primary keys contains the record. Usually, the timestamps are almost equal.
 # `ids.new_id` can move one of them by up to a second when transactions overlap.
 _USUAL_GAP_MS: Final = 2

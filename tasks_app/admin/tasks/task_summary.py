@@ -20,14 +20,14 @@ def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
     """Render the task's state. A failed task that was replayed or dismissed looks different from a dead letter."""
     is_handled = task.state == TaskState.FAILED and not is_dead_letter(task)
     kind = "dealt" if is_handled else task.state.lower()
-    words = state_words(task, is_suspended=is_suspended)
+    label = state_text(task, is_suspended=is_suspended)
     if is_suspended or task.state == TaskState.RESERVED:
         hint = _SUSPENDED if is_suspended else _RESERVED
-        return format_html('<span class="orbit-state orbit-state-{}" title="{}">{}</span>', kind, hint, words)
-    return format_html('<span class="orbit-state orbit-state-{}">{}</span>', kind, words)
+        return format_html('<span class="orbit-state orbit-state-{}" title="{}">{}</span>', kind, hint, label)
+    return format_html('<span class="orbit-state orbit-state-{}">{}</span>', kind, label)
 
 
-def state_words(task: Task, *, is_suspended: bool = False) -> str:
+def state_text(task: Task, *, is_suspended: bool = False) -> str:
     if is_suspended:
         return str(_("Waiting"))
     if task.state == TaskState.FAILED and not is_dead_letter(task):

@@ -19,7 +19,7 @@ from tasks_app.admin.tasks.task_summary import (
     document_address,
     error_message,
     shortened,
-    state_words,
+    state_text,
     task_address,
 )
 from tasks_app.domain.tasks import step_records
@@ -31,7 +31,7 @@ from tasks_app.states import ENDS, NOT_STARTED, AttemptState, StepState, TaskSta
 ROWS_PER_PAGE: Final = 50
 CHILDREN_SHOWN_MAX: Final = 10
 RESULT_SHOWN_MAX: Final = 120
-_NARROWEST: Final = 0.6  # percent of the axis, so that a millisecond is still visible
+_BAR_WIDTH_MIN: Final = 0.6  # percent of the axis, so that a millisecond is still visible
 _TONES: Final = {
     "RUNNING": "info",
     "RESERVED": "info",
@@ -296,7 +296,7 @@ class Timeline:
 
     def _child_row(self, child: Task) -> Row:
         tone = _TONES.get(child.state, "neutral")
-        status = state_words(child, is_suspended=child.task_id in self._suspended_children)
+        status = state_text(child, is_suspended=child.task_id in self._suspended_children)
         row = Row("child", child.handler.handler, status, tone, child.created_at)
         row.end, row.address = child.finished_at or self.children.now, task_address(child.task_id)
         row.notes.append(child_caption(child, may_read=self.may_read))
@@ -309,12 +309,12 @@ class Timeline:
         """The time since the latest attempt, if no wait accounts for it."""
         task = self.task
         if task.state == TaskState.UNKNOWN:
-            yield Row("state", _("Waiting for an operator"), state_words(task), "warning", self._stopped_at, self.end)
+            yield Row("state", _("Waiting for an operator"), state_text(task), "warning", self._stopped_at, self.end)
         elif task.state in NOT_STARTED and not self._is_suspended:
             since = self._stopped_at if self._wait is None else task.available_at
-            yield Row("state", _("Waiting to start"), state_words(task), "neutral", since, self.end)
+            yield Row("state", _("Waiting to start"), state_text(task), "neutral", since, self.end)
         elif self.has_ended and not task.attempts:
-            yield Row("state", _("Never started"), state_words(task), "neutral", task.created_at, self.end)
+            yield Row("state", _("Never started"), state_text(task), "neutral", task.created_at, self.end)
 
     def _result(self, step: Step) -> Excerpt | None:
         if not self.may_read or step.result == "null":
@@ -329,7 +329,7 @@ def place(rows: Sequence[Row]) -> None:
     begin, length = span[0], max(timedelta.resolution, span[1] - span[0])
 
     def bar(start: datetime, end: datetime) -> Bar:
-        width = max(_NARROWEST, 100 * ((end - start) / length))
+        width = max(_BAR_WIDTH_MIN, 100 * ((end - start) / length))
         x = min(100 * ((start - begin) / length), 100 - width)
         return Bar(f"{x:.2f}%", f"{width:.2f}%")
 

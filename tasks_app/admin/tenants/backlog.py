@@ -8,7 +8,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration, wait_text
-from tasks_app.admin.dashboard.index import need_of
+from tasks_app.admin.dashboard.index import tile_result
 from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.domain.reports import attention, fairness
 from tasks_app.domain.upkeep import checks, retention
@@ -53,7 +53,7 @@ class BacklogPage(OrbitModelAdmin):
             "longest_queue": longest.name if longest else "",
             "starving": sum(tier.is_starving for tier in tiers),
             "starving_after": short_duration(settings.ORBIT.starvation_alert_ms),
-            "without_worker": need_of("stranded", request).names,
+            "without_worker": tile_result("stranded", request).names,
         }
         return self.render(request, "backlog.html", _("Backlog"), opts=None, **context)
 

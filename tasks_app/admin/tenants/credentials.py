@@ -30,12 +30,12 @@ from tasks_app.models import Credential, Namespace, Queue
 DAY_SECONDS = 24 * 3600
 
 # Functions from other apps that list the workers or storage nodes connected with a credential.
-_users: list[Callable[[str], list[str]]] = []
+_connection_lookups: list[Callable[[str], list[str]]] = []
 
 
-def know_users_by(look_up: Callable[[str], list[str]]) -> None:
-    """Registers `look_up(credential_id) -> names` for the programs that revoking a credential would disconnect."""
-    _users.append(look_up)
+def know_users_by(lookup: Callable[[str], list[str]]) -> None:
+    """Registers `lookup(credential_id) -> names` for the programs that revoking a credential would disconnect."""
+    _connection_lookups.append(lookup)
 
 
 def _days(help_text: Any) -> fields.Integer:
@@ -102,7 +102,7 @@ class AddCredentialForm(CreateForm, CredentialForm):
 
 
 class WithdrawForm(ActionForm):
-    """The form of an action that ends a credential."""
+    """The form of an action that revokes or rotates a credential."""
 
     def prepare(self) -> None:
         super().prepare()
@@ -236,5 +236,5 @@ class CredentialAdmin(CreatingAdmin):
             "access": self.access(target),
             "scope": None if target.all_queues else list(scope),
             "allowed": [(action, presets.DESCRIPTIONS.get(action, "")) for action in target.actions.split()],
-            "connected": [name for look_up in _users for name in look_up(target.credential_id)],
+            "connected": [name for lookup in _connection_lookups for name in lookup(target.credential_id)],
         }

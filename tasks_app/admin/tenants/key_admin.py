@@ -59,7 +59,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         ]
 
     def find_view(self, request: HttpRequest, queue_id: str) -> HttpResponse:
-        """Leads to the page of the key that the operator typed."""
+        """Redirects to the page of the key that the operator typed."""
         self.authorize(request)
         if _own_queue(request, queue_id) is None:
             raise Http404

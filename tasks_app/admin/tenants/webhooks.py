@@ -28,7 +28,7 @@ from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.states import TaskState
 
 ACTIONS = AdminActions(right=Right.MANAGE_WEBHOOKS, seen=lambda hook: f"{hook.changed_at:%Y-%m-%d %H:%M:%S.%f}")
-_FAULTS = {
+_CONNECTION_ERRORS = {
     "NOT_CONNECTED": _("Could not connect"),
     "NOT_ALLOWED": _("ORBIT_WEBHOOK_NETWORKS does not allow this private address"),
     "TIMED_OUT": _("The request timed out"),
@@ -78,9 +78,9 @@ def _subscription(data: FormData) -> Subscription:
     return Subscription(data["name"], data["url"], data["states"], data["queues"])
 
 
-def _answer(delivery: Delivery) -> str:
+def _response_text(delivery: Delivery) -> str:
     """The HTTP status or the connection error, and the duration."""
-    return f"{_FAULTS.get(delivery.answer, f'HTTP {delivery.answer}')} ({delivery.ms} ms)"
+    return f"{_CONNECTION_ERRORS.get(delivery.answer, f'HTTP {delivery.answer}')} ({delivery.ms} ms)"
 
 
 @NAMESPACE_ACTIONS.add(
@@ -90,7 +90,7 @@ def _answer(delivery: Delivery) -> str:
     right=Right.MANAGE_WEBHOOKS,
     form=WebhookForm,
 )
-def _make(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
+def _create(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
     secret = webhooks.make(operator, namespace.namespace_id, _subscription(data), key=data["key"])
     return Outcome(_("The webhook was added. Use this secret to verify the signatures of its requests."), secret)
 
@@ -100,8 +100,8 @@ def _make(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
 )
 def _test(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     delivery = webhooks.send_test(operator, hook)
-    words = _("The test event was delivered.") if delivery.is_taken else _("The test event was not delivered.")
-    return Outcome(f"{words} {_answer(delivery)}", is_bad=not delivery.is_taken)
+    message = _("The test event was delivered.") if delivery.is_taken else _("The test event was not delivered.")
+    return Outcome(f"{message} {_response_text(delivery)}", is_warning=not delivery.is_taken)
 
 
 class EditWebhookForm(WebhookForm):
@@ -196,5 +196,5 @@ class WebhookAdmin(OrbitModelAdmin):
             "host": self.host(target),
             "ends": self.ends(target),
             "queues": Queue.objects.filter(queue_id__in=target.queue_ids.split()).order_by("name"),
-            "deliveries": [(to_datetime(one.at), one, _answer(one)) for one in recent],
+            "deliveries": [(to_datetime(one.at), one, _response_text(one)) for one in recent],
         }

@@ -79,8 +79,8 @@ class App:
         """The app's client, created on first use. Inside `orbit_in_memory`, this is the in-memory client."""
         if in_memory.orbit is not None:
             return in_memory.orbit
-        if not self._has_own_credentials and (of_project := sending.project_client(self)):
-            return of_project
+        if not self._has_own_credentials and (project_client := sending.project_client(self)):
+            return project_client
         return self._own_client()
 
     def _own_client(self) -> OrbitClient:
@@ -140,7 +140,7 @@ class App:
         Raises ConfigError if an option is wrong, the name is already in use, or the signature is unsupported.
         """
 
-        def make(function: Callable[P, R]) -> AppTask[P, R]:
+        def decorator(function: Callable[P, R]) -> AppTask[P, R]:
             task = AppTask(
                 self,
                 function,
@@ -159,7 +159,7 @@ class App:
             self.tasks[f"{task.name}@{task.version}"] = task
             return task
 
-        return make if function is None else make(function)
+        return decorator if function is None else decorator(function)
 
     def get_result(self, result_id: str) -> TaskHandle[Any]:
         """Return the handle of one of this app's tasks, or of any flow, given the `id` of an earlier handle.

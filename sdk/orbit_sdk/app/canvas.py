@@ -167,11 +167,11 @@ class Flow:
         options = {"expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce}
         task = TaskOptions.of_call(options).apply(with_start_time(task, delay, run_after), (), {})
 
-        def earlier_form() -> SubmitTask:
+        def legacy_form() -> SubmitTask:
             flow = unmarked(self.part(lambda one: one.priority, inherits_key=inherits_key))
             return replace(task, payload={"flow": flow}, priority=priority)
 
-        handle = send(first.app, key, task, earlier_form=earlier_form)
+        handle = send(first.app, key, task, legacy_form=legacy_form)
         handle._restore = self._restored_result
         return handle
 

@@ -98,7 +98,7 @@ class Config:
             raise ConfigError("Config.normal_reserved_slots requires a STRICT namespace")
         _check_seconds(self.submit_seconds, "Config.submit_seconds")
         _check_seconds(self.drain_timeout, "Config.drain_timeout")
-        _check_switch(self.outbox, "Config.outbox")
+        _check_boolean(self.outbox, "Config.outbox")
         if self.schedule_source is not None:
             checked_name(self.schedule_source, "Config.schedule_source")
         if not isinstance(self.middleware, list | tuple):  # Its items are imported when a worker starts.
@@ -136,7 +136,7 @@ def _check_seconds(value: Any, what: str) -> None:
         raise ConfigError(f"{what} must not be negative")
 
 
-def _check_switch(value: object, what: str) -> None:
+def _check_boolean(value: object, what: str) -> None:
     """Refuse text such as "false" from an environment variable, which Python would treat as true."""
     if isinstance(value, str) and value and value.strip().lower() not in ("1", "true", "yes", "on"):
         raise ConfigError(f"{what} must be True or False, not the string {value!r}")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Submission = tuple[str | None, SubmitTask]  # with its idempotency key, if the caller chose one
-EarlierForm = Callable[[SubmitTask], SubmitTask]
+LegacyForm = Callable[[SubmitTask], SubmitTask]
 
 
 class OutboxWriter(Protocol):
@@ -30,7 +30,7 @@ class OutboxWriter(Protocol):
     def write(self, app: App, key: str | None, task: SubmitTask) -> TaskHandle[Any]: ...
 
     def write_many(
-        self, app: App, submissions: Sequence[Submission], earlier_form: EarlierForm
+        self, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm
     ) -> list[TaskHandle[Any]]: ...
 
     def find(self, app: App, result_id: str) -> Found: ...
@@ -56,8 +56,8 @@ def register_outbox(outbox: Outbox) -> None:
     _outbox = outbox
 
 
-def send(app: App, key: str | None, task: SubmitTask, *, earlier_form: Callable[[], SubmitTask]) -> TaskHandle[Any]:
-    """Send `task`. `earlier_form` builds what earlier releases sent for the same call, possibly under `key`."""
+def send(app: App, key: str | None, task: SubmitTask, *, legacy_form: Callable[[], SubmitTask]) -> TaskHandle[Any]:
+    """Send `task`. `legacy_form` builds what earlier releases sent for the same call, possibly under `key`."""
     submit: Callable[[SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
     if app.config.outbox:
@@ -69,16 +69,16 @@ def send(app: App, key: str | None, task: SubmitTask, *, earlier_form: Callable[
         return submit(task)
     except conflict:
         # The key is taken, so this creates nothing: it finds the existing task, or raises the conflict again.
-        return submit(earlier_form())
+        return submit(legacy_form())
 
 
-def send_many(app: App, submissions: Sequence[Submission], *, earlier_form: EarlierForm) -> list[TaskHandle[Any]]:
+def send_many(app: App, submissions: Sequence[Submission], *, legacy_form: LegacyForm) -> list[TaskHandle[Any]]:
     """Like `send` for each submission, with few statements or requests."""
     if app.config.outbox:
-        return _registered_outbox().writer.write_many(app, submissions, earlier_form)
+        return _registered_outbox().writer.write_many(app, submissions, legacy_form)
 
     def submit_one(item: BatchItem) -> Accepted:
-        return send(app, item.key, item.task, earlier_form=lambda: earlier_form(item.task)).accepted
+        return send(app, item.key, item.task, legacy_form=lambda: legacy_form(item.task)).accepted
 
     items = [BatchItem(key or f"app:{secrets.token_hex(16)}", task) for key, task in submissions]
     receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)

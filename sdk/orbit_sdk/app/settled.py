@@ -1,7 +1,7 @@
 """Submits an App task's `on_settled` task when an operator has reconciled it.
 
 Every worker of the App reads Orbit's event feed, and an idempotency key prevents duplicates. An App has no database for
-its position in the feed, so a worker saves it in Orbit now and then, as the payload of a canceled task. A new worker
+its position in the feed, so a worker saves it in Orbit periodically, as the payload of a canceled task. A new worker
 starts there, or at the oldest event. Reading an event again is harmless, so none can be missed.
 """
 
@@ -51,14 +51,14 @@ class SettledAppTasks:
             for name in task.names
         }
         self._app = app
-        # A position holds only for the tasks that were followed up to it.
+        # A saved cursor is valid only for the set of tasks that had `on_settled` when it was saved.
         followed = hashlib.sha256(repr(sorted(self._followers)).encode()).hexdigest()[:16]
         self._checkpoint_handler = f"orbit.settled.{followed}"
         self._cursor: str | None = None
         self._unsaved_events = 0
 
     def run(self, stopping: threading.Event) -> None:
-        """Read events until `stopping` is set. A lasting failure is logged once, and retried."""
+        """Read events until `stopping` is set. A persistent failure is logged once, and retried."""
         for warning in signature_warnings(self._app):
             _log.warning("%s", warning)
         pause, last_failure = 0.0, None

@@ -139,7 +139,7 @@ class AppTask(Generic[P, R]):
             check_key(given_key)  # Callers catch InvalidRequest for this, as with the client.
         task = self.request(args, kwargs, priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
         key = self._options_for_call(options).key_for(args, kwargs or {})
-        handle = send(self.app, key, task, earlier_form=lambda: replace(task, payload=unmarked(task.payload)))
+        handle = send(self.app, key, task, legacy_form=lambda: replace(task, payload=unmarked(task.payload)))
         handle._restore = self._restored_result
         return handle
 
@@ -161,7 +161,7 @@ class AppTask(Generic[P, R]):
             return self.options.key_for(args, kwargs), request
 
         submissions = for_each_call(calls, submission)
-        handles = send_many(self.app, submissions, earlier_form=lambda one: replace(one, payload=unmarked(one.payload)))
+        handles = send_many(self.app, submissions, legacy_form=lambda one: replace(one, payload=unmarked(one.payload)))
         for handle in handles:
             handle._restore = self._restored_result
         return handles
@@ -245,8 +245,8 @@ class AppTask(Generic[P, R]):
 
     @contextmanager
     def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
-        shaped = isinstance(payload, dict) and payload.keys() == {"args", "kwargs"}
-        if not shaped or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
+        has_expected_keys = isinstance(payload, dict) and payload.keys() == {"args", "kwargs"}
+        if not has_expected_keys or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"args": […], "kwargs": {…}}')
         try:
             self._signature.bind(*payload["args"], **payload["kwargs"])

@@ -23,7 +23,7 @@ from orbit_sdk.worker.running.execution import execute, execute_coroutine
 class LocalAttempt:
     """An attempt that runs without a worker and records what its handler reports.
 
-    `steps` holds results from earlier attempts. `dies` simulates a crash: (step, "after") just after the step is
+    `steps` holds results from earlier attempts. `crash_at` simulates a crash: (step, "after") just after the step is
     recorded, or (step, "report") just before.
     """
 
@@ -35,12 +35,12 @@ class LocalAttempt:
         publisher: ChildPublisher,
         numbers: Numbers,
         steps: Mapping[str, Any],
-        dies: tuple[str, str] | None = None,
+        crash_at: tuple[str, str] | None = None,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self._handler = handler
-        self._dies = dies
-        self.has_died = False
+        self._crash_at = crash_at
+        self.has_crashed = False
         self.progress: list[Progress] = []
         self.steps = dict(steps)
         self.open_step: str | None = None
@@ -76,18 +76,18 @@ class LocalAttempt:
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
     def _record(self, name: str, event: str, result: str | None) -> Future[None]:
-        self._die_if(event == "DONE" and self._dies == (name, "report"))
+        self._crash_if(event == "DONE" and self._crash_at == (name, "report"))
         self.open_step = name if event == "BEGUN" else None if name == self.open_step else self.open_step
         if event == "DONE":
             self.steps[name] = decode(result or "null")
-            self._die_if(self._dies == (name, "after"))
+            self._crash_if(self._crash_at == (name, "after"))
         committed: Future[None] = Future()
         committed.set_result(None)
         return committed
 
-    def _die_if(self, is_due: bool) -> None:
-        self.has_died |= is_due
-        if self.has_died:
+    def _crash_if(self, is_due: bool) -> None:
+        self.has_crashed |= is_due
+        if self.has_crashed:
             raise Died("the test simulates a crash of the worker here")
 
 

@@ -15,7 +15,7 @@ _AGED_STEP = timedelta(seconds=30)
 
 def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | None:
     """Start the next of the ready tasks that `can_run` accepts, and return it. None if no task may start."""
-    store.let_time_pass()
+    store.run_maintenance()
     ready: dict[str, list[TaskRow]] = defaultdict(list)
     for task in store.tasks.values():
         if task.state is TaskState.READY:
@@ -31,13 +31,13 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
     return task
 
 
-def key_hold(store: Store, task: TaskRow) -> dict[str, Any] | None:
+def key_waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
     """The task's waiting reason, if its fairness key is what holds it back."""
     queue = store.queues[task.queue_id]
     if task.fairness_key is None or task.state is not TaskState.READY or queue.paused:
         return None
     running = running_by_key(store, queue)[task.fairness_key]
-    return queue.keys.hold(task.fairness_key, queue.key_defaults, running=running, now=store.now())
+    return queue.keys.waiting_reason(task.fairness_key, queue.key_defaults, running=running, now=store.now())
 
 
 def running_by_key(store: Store, queue: QueueRow) -> Counter[Key]:
@@ -50,12 +50,12 @@ def _head(
 ) -> TaskRow | None:
     """The task that this queue would start next."""
     keys = dict.fromkeys(task.fairness_key for task in sorted(ready, key=lambda task: task.available_at))
-    queue.keys.line_up(keys)
+    queue.keys.sync_ready_keys(keys)
     if queue.paused or not ready:
         return None
     running, now = running_by_key(store, queue), store.now()
-    held = {key for key in keys if queue.keys.hold(key, queue.key_defaults, running=running[key], now=now)}
-    candidates = [task for task in ready if task.fairness_key not in held and can_run(task)]
+    blocked = {key for key in keys if queue.keys.waiting_reason(key, queue.key_defaults, running=running[key], now=now)}
+    candidates = [task for task in ready if task.fairness_key not in blocked and can_run(task)]
     if not candidates:
         return None
     if store.policy is Policy.STRICT:

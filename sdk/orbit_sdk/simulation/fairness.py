@@ -1,4 +1,4 @@
-"""The fairness keys of one queue in the in-memory Orbit: their settings, their start rates and their turns."""
+"""The fairness keys of one queue in the in-memory Orbit: their settings, start rates and scheduling order."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
@@ -15,7 +15,7 @@ _MICROSECOND = timedelta(microseconds=1)
 
 @dataclass(frozen=True)
 class KeySettings:
-    """The exceptions of one key. A limit of None means the queue's default."""
+    """The overrides of one key. A limit of None means the queue's default."""
 
     weight: int = 1
     max_running: int | None = None
@@ -25,7 +25,7 @@ class KeySettings:
 
 @dataclass(frozen=True)
 class _Bucket:
-    """The starts that a key had left at a point in time."""
+    """A token bucket: the starts that a key had left at a point in time."""
 
     starts: Fraction
     at: datetime
@@ -36,30 +36,33 @@ class _Bucket:
 
 
 class QueueKeys:
-    """Decides which key starts a task next. Ties are broken by stride scheduling, as on the server."""
+    """Decides which key starts a task next. Ties are broken by stride scheduling, as on the server.
+
+    A key's pass is the virtual time of its next start. Its stride is 1 / weight.
+    """
 
     def __init__(self) -> None:
-        self.exceptions: dict[str, KeySettings] = {}
+        self.overrides: dict[str, KeySettings] = {}
         self._buckets: dict[str, _Bucket] = {}
-        self._turns: dict[Key, Fraction] = {None: Fraction(1)}  # in the order in which the keys got their turns
-        self._clock = Fraction(0)
+        self._passes: dict[Key, Fraction] = {None: Fraction(1)}  # in order of assignment, which breaks ties
+        self._virtual_time = Fraction(0)
 
     def change(self, key: str, settings: KeySettings, defaults: KeySettings, *, now: datetime) -> None:
-        """Replace the key's exceptions. A key that has used part of its start rate keeps what is left."""
+        """Replace the key's overrides. A key that has used part of its start rate keeps what is left."""
         bucket, rate = self._buckets.pop(key, None), self.effective(key, defaults).start_rate
         if bucket is not None and rate is not None and (left := bucket.left(rate, now)) < rate["starts"]:
             self._buckets[key] = _Bucket(left, now)
         if settings == KeySettings():
-            self.exceptions.pop(key, None)
+            self.overrides.pop(key, None)
         else:
-            self.exceptions[key] = settings
+            self.overrides[key] = settings
 
     def effective(self, key: str, defaults: KeySettings) -> KeySettings:
-        own = self.exceptions.get(key, defaults)
+        own = self.overrides.get(key, defaults)
         max_running = defaults.max_running if own.max_running is None else own.max_running
         return replace(own, max_running=max_running, start_rate=own.start_rate or defaults.start_rate)
 
-    def hold(self, key: Key, defaults: KeySettings, *, running: int, now: datetime) -> dict[str, Any] | None:
+    def waiting_reason(self, key: Key, defaults: KeySettings, *, running: int, now: datetime) -> dict[str, Any] | None:
         """Why the key may not start a task, as the API shows it. None if it may."""
         if key is None:
             return None
@@ -74,33 +77,33 @@ class QueueKeys:
             return {"reason": "KEY_START_RATE", "detail": {"fairness_key": key, "next_at": format_instant(next_at)}}
         return None
 
-    def line_up(self, ready: Collection[Key]) -> None:
-        """Give a turn to each new key among those with ready tasks. A key that is idle loses its turn.
+    def sync_ready_keys(self, ready: Collection[Key]) -> None:
+        """Assign a pass to each new key that has ready tasks, and drop the passes of idle keys.
 
-        The tasks without a key always have a turn. A key whose weight was raised moves up.
+        The tasks without a key always have a pass. A key whose weight was raised can get a lower one.
         """
-        self._turns = {key: turn for key, turn in self._turns.items() if key is None or key in ready}
+        self._passes = {key: next_pass for key, next_pass in self._passes.items() if key is None or key in ready}
         for key in ready:
-            turn = self._clock + self._stride(key)
-            if key not in self._turns or turn < self._turns[key]:
-                self._turns.pop(key, None)
-                self._turns[key] = turn
+            next_pass = self._virtual_time + self._stride(key)
+            if key not in self._passes or next_pass < self._passes[key]:
+                self._passes.pop(key, None)
+                self._passes[key] = next_pass
 
     def choose(self, competing: Collection[Key], running: Mapping[Key, int]) -> Key:
-        """The key with the fewest slots for its weight, and among those the one whose turn is first."""
-        in_line = (key for key in self._turns if key in competing)
-        return min(in_line, key=lambda key: (running[key] * self._stride(key), self._turns[key], key is not None))
+        """The key with the fewest slots for its weight, and among those the one with the lowest pass."""
+        candidates = (key for key in self._passes if key in competing)
+        return min(candidates, key=lambda key: (running[key] * self._stride(key), self._passes[key], key is not None))
 
     def count_start(self, key: Key, defaults: KeySettings, *, has_more: bool, now: datetime) -> None:
-        """Use up the key's turn and one start of its rate. It gets a new turn if it `has_more` ready tasks."""
-        self._clock = max(self._clock, self._turns.pop(key))
+        """Consume the key's pass and one rate-limit token. It gets a new pass if it `has_more` ready tasks."""
+        self._virtual_time = max(self._virtual_time, self._passes.pop(key))
         if has_more or key is None:
-            self._turns[key] = self._clock + self._stride(key)
+            self._passes[key] = self._virtual_time + self._stride(key)
         if key is not None and (rate := self.effective(key, defaults).start_rate) is not None:
             self._buckets[key] = _Bucket(self._starts_left(key, rate, now) - 1, now)
 
     def _stride(self, key: Key) -> Fraction:
-        settings = None if key is None else self.exceptions.get(key)
+        settings = None if key is None else self.overrides.get(key)
         return Fraction(1, 1 if settings is None else settings.weight)
 
     def _starts_left(self, key: str, rate: Mapping[str, int], now: datetime) -> Fraction:

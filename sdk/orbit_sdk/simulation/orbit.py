@@ -27,7 +27,7 @@ from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.attempts import LocalAttempt
 from orbit_sdk.simulation.cancellations import cancel_matching
-from orbit_sdk.simulation.dispatch import key_hold, start_next
+from orbit_sdk.simulation.dispatch import key_waiting_reason, start_next
 from orbit_sdk.simulation.plans import ScheduleClock
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
@@ -78,7 +78,7 @@ class SimulatedOrbit(OrbitClient):
         transport = _AsyncMemoryTransport(_MemoryTransport(self.store, self.faults))
         return AsyncOrbitClient.from_credentials(self.credentials, transport=transport)
 
-    # -- What goes wrong on demand
+    # -- Fault injection
 
     def lose_next_answer(self, *, took_effect: bool = True) -> None:
         """Make the next request raise ConnectionLost. `took_effect` sets whether it is applied first."""
@@ -118,10 +118,10 @@ class SimulatedOrbit(OrbitClient):
         """Advance the clock used for delays, backoff, deadlines and schedules."""
         with self.store.lock:
             self._schedule_clock.jump(self.store.now(), timedelta(seconds=seconds))
-            self.store.moved += timedelta(seconds=seconds)
-            self.store.let_time_pass()
+            self.store.clock_offset += timedelta(seconds=seconds)
+            self.store.run_maintenance()
 
-    # -- Running what is ready
+    # -- Running ready tasks
 
     def run_pending(self, handlers: Worker | Handlers | App, *, limit: int | None = None) -> int:
         """Run the ready tasks that `handlers` can run, and return the number of attempts."""
@@ -147,10 +147,16 @@ class SimulatedOrbit(OrbitClient):
     def _run(self, task: TaskRow, handler: Handler) -> None:
         offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
         offer |= {"payload": task.document["payload"], "attempt": task.attempts}
-        death = next((death for death in self.faults.deaths if death[0] not in task.steps), None)
+        crash = next((crash for crash in self.faults.deaths if crash[0] not in task.steps), None)
         publisher = self._new_publisher()
         attempt = LocalAttempt(
-            handler, offer, publisher=publisher, numbers=self._numbers, steps=task.steps, dies=death, now=self.store.now
+            handler,
+            offer,
+            publisher=publisher,
+            numbers=self._numbers,
+            steps=task.steps,
+            crash_at=crash,
+            now=self.store.now,
         )
         report = attempt.run()
         with self.store.lock:
@@ -159,8 +165,8 @@ class SimulatedOrbit(OrbitClient):
             if attempt.progress:
                 percent, message = attempt.progress[-1]
                 task.progress = without_none({"percent": percent, "message": message})
-            if attempt.has_died and death is not None:
-                self.faults.deaths.remove(death)
+            if attempt.has_crashed and crash is not None:
+                self.faults.deaths.remove(crash)
                 self.store.lose_worker(task)
             else:
                 self.store.finish(task, report)
@@ -197,8 +203,8 @@ class _MemoryTransport:
     def _serve(self, request: Request) -> tuple[int, Json]:
         """The status and the members of the envelope."""
         route = f"{request.method} {_ID.sub('{id}', request.path)}"
-        asked_id = "".join(_ID.findall(request.path))
-        row_id = self._resolve(asked_id) if request.path.startswith("/v1/tasks/") else asked_id
+        requested_id = "".join(_ID.findall(request.path))
+        row_id = self._resolve(requested_id) if request.path.startswith("/v1/tasks/") else requested_id
         try:
             if route == "POST /v1/queues":
                 settings = decode(request.body or b"")
@@ -209,8 +215,8 @@ class _MemoryTransport:
                 raise InvalidRequest("", f"InMemoryOrbit does not support {request.method} {request.path}")
         except Refused as refusal:
             return refusal.status, {"error": refusal.error}
-        if row_id != asked_id:
-            data = {**data, "resolved": {"reference": asked_id, "task_id": row_id}}
+        if row_id != requested_id:
+            data = {**data, "resolved": {"reference": requested_id, "task_id": row_id}}
         is_new = "receipt" in data and not data["receipt"]["deduplicated"]
         return 201 if is_new else 200, {"data": data}
 
@@ -239,7 +245,7 @@ class _MemoryTransport:
                 return cancel_matching(store, [store.task(task["task_id"]) for task in reversed(found)], document)
             case "GET /v1/tasks/{id}":
                 task = store.task(task_id)
-                return _task(task, waiting=key_hold(store, task))
+                return _task(task, waiting=key_waiting_reason(store, task))
             case "GET /v1/tasks/{id}/steps":
                 return _steps(store.task(task_id))
             case "GET /v1/tasks/{id}/attempts":
@@ -293,7 +299,7 @@ class _MemoryTransport:
         return None
 
     def _submit(self, key: str, document: Json) -> Json:
-        """Returns the receipt. Raises Refused, with UNAVAILABLE for a commit whose outcome is to be unknown."""
+        """Returns the receipt. Raises Refused, with UNAVAILABLE for a simulated unknown commit outcome."""
         if self._faults.unknown_commits and ("task.submit", key) not in self._store.records:
             if self._faults.unknown_commits.pop(0):
                 self._store.accept("task.submit", key, document)
@@ -326,7 +332,7 @@ class _MemoryTransport:
         if "parent_task_id" in query:
             query["parent_task_id"] = self._resolve(query["parent_task_id"])
         equal = ("queue_id", "handler", "priority", "resource_key", "fairness_key", "parent_task_id")
-        self._store.let_time_pass()
+        self._store.run_maintenance()
         rows = [(task, as_json(task, Task)) for task in reversed(self._store.tasks.values())]
         return [
             shown
@@ -338,7 +344,7 @@ class _MemoryTransport:
         ]
 
     def _stats(self, queue: QueueRow) -> Json:
-        self._store.let_time_pass()
+        self._store.run_maintenance()
         tasks = [task for task in self._store.tasks.values() if task.queue_id == queue.queue_id]
         counts = Counter(task.state for task in tasks)
         now = self._store.now()
@@ -387,7 +393,7 @@ def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:
 
 
 class _AsyncMemoryTransport:
-    """The same for coroutines: nothing here waits for anything."""
+    """An async wrapper for `_MemoryTransport`, which does no I/O and can therefore be called directly."""
 
     def __init__(self, transport: _MemoryTransport) -> None:
         self._transport = transport

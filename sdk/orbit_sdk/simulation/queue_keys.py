@@ -18,7 +18,7 @@ _RATE_RANGES = {"starts": (1, 1_000_000), "per_ms": (1, 31 * 86_400_000)}
 
 
 def set_key(store: Store, queue: QueueRow, document: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace the exceptions of one key, and return the key as the API shows it."""
+    """Replace the overrides of one key, and return the key as the API shows it."""
     given = {name: value for name, value in document.items() if value is not None}
     key = given.pop("key", "")
     check_name(key, "key")
@@ -38,18 +38,18 @@ def check_key_limits(document: Mapping[str, Any], *, prefix: str = "") -> None:
 
 
 def list_keys(store: Store, queue: QueueRow, *, also: str | None = None) -> list[dict[str, Any]]:
-    """The keys that have exceptions or ready or running tasks, in key order."""
-    store.let_time_pass()
+    """The keys that have overrides or ready or running tasks, in key order."""
+    store.run_maintenance()
     now, running = store.now(), running_by_key(store, queue)
     waits_ms: dict[str | None, list[int]] = defaultdict(list)
     for task in store.tasks.values():
         if task.queue_id == queue.queue_id and task.state is TaskState.READY:
             waits_ms[task.fairness_key].append(max(0, (now - task.available_at) // timedelta(milliseconds=1)))
-    keys = sorted(key for key in {*queue.keys.exceptions, *waits_ms, *running, also} if key is not None)
+    keys = sorted(key for key in {*queue.keys.overrides, *waits_ms, *running, also} if key is not None)
     return [
         {
             "key": key,
-            **asdict(queue.keys.exceptions.get(key, KeySettings())),
+            **asdict(queue.keys.overrides.get(key, KeySettings())),
             "ready": len(waits_ms[key]),
             "running": running[key],
             "oldest_waiting_ms": max(waits_ms[key], default=None),

@@ -26,7 +26,7 @@ _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:
-    """A row as the API shows it. What a task's row has no field for is taken from its submission."""
+    """A row as the API shows it. Fields that a task's row lacks are taken from its submission."""
     submitted = getattr(row, "document", {})
     members = {one.name: getattr(row, one.name, submitted.get(one.name)) for one in fields(model)}  # type: ignore[arg-type]
     shown = without_none({**members, "revision": str(members["revision"])})
@@ -127,10 +127,10 @@ class Store:
         self.tasks: dict[str, TaskRow] = {}  # in the order of acceptance
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}  # operation, key: digest, receipt
         self.events: list[dict[str, Any]] = []
-        self.moved = timedelta(0)
+        self.clock_offset = timedelta(0)
 
     def now(self) -> datetime:
-        return datetime.now(UTC) + self.moved
+        return datetime.now(UTC) + self.clock_offset
 
     # -- Queues
 
@@ -176,7 +176,7 @@ class Store:
         """The task of the same debounce burst that has never started."""
         if submission["debounce"] is None:
             return None
-        self.let_time_pass()
+        self.run_maintenance()
         waiting = (task for task in self.tasks.values() if task.state in _NOT_STARTED and not task.attempts)
         return next((task for task in waiting if _burst_of(task.document) == _burst_of(submission)), None)
 
@@ -223,10 +223,10 @@ class Store:
             raise Refused("FAILED_PRECONDITION", "the parent's token is not its current one", field="parent_task_id")
         return parent
 
-    # -- Moving
+    # -- State transitions
 
     def task(self, task_id: str) -> TaskRow:
-        self.let_time_pass()
+        self.run_maintenance()
         if task_id not in self.tasks:
             raise Refused("NOT_FOUND", "no such object")
         return self.tasks[task_id]
@@ -329,8 +329,8 @@ class Store:
     def children(self, task: TaskRow) -> list[TaskRow]:
         return [one for one in self.tasks.values() if one.parent_task_id == task.task_id]
 
-    def let_time_pass(self) -> None:
-        """What maintenance does: due tasks become READY, passed deadlines expire what has not started."""
+    def run_maintenance(self) -> None:
+        """Make due tasks READY, and expire queued tasks whose deadline has passed, as the server does."""
         now = self.now()
         for task in self.tasks.values():
             if task.state is TaskState.SCHEDULED and task.wait is not None and self._is_wait_over(task, task.wait):
@@ -356,7 +356,7 @@ class Store:
         return task
 
     def stop(self, task: TaskRow) -> None:
-        """Cancel a task, or ask it to stop if it is running. No time passes, so no other task expires meanwhile."""
+        """Cancel a task, or ask it to stop if it is running. Maintenance does not run, so no other task expires."""
         if task.state is TaskState.CANCELED or task.cancel_requested:
             return
         if task.state is TaskState.RUNNING:
@@ -418,9 +418,9 @@ class Store:
                 raise Refused("ALREADY_EXISTS", "it was replayed already", task_id=source.replayed_as)
         with_steps = document.pop("steps", True)
         left_out = ("available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token")
-        again = {name: value for name, value in source.document.items() if name not in left_out}
-        again |= without_none({"fairness_key": source.fairness_key})
-        receipt = self.accept("task.replay", key, {**again, "priority": source.priority, **document})
+        resubmission = {name: value for name, value in source.document.items() if name not in left_out}
+        resubmission |= without_none({"fairness_key": source.fairness_key})
+        receipt = self.accept("task.replay", key, {**resubmission, "priority": source.priority, **document})
         if not receipt["deduplicated"]:
             task = self.tasks[receipt["task_id"]]
             task.replayed_from = source.task_id

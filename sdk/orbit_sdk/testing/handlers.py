@@ -37,7 +37,7 @@ class HandlerRun:
 
 
 class _Recorder(ChildPublisher):
-    """Accepts every child and remembers it."""
+    """Records child tasks instead of submitting them."""
 
     def __init__(self) -> None:
         super().__init__(Credentials("http://in-memory.invalid", "in-memory"))
@@ -52,7 +52,7 @@ class _Recorder(ChildPublisher):
         return [self.publish(item.key, item.task).task_id for item in items]
 
     def outcomes(self, task_ids: Sequence[str]) -> None:
-        """None has ended: they are never run."""
+        """There are no outcomes, because recorded children never run."""
 
 
 def run_handler(

@@ -70,10 +70,10 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
 
     @admin.action(description=_("Resend selected refused entries"), permissions=["change"])
     def send_again(self, request: HttpRequest, entries: QuerySet[OutboxEntry]) -> None:
-        again = sum(outbox.retry(entry) for entry in entries)
-        if again:
-            text = ngettext("%(count)s entry will be resent.", "%(count)s entries will be resent.", again)
-            self.message_user(request, text % {"count": again}, messages.SUCCESS)
+        resent_count = sum(outbox.retry(entry) for entry in entries)
+        if resent_count:
+            text = ngettext("%(count)s entry will be resent.", "%(count)s entries will be resent.", resent_count)
+            self.message_user(request, text % {"count": resent_count}, messages.SUCCESS)
         else:
             self.message_user(request, gettext("Only refused entries can be resent."), messages.WARNING)
 

@@ -62,7 +62,7 @@ class Bursts:
         return Choice([entry for entry in chosen if entry is not None], waiting)
 
     def followers(self, choice: Choice) -> list[DueEntry]:
-        """After a choice was sent, the entries that waited for it. They wait on if their burst is still undecided."""
+        """After a choice was sent, the entries that waited for it. They are held while a tried entry is pending."""
         next_entries = []
         for burst in choice.waiting:
             entries = self._collapse(burst)
@@ -129,7 +129,7 @@ class Bursts:
             "error_code": CANCELED,
             "error_message": SUPERSEDED_MESSAGE,
             "superseded_by": by.key_digest[:32],
-            "burst": None,  # Later reads of the burst need not pass over it.
+            "burst": None,  # Later reads of the burst need not scan it.
             "updated_at": self._table.moment(timezone.now()),
         }
         self._table.update_pending({entry.id: changes for entry in entries}, only_untried=True)

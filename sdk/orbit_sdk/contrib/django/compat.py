@@ -32,10 +32,10 @@ _backport_exceptions: Any = import_module(f"{BACKPORT}.exceptions") if _has_both
 
 def _exception(name: str, own: Any) -> Any:
     """Return a class that `except` clauses written for either library catch. `name` is the backport's name for it."""
-    of_backport = getattr(_backport_exceptions, name, None)
-    if of_backport is None or issubclass(own, of_backport):
+    backport_class = getattr(_backport_exceptions, name, None)
+    if backport_class is None or issubclass(own, backport_class):
         return own
-    return type(name, (own, of_backport), {"__module__": __name__, "__doc__": own.__doc__})
+    return type(name, (own, backport_class), {"__module__": __name__, "__doc__": own.__doc__})
 
 
 _InvalidTask: Any = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError

@@ -26,7 +26,7 @@ class DeferredFields:
         # Python calls this for an empty slot, but also for a missing attribute, which must raise as usual.
         load = None if name == "_load_deferred" else getattr(self, "_load_deferred", {}).get(name)
         if load is not None:
-            if load.is_reading_here:  # A log handler or a query wrapper asks during the read itself.
+            if load.is_reading_here:  # A log handler or a query wrapper accesses it during the read itself.
                 return load.defaults[name]
             object.__setattr__(self, name, load()[name])
         return object.__getattribute__(self, name)
@@ -75,5 +75,5 @@ def _may_query_here() -> bool:
     if any(one.errors_occurred and one.vendor != "sqlite" for one in in_use):
         return False  # The task may have lost that connection.
     in_transaction = [one for one in in_use if one.in_atomic_block]
-    # On SQLite, another connection would wait for the lock of a transaction that has written, which waits for it.
+    # On SQLite, a second connection could deadlock: it would wait for the write lock of the task's transaction.
     return all(one.vendor == "sqlite" and not one.needs_rollback for one in in_transaction)

@@ -64,7 +64,7 @@ class DevelopmentNode:
             gitignore.write_text("*\n")
         try:
             with (self.folder / "start.lock").open("w") as starting:
-                _lock(starting, wait=True)  # Whoever gets it next finds a node that is ready, or none.
+                _lock(starting, wait=True)  # The next process to get the lock finds a ready node, or none.
                 self.is_shared = not _lock(self._stack.enter_context((self.folder / "run.lock").open("w")), wait=False)
                 if self.is_shared:
                     self.url = f"http://127.0.0.1:{_last_port()}"

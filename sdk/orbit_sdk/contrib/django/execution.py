@@ -114,12 +114,12 @@ def run_attempt(
     except BaseException as error:
         if is_suspension(error) or is_simulated_crash(error):
             raise
-        ending = _ending(error, ctx)
-        _record_exception(result, ctx, error, ending)
+        reported = _exception_to_report(error, ctx)
+        _record_exception(result, ctx, error, reported)
         _notify("task_finished", backend, result)  # Django's logging receiver reads the current exception.
-        if ending is error:
+        if reported is error:
             raise
-        raise ending from error
+        raise reported from error
     _record_success(result, ctx, value)
     _notify("task_finished", backend, result)
     return value
@@ -180,7 +180,7 @@ def _notify(name: str, backend: Any, result: Any) -> None:
         _log.exception("A receiver of %s failed for task %s.", name, result.id)
 
 
-def _ending(error: BaseException, ctx: Context) -> BaseException:
+def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
     """Return the exception that the worker reports. A project's own becomes a Fail that names its class."""
     error = ctx._failure_of(error)
     if isinstance(error, HandlerExit) or is_unknown(error):
@@ -199,17 +199,17 @@ def _record_success(result: Any, ctx: Context, value: Any) -> None:
     result._set(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=_copy_json(value))
 
 
-def _record_exception(result: Any, ctx: Context, error: BaseException, ending: BaseException) -> None:
-    """Give the result the state and the error class that Orbit will store for `ending`."""
+def _record_exception(result: Any, ctx: Context, error: BaseException, reported: BaseException) -> None:
+    """Give the result the state and the error class that Orbit will store for `reported`."""
     if ctx.cancel_reason == _LEASE_LOST:
         return
-    if is_unknown(ending):
+    if is_unknown(reported):
         result.metadata.update(orbit_state=str(TaskState.UNKNOWN))
         return
-    report = report_of_exception(ending, asked_to_stop=ctx.cancelled, with_traceback=False)
+    report = report_of_exception(reported, asked_to_stop=ctx.cancelled, with_traceback=False)
     will_retry = _will_retry(result, ctx, report)
     state = TaskState.SCHEDULED if will_retry else TaskState.FAILED
-    kind: type[BaseException] = OrbitTaskFailed if ending is error else type(error)
+    kind: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
     if report.outcome == "CANCELED" and ctx.cancel_reason in _STOPPED:
         state, kind = _STOPPED[ctx.cancel_reason]
     result.errors.append(compat.TaskError(exception_class_path=class_path(kind), traceback=cut_traceback(error)))

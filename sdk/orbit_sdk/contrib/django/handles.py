@@ -9,7 +9,7 @@ from asgiref.sync import sync_to_async
 
 from orbit_sdk.app import App
 from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
-from orbit_sdk.app.sending import EarlierForm, Submission
+from orbit_sdk.app.sending import LegacyForm, Submission
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.controls import OutboxControl
@@ -38,8 +38,8 @@ class SupersededInOutbox(TaskSuperseded):
 class OutboxHandle(TaskHandle[Any]):
     """A task that is sent after the transaction commits. `task_id` and `task` need it to have been sent."""
 
-    def __init__(self, app: App, reference: str, *, was_known: bool = False) -> None:
-        self._was_known = was_known
+    def __init__(self, app: App, reference: str, *, deduplicated: bool = False) -> None:
+        self._deduplicated = deduplicated
         self._app = app
         self.reference = reference
 
@@ -48,12 +48,10 @@ class OutboxHandle(TaskHandle[Any]):
         """Write the task to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
         entry_key = outbox.new_key() if key is None else check_key(key)
         _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
-        return cls(app, outbox.reference_of(entry_key), was_known=not created)
+        return cls(app, outbox.reference_of(entry_key), deduplicated=not created)
 
     @classmethod
-    def write_many(
-        cls, app: App, submissions: Sequence[Submission], earlier_form: EarlierForm
-    ) -> list[TaskHandle[Any]]:
+    def write_many(cls, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm) -> list[TaskHandle[Any]]:
         """Like `write` for each submission, but all or none."""
         entries = []
         for index, (key, task) in enumerate(submissions):
@@ -64,9 +62,9 @@ class OutboxHandle(TaskHandle[Any]):
                 raise
             priority = outbox.sending_priority(task)
             entries.append(NewEntry(key or outbox.new_key(), key is None, request, priority, keys_of(task)))
-        written = add_many(entries, lambda index: [earlier_form(submissions[index][1])])
+        written = add_many(entries, lambda index: [legacy_form(submissions[index][1])])
         pairs = zip(entries, written.earlier, strict=True)
-        return [cls(app, outbox.reference_of(entry.key), was_known=earlier is not None) for entry, earlier in pairs]
+        return [cls(app, outbox.reference_of(entry.key), deduplicated=earlier is not None) for entry, earlier in pairs]
 
     @classmethod
     def find(cls, app: App, result_id: str) -> Found:
@@ -101,7 +99,7 @@ class OutboxHandle(TaskHandle[Any]):
     @property
     def deduplicated(self) -> bool:
         """Whether the outbox had the key already."""
-        return self._was_known
+        return self._deduplicated
 
     @property
     def state(self) -> TaskState:

@@ -10,7 +10,7 @@ from django.db import models
 # Without a settings module mypy cannot infer the types of fields.
 Text: TypeAlias = "models.Field[str, str]"
 OptionalText: TypeAlias = "models.Field[str | None, str | None]"
-Moment: TypeAlias = "models.Field[datetime, datetime]"
+Timestamp: TypeAlias = "models.Field[datetime, datetime]"
 
 # Error codes of a REFUSED entry that was canceled before it was sent. Relays of every release skip REFUSED entries.
 CANCELING = "CANCELING"  # a relay may have sent it already; the cancel command finds out
@@ -39,12 +39,12 @@ class OutboxEntry(models.Model):
     attempts: models.PositiveIntegerField[int, int] = models.PositiveIntegerField(
         default=0, help_text="requests that had this entry and did not end it"
     )
-    next_attempt_at: Moment = models.DateTimeField(help_text="not sent before")
+    next_attempt_at: Timestamp = models.DateTimeField(help_text="not sent before")
     task_id: Text = models.CharField(max_length=32, blank=True, default="", help_text="of the accepted task")
     error_code: Text = models.CharField(max_length=64, blank=True, default="", help_text="the last refusal")
     error_message: Text = models.TextField(blank=True, default="", help_text="the last refusal, for people")
-    created_at: Moment = models.DateTimeField(help_text="when the business wrote it")
-    updated_at: Moment = models.DateTimeField(help_text="the last change of state or attempt")
+    created_at: Timestamp = models.DateTimeField(help_text="when the business wrote it")
+    updated_at: Timestamp = models.DateTimeField(help_text="the last change of state or attempt")
     priority: models.SmallIntegerField[int, int] = models.SmallIntegerField(
         default=0, db_default=0, help_text="higher priorities are sent first"
     )
@@ -115,10 +115,10 @@ class OutboxCommand(models.Model):
     attempts: models.PositiveIntegerField[int, int] = models.PositiveIntegerField(
         default=0, help_text="failed attempts to deliver it"
     )
-    next_attempt_at: Moment = models.DateTimeField(help_text="not sent before")
+    next_attempt_at: Timestamp = models.DateTimeField(help_text="not sent before")
     error_code: Text = models.CharField(max_length=64, blank=True, default="", help_text="the last refusal")
     error_message: Text = models.TextField(blank=True, default="", help_text="the last refusal, for people")
-    created_at: Moment = models.DateTimeField(help_text="when it was requested")
+    created_at: Timestamp = models.DateTimeField(help_text="when it was requested")
 
     objects: models.Manager[OutboxCommand] = models.Manager()
 

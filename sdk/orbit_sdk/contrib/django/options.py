@@ -9,7 +9,7 @@ from typing import Any
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.options import NAMES, TaskOptions
 
-# Two tasks with one key or one alias would be taken for each other.
+# Two tasks with the same key or alias could not be told apart.
 _ONLY_FOR_ONE_TASK = ("key", "aliases")
 _NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled")
 
@@ -79,7 +79,7 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: Any) -> Ta
 
 
 def _matching_patterns(settings: Mapping[str, Any], path: str) -> list[str]:
-    """The patterns that match, strongest first: the exact name, then the longest. Of equal ones, the first wins."""
+    """The patterns that match, by precedence: the exact name, then the longest. Of equal ones, the first wins."""
     matching = [pattern for pattern in _patterns(settings) if fnmatchcase(path, pattern)]
     return sorted(matching, key=lambda pattern: (pattern != path, -len(pattern)))
 

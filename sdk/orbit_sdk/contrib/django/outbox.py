@@ -36,7 +36,7 @@ from orbit_sdk.models.tasks import SubmitTask
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 # An entry stores only the code of a refusal. The other codes have the status 409.
 _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
-_ROOM = {"QUEUE_FULL": "room in its queue", "APPLICATION_FULL": "room in its application's quota"}
+_WAITS_FOR_BY_CODE = {"QUEUE_FULL": "room in its queue", "APPLICATION_FULL": "room in its application's quota"}
 
 
 class OutboxConflict(OrbitError):
@@ -234,8 +234,8 @@ def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) 
     if code == CANCELING:  # The relay sends the cancel command instead of the entry, so the command has the error.
         pending = OutboxCommand.objects.using(database()).filter(reference=reference, state=OutboxState.PENDING)
         code = pending.order_by("id").values_list("error_code", flat=True).first()
-    if code in _ROOM:
-        return WaitTimeout(reference, "in the outbox", seconds, held_back_by=code, waits_for=_ROOM[code])
+    if code in _WAITS_FOR_BY_CODE:
+        return WaitTimeout(reference, "in the outbox", seconds, held_back_by=code, waits_for=_WAITS_FOR_BY_CODE[code])
     return WaitTimeout(reference, "in the outbox", seconds, held_back_by="manage.py orbit")
 
 

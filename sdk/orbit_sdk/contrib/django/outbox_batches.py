@@ -167,14 +167,14 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
 
 def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
     part: list[NewEntry] = []
-    room = STATEMENT_BYTES
+    bytes_left = STATEMENT_BYTES
     for entry in entries:
         size = _size(entry.request) + _ROW_BYTES
-        if part and (len(part) == ROWS_PER_STATEMENT or size > room):
+        if part and (len(part) == ROWS_PER_STATEMENT or size > bytes_left):
             yield part
-            part, room = [], STATEMENT_BYTES
+            part, bytes_left = [], STATEMENT_BYTES
         part.append(entry)
-        room -= size
+        bytes_left -= size
     if part:
         yield part
 

@@ -52,7 +52,7 @@ class BurstEntry(NamedTuple):
 
 
 class Work(NamedTuple):
-    """What is due. `has_commands` includes those that wait for their entry, and `can_deliver` does not.
+    """What is due. `has_commands` includes commands that wait for their entry, and `can_deliver` does not.
 
     `has_keys` is true if any pending entry has a fairness key.
     """
@@ -72,7 +72,7 @@ class OutboxTable:
 
     def find_work(self) -> Work:
         """Takes one statement, which is all that polling an idle outbox costs."""
-        entries = f"FROM {self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}{self._must_seek()}"
+        entries = f"FROM {self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}{self._seek_hint()}"
         sources = (entries, _COMMANDS, f"{_COMMANDS} AND {_ENTRY_IS_DECIDED}")
         tests = ", ".join(f"EXISTS(SELECT 1 {source} LIMIT 1)" for source in sources)
         first_key = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash LIMIT 1"
@@ -213,9 +213,9 @@ class OutboxTable:
 
     def _keys_after(self) -> str:
         table = self._by_index("orbit_outbox_by_key")
-        return f"FROM {table} WHERE state = 'PENDING' AND destination = %s AND fairness_hash > %s{self._must_seek()}"
+        return f"FROM {table} WHERE state = 'PENDING' AND destination = %s AND fairness_hash > %s{self._seek_hint()}"
 
-    def _must_seek(self) -> str:
+    def _seek_hint(self) -> str:
         """A further condition, which is always true and names a column that is in no index.
 
         If an index has all the columns of a query, MariaDB can read its pending entries instead of seeking a range.

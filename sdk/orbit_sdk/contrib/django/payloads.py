@@ -6,7 +6,7 @@ There are two shapes, and tasks of both may be queued at any time:
     {"args": […], "kwargs": {…}, "priority": …}             submitted directly; the result has Orbit's task id
 
 Neither can gain a member. Deployed workers refuse members that they do not know, and a repeated key is the same task
-only while its payload is equal. What else a worker needs, it reads from the outbox entry or from Orbit.
+only while its payload is equal. A worker reads any other data from the outbox entry or from Orbit.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Repeats a background check of a project's worker, and logs a lasting failure once."""
+"""Repeats a background check of a project's worker, and logs a persistent failure once."""
 
 import logging
 import threading

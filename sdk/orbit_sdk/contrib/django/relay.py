@@ -242,7 +242,7 @@ class Relay:
         ids = self._table.expired(before, limit)
         if ids:
             self._commands.prune_refused(before)
-            # These go first, because they are looked for only while a sent entry has expired.
+            # Superseded entries are deleted first, because this query runs only while there are expired sent entries.
             ids = [*self._table.expired(before, limit, superseded=True), *ids][:limit]
         return self._table.delete(ids)
 
@@ -250,12 +250,12 @@ class Relay:
 def _first_that_fit(entries: Sequence[DueEntry]) -> list[DueEntry]:
     """The entries for one request: at least one, if there are any."""
     chosen: list[DueEntry] = []
-    room = BATCH_BODY_BYTES_MAX - _ENTRY_BYTES
+    bytes_left = BATCH_BODY_BYTES_MAX - _ENTRY_BYTES
     for entry in entries:
         size = len(entry.request.encode()) + _ENTRY_BYTES
-        if chosen and size > room:
+        if chosen and size > bytes_left:
             break
-        room -= size
+        bytes_left -= size
         chosen.append(entry)
     return chosen
 

@@ -344,15 +344,15 @@ def _errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[Any]
 def _unreported_failure(attempt: Attempt, timeout_ms: int | None) -> str | None:
     """Why an attempt without an error failed, or None if it did not."""
     is_lost = attempt.state == "LOST"
-    silence = f"the worker {attempt.worker_name} did not report an outcome"
+    no_report = f"the worker {attempt.worker_name} did not report an outcome"
     duration = (attempt.finished_at or attempt.started_at) - attempt.started_at
     if timeout_ms is not None and duration >= timedelta(milliseconds=timeout_ms):
         exceeded = f"Attempt {attempt.attempt} exceeded its timeout of {timeout_ms / 1000:g} s"
         if is_lost:
-            return f"{exceeded}, and {silence}."
+            return f"{exceeded}, and {no_report}."
         if attempt.state == "CANCELED":
             return f"{exceeded} and was stopped."
-    return f"Attempt {attempt.attempt} was lost: {silence}." if is_lost else None
+    return f"Attempt {attempt.attempt} was lost: {no_report}." if is_lost else None
 
 
 def _ended_the_task(last: Attempt, row: Task) -> bool:

@@ -88,7 +88,7 @@ def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:
 
 
 def _in_checkout(folder: Path) -> ServerSource:
-    # `manage.py` proves nothing: a Django project that keeps a copy of `sdk/` has one too.
+    # `manage.py` does not identify a checkout: a Django project that keeps a copy of `sdk/` has one too.
     if not (folder / "orbit_project" / "command.py").is_file():
         raise NoServerSource(f"the SDK was installed from a directory in {folder}, which is not a checkout of Orbit")
     return ServerSource(folder.as_uri(), checkout=folder)

@@ -43,10 +43,10 @@ class OrbitTaskResult(Controls, _DeferrableResult):
 
     def refresh(self) -> None:
         """Reload the task's state."""
-        self._take_over(self.task.get_backend().get_result(self.id))
+        self._update_from(self.task.get_backend().get_result(self.id))
 
     async def arefresh(self) -> None:
-        self._take_over(await self.task.get_backend().aget_result(self.id))
+        self._update_from(await self.task.get_backend().aget_result(self.id))
 
     def wait(self, timeout: float | None = None) -> Any:
         """Wait up to `timeout` seconds for the task to finish, and return this result, refreshed.
@@ -62,7 +62,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):
             backend.wait_for(self.id, timeout)
         except ApiError:
             if backend.uses_outbox and (stored := backend.get_unrefreshed_result(self.id)).is_finished:
-                self._take_over(stored)  # Orbit refused the task, so the result is FAILED.
+                self._update_from(stored)  # Orbit refused the task, so the result is FAILED.
             raise
         self.refresh()
         return self
@@ -82,7 +82,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await sync_to_async(function)()  # in the thread that has the request's database connection
 
-    def _take_over(self, fresh: Any) -> None:
+    def _update_from(self, fresh: Any) -> None:
         self._set(**{member.name: getattr(fresh, member.name) for member in fields(fresh)})
 
     def _set(self, **members: Any) -> None:

@@ -66,7 +66,7 @@ def address_of(database: Mapping[str, Any], destination: str) -> bytes:
 
 
 class WakeUps:
-    """The relay's end. Close it after use."""
+    """The socket on which a relay receives wake-ups. Close it after use."""
 
     def __init__(self, using: str, destination: str) -> None:
         self._address = address_of(connections[using].settings_dict, destination)
@@ -101,7 +101,7 @@ class WakeUps:
             self._socket.close()
 
     def _listen(self) -> None:
-        """Take the name, unless another relay has it or a sandbox forbids Unix sockets."""
+        """Bind the socket name, unless another relay has it or a sandbox forbids Unix sockets."""
         if not IS_SUPPORTED:
             return
         listener = None

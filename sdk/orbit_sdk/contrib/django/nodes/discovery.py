@@ -38,16 +38,16 @@ def node_urls(node: NodeOptions) -> list[str]:
         return [url]
     machine = socket.gethostname()
     live = list(_addresses().filter(namespace=node.name, seen_at__gt=Now() - EXPIRY).order_by("-seen_at"))
-    here = [row.url for row in live if row.machine == machine]
-    elsewhere = [row.url for row in live if row.machine != machine and not is_loopback(_host(row.url))]
-    if live and not here and not elsewhere:
+    local = [row.url for row in live if row.machine == machine]
+    remote = [row.url for row in live if row.machine != machine and not is_loopback(_host(row.url))]
+    if live and not local and not remote:
         raise ConnectionLost(
             "Orbit's nodes run on other machines and listen only on loopback addresses. "
             'Set NODE["BIND"] to reach them over a private network, or NODE["URL"] to reach them through a proxy'
         )
     if not live:
         raise ConnectionLost("no Orbit node is running; start `manage.py orbit`")
-    return list(dict.fromkeys(here + elsewhere))
+    return list(dict.fromkeys(local + remote))
 
 
 def known_url(node: NodeOptions) -> str:
@@ -116,7 +116,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
     identity = {"namespace": node.name, "machine": socket.gethostname(), "url": url}
     stopping, was_written = threading.Event(), threading.Event()
 
-    def keep_listed() -> None:
+    def heartbeat() -> None:
         while True:
             is_last = stopping.is_set()
             _write(identity, is_listed=is_ready() and not is_last)
@@ -126,7 +126,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
                 return
             stopping.wait(HEARTBEAT_SECONDS)
 
-    thread = threading.Thread(target=keep_listed, name="orbit-node-address", daemon=True)
+    thread = threading.Thread(target=heartbeat, name="orbit-node-address", daemon=True)
     thread.start()
     try:
         was_written.wait(HEARTBEAT_SECONDS)

@@ -151,5 +151,5 @@ def listen(host: str, ports: Iterable[int]) -> socket.socket:
 
 def inherited_environment() -> dict[str, str]:
     """This process's environment, without the variables that would mix the project with the server."""
-    of_project = ("DJANGO_SETTINGS_MODULE", "PROMETHEUS_MULTIPROC_DIR")
-    return {name: value for name, value in os.environ.items() if name not in of_project}
+    project_variables = ("DJANGO_SETTINGS_MODULE", "PROMETHEUS_MULTIPROC_DIR")
+    return {name: value for name, value in os.environ.items() if name not in project_variables}

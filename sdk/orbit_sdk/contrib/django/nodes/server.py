@@ -20,7 +20,7 @@ from orbit_sdk.errors import ConfigError
 SERVER = (sys.executable, "-P", "-m", "orbit_project.command")
 _VALIDATOR = (sys.executable, "-P", "-m", "orbit_project.config")
 _LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "[::1]")
-_EVERY_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (each with its loopback address)
+_WILDCARD_ADDRESSES = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (each with its loopback address)
 
 
 class ServerNotInstalled(ConfigError):
@@ -30,7 +30,7 @@ class ServerNotInstalled(ConfigError):
 def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
     """The environment for the server's commands. Raises ServerNotInstalled."""
     hosts = [node.host, published_host(node), urlsplit(node.url).hostname]
-    own_hosts = [_bracketed(host) for host in hosts if host and host not in _EVERY_ADDRESS]
+    own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
     return {
         "ORBIT_LOG_LEVEL": "WARNING",  # INFO logs every request, which would bury the worker's log.
         **inherited_environment(),
@@ -53,12 +53,12 @@ def invalid_settings(node: NodeOptions) -> list[str]:
 
 def local_url(node: NodeOptions, port: int) -> str:
     """The URL of a node for processes on its own machine."""
-    return http_url(_EVERY_ADDRESS.get(node.host, node.host), port)
+    return http_url(_WILDCARD_ADDRESSES.get(node.host, node.host), port)
 
 
 def published_host(node: NodeOptions) -> str:
     """The host that other processes connect to. For a node on every interface, it is the machine's own address."""
-    if node.host not in _EVERY_ADDRESS:
+    if node.host not in _WILDCARD_ADDRESSES:
         return node.host
     name, family = socket.gethostname(), socket.AF_INET6 if ":" in node.host else socket.AF_INET
     try:

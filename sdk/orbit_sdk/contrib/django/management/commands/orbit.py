@@ -63,9 +63,9 @@ class Command(BaseCommand):
             supervised = SupervisedProcess.attach(processes)
             needs_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
             if supervised is not None:
-                self._work_for(supervised, options)
+                self._run_supervised(supervised, options)
             elif self.starts_node and settings.DEBUG and needs_node:
-                self._develop(options["backend"])
+                self._run_development(options["backend"])
             else:
                 # After call_command(), the calling program decides what happens to its process.
                 is_program = self._called_from_command_line  # type: ignore[attr-defined]
@@ -76,7 +76,7 @@ class Command(BaseCommand):
                 ):
                     self._serve(processes, options)
 
-    def _develop(self, alias: str) -> None:
+    def _run_development(self, alias: str) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
@@ -123,7 +123,7 @@ class Command(BaseCommand):
         except (OrbitError, OSError) as error:
             self._warn(f"new queues cannot be listed in {connection.development_credentials()}: {error}")
 
-    def _work_for(self, supervised: SupervisedProcess, options: dict[str, Any]) -> None:
+    def _run_supervised(self, supervised: SupervisedProcess, options: dict[str, Any]) -> None:
         service = ProjectService(options["backend"], self._warn)
         with service.client:
             worker = _create_worker(service, options)

@@ -1,10 +1,10 @@
-"""Keeps `orbit_key_backlog`, the index of keys that claims read, in step with the tasks. Enforces the keys' limits.
+"""Keeps `orbit_key_backlog`, the index of keys that claims read, in sync with the tasks. Enforces the keys' limits.
 
 A transaction that changes a key first writes its tasks. It then locks the queue's row, checks which of the key's rows
 still have a task, and counts the key's slots if it has limits. Under that lock, each transaction sees the tasks of all
 earlier ones. Limits are therefore exact, and a row is never deleted while its key has a claimable task.
 
-A row that a node of an older release has left wrong is corrected by the next submit for its key, or by maintenance.
+A row left stale by a node of an older release is corrected by the next submit for its key, or by maintenance.
 """
 
 from collections import defaultdict
@@ -30,7 +30,7 @@ class KeyLimit(RunningLimit):
     """Another transaction has paused a key, or used its last permit or start, since this one read its gate."""
 
 
-class _Standing(NamedTuple):
+class _KeyState(NamedTuple):
     """The columns that are the same in all rows of a key."""
 
     share: int
@@ -42,7 +42,7 @@ class _Standing(NamedTuple):
 class _Row(NamedTuple):
     backlog_ref: int
     group: Group
-    standing: _Standing
+    state: _KeyState
     has_tasks: bool
 
 
@@ -136,7 +136,7 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
         if counted := _always_counted(queue):
             gates = key_gates.with_counts(gates, next(remaining))
         idle = {key: gates[key] for key in gates.keys() - counted}
-        shares = {key: of_key[0].standing.share for key, of_key in rows.items()}
+        shares = {key: of_key[0].state.share for key, of_key in rows.items()}
         gates |= gates_with_slots(tx, queue_id, idle, shares, queue.keys)
         snapshot = _Snapshot(_Queue(bool(has_keys), clock, keyless_turn), gates, rows)
         statements += _statements(tx, queue_id, queue, snapshot)
@@ -190,10 +190,8 @@ def _rows_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
 
 def _rows_by_key(rows: Sequence[Sequence[Any]]) -> dict[str, list[_Row]]:
     by_key: dict[str, list[_Row]] = defaultdict(list)
-    for key, backlog_ref, lane, handler_ref, tier, *standing, has_tasks in rows:
-        by_key[key].append(
-            _Row(backlog_ref, Group(lane, handler_ref, tier), _Standing._make(standing), bool(has_tasks))
-        )
+    for key, backlog_ref, lane, handler_ref, tier, *state, has_tasks in rows:
+        by_key[key].append(_Row(backlog_ref, Group(lane, handler_ref, tier), _KeyState._make(state), bool(has_tasks)))
     return by_key
 
 
@@ -203,24 +201,24 @@ def _rows_by_key(rows: Sequence[Sequence[Any]]) -> dict[str, list[_Row]]:
 def _statements(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapshot) -> list[Query]:
     now_us = tx.now_us
     gates = {key: _admit(gate, changes.keys[key], now_us) for key, gate in snapshot.gates.items()}
-    queue, turns = _take_turns(changes, snapshot, now_us)
+    queue, turns = _advance_round_robin(changes, snapshot, now_us)
 
     inserts: list[Sequence[Any]] = []
-    updates: dict[int, _Standing] = {}  # by row
+    updates: dict[int, _KeyState] = {}  # by row
     deletes: list[int] = []
     for key, gate in gates.items():
-        standing = _Standing(key_choice.share_of(gate.running, gate.weight), *turns[key], opens_at(gate, now_us))
+        state = _KeyState(key_choice.share_of(gate.running, gate.weight), *turns[key], opens_at(gate, now_us))
         rows = snapshot.rows[key]
         if groups := changes.keys[key].groups:
             missing = groups - {row.group for row in rows}
-            inserts += [(queue_id, key, *group, *standing) for group in sorted(missing)]
+            inserts += [(queue_id, key, *group, *state) for group in sorted(missing)]
         for row in rows:
             if not row.has_tasks:
                 deletes.append(row.backlog_ref)
-            elif row.standing != standing:
-                updates[row.backlog_ref] = standing
+            elif row.state != state:
+                updates[row.backlog_ref] = state
     if not queue.has_fairness_keys and (inserts or changes.has_new_tasks):
-        # The tasks without a key join the round together with the first key.
+        # The tasks without a key join the round robin together with the first key.
         queue = queue._replace(has_fairness_keys=True, keyless_turn=key_choice.next_turn(queue.key_clock, weight=1))
 
     spent = {key: gate.budget for key, gate in gates.items() if gate.budget is not None and changes.keys[key].starts}
@@ -243,7 +241,9 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
     return gate
 
 
-def _take_turns(changes: QueueChanges, snapshot: _Snapshot, now_us: int) -> tuple[_Queue, dict[str, tuple[int, int]]]:
+def _advance_round_robin(
+    changes: QueueChanges, snapshot: _Snapshot, now_us: int
+) -> tuple[_Queue, dict[str, tuple[int, int]]]:
     """Returns the queue after this transaction's claims, and the (turn, turn_at) of each changed key."""
     clock, keyless_turn = snapshot.queue.key_clock, snapshot.queue.keyless_turn
     turns: dict[str, tuple[int, int]] = {}
@@ -252,7 +252,7 @@ def _take_turns(changes: QueueChanges, snapshot: _Snapshot, now_us: int) -> tupl
         turns[key] = key_choice.next_turn(clock, gate.weight), now_us + number
         if rows := snapshot.rows[key]:
             # The new turn is the earlier one only if the key's weight was raised.
-            turns[key] = min((rows[0].standing.turn, rows[0].standing.turn_at), turns[key])
+            turns[key] = min((rows[0].state.turn, rows[0].state.turn_at), turns[key])
     for number, served in enumerate(changes.turns):
         if served is None:
             clock, keyless_turn = key_choice.take_turn(clock, keyless_turn, weight=1)
@@ -271,16 +271,16 @@ def opens_at(gate: KeyGate, now_us: int) -> int:
 
 
 def _row_statements(
-    tx: Tx, inserts: Sequence[Sequence[Any]], updates: dict[int, _Standing], deletes: Sequence[int]
+    tx: Tx, inserts: Sequence[Sequence[Any]], updates: dict[int, _KeyState], deletes: Sequence[int]
 ) -> list[Query]:
     statements: list[Query] = []
     if deletes:
         sql = f"DELETE FROM orbit_key_backlog WHERE backlog_ref IN ({dialect.placeholders(deletes)})"
         statements.append((sql, deletes))
     if updates:
-        refs, columns = list(updates), [standing._asdict() for standing in updates.values()]
+        refs, columns = list(updates), [state._asdict() for state in updates.values()]
         statements.append(dialect.update_by_id(tx.connection, "orbit_key_backlog", "backlog_ref", refs, columns))
     if inserts:
-        names = ("queue_id", "fairness_key", *Group._fields, *_Standing._fields)
+        names = ("queue_id", "fairness_key", *Group._fields, *_KeyState._fields)
         statements.append(insert_statement("orbit_key_backlog", names, inserts))
     return statements

@@ -65,7 +65,7 @@ class KeyChanges:
         """Returns the key's changes to add to. The key's rows are recomputed, even if nothing is added."""
         return self.queues[queue_id].keys[key]
 
-    def so_far(self, queue_id: str) -> dict[str, KeyChange]:
+    def for_queue(self, queue_id: str) -> dict[str, KeyChange]:
         """Returns the changed keys of a queue, for reading."""
         return dict(self.queues[queue_id].keys) if queue_id in self.queues else {}
 

@@ -83,7 +83,7 @@ def _lock_and_reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
 def _reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
     """Reopens the held keys among the next keys. Returns the last key that it read, if more may follow.
 
-    It goes by key, because claims close some of the reopened keys again between two batches.
+    It paginates by key, because claims close some of the reopened keys again between two batches.
     """
     table = f"orbit_key_backlog{backlogs.by_key_index(tx)}"
     rows = tx.rows(

@@ -1,4 +1,4 @@
-"""Stores what is left of the keys' start rates."""
+"""Stores the token buckets that enforce the keys' start rates."""
 
 from collections.abc import Mapping
 
@@ -30,7 +30,7 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
 
 
 def tokens_of(budget: StartBudget, now_us: int) -> int:
-    """Returns the starts that are left, in the unit of the `tokens` column. It rounds down, so the rate is kept."""
+    """Returns the remaining starts in the unit of the `tokens` column, rounded down so as not to exceed the rate."""
     return budget.level_now(now_us) * TOKENS_PER_START // budget.per_us
 
 

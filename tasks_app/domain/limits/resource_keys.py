@@ -66,16 +66,16 @@ def settle(tx: Tx, changes: Changes) -> list[Opened]:
         held, limit = _lock_key(tx, resource_ref)
         if change > 0 and held + change > limit:
             raise NoPermit(resource_ref)
-        held = max(0, held + change)  # a counter that is too low must not stop the end of a task
+        held = max(0, held + change)  # a counter that is too low must not prevent a task from finishing
         if change:
             tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [held, resource_ref])
         free, groups = max(0, limit - held), changes.groups[resource_ref]
         if change < 0:
             groups = {*_waiting_groups(tx, resource_ref), *groups}  # a released permit affects all waiting tasks
         elif change > 0:
-            _close_beyond(tx, resource_ref, free)
+            _hold_excess_waiters(tx, resource_ref, free)
         if free or change < 0:
-            moved = _open_best(tx, resource_ref, groups, free)
+            moved = _open_first_waiters(tx, resource_ref, groups, free)
             opened += moved.tasks
             if not moved.is_complete:
                 sql = "UPDATE orbit_resource_key SET recheck_at = %s WHERE resource_ref = %s AND recheck_at IS NULL"
@@ -87,9 +87,9 @@ def recheck(tx: Tx, resource_ref: int) -> list[Opened]:
     """Reassigns the lanes of all waiters of a key: after some were skipped, or the namespace's limit was changed."""
     held, limit = _lock_key(tx, resource_ref)
     free = max(0, limit - held)
-    _close_beyond(tx, resource_ref, free)
+    _hold_excess_waiters(tx, resource_ref, free)
     key = ResourceKey.objects.filter(pk=resource_ref)
-    moved = _open_best(tx, resource_ref, set(_waiting_groups(tx, resource_ref)), free)
+    moved = _open_first_waiters(tx, resource_ref, set(_waiting_groups(tx, resource_ref)), free)
     if moved.is_complete:
         key.update(recheck_at=None)
     hint = Hint(HintKind.PERMIT_FREED, namespace_id=key.get().namespace_id)
@@ -178,7 +178,7 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
         yield queue_id, handler_ref
 
 
-def _open_best(tx: Tx, resource_ref: int, groups: Iterable[Group], free: int) -> _Moved:
+def _open_first_waiters(tx: Tx, resource_ref: int, groups: Iterable[Group], free: int) -> _Moved:
     """Makes the first `free` waiters of each group KEYED and the others HELD. Returns those that it made KEYED."""
     opened: list[Opened] = []
     is_complete = True
@@ -219,7 +219,7 @@ def _not_held_back(tx: Tx, queue_id: str, waiters: Sequence[_Waiter]) -> list[_W
     return [waiter for waiter in waiters if waiter.fairness_key not in held]
 
 
-def _close_beyond(tx: Tx, resource_ref: int, free: int) -> None:
+def _hold_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
     """A permit was taken: in each group only the first `free` waiters may stay KEYED."""
     index = dialect.force_index(tx.connection, "task_waiting_for_resource")
     rows = tx.rows(

@@ -19,7 +19,7 @@ def release_one(ledger: Ledger, tasks: LockedTasks, item: Held) -> Result:
     if row is None or not row.is_held_by(item, expected_state):
         return tasks.refusal(item)
     if item.unsent and (row.retry_mode != RetryMode.SAFE or row.steps == Steps.OPEN):
-        return tasks.refusal(item)  # No claim started this, and repeating it on the worker's word is not safe.
+        return tasks.refusal(item)  # A claim never starts such a task, so it may have run and is unsafe to repeat.
     if item.unsent:
         _undo_start(ledger, row, item.attempt_id)
     else:

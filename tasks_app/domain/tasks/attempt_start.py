@@ -137,7 +137,7 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
     """Starts the attempts that may start. A STARTED result includes the steps that earlier attempts recorded."""
     tx = ledger.tx
     with_steps = _tasks_with_steps(batch.tasks, items)
-    too_large = steps.beyond_a_frame(tx, with_steps) if with_steps else set()
+    too_large = steps.exceeding_frame_limit(tx, with_steps) if with_steps else set()
     results = [_start_one(ledger, batch, item, steps_fit=item.held.task_id not in too_large) for item in items]
 
     fitting = with_steps.keys() - too_large

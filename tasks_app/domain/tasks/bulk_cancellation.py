@@ -61,7 +61,7 @@ def count_page(principal: Principal, wanted: TaskFilter, *, after: str | None) -
 
 
 def cancel_page(
-    principal: Principal, wanted: TaskFilter, order: CancelOrder, *, after: str | None, is_over: Callable[[], bool]
+    principal: Principal, wanted: TaskFilter, options: CancelOrder, *, after: str | None, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, str | None]:
     """Cancels the next tasks that match. Returns the results and the position to continue from, or None at the end.
 
@@ -70,8 +70,8 @@ def cancel_page(
     """
     wanted = _cancelable(wanted)
     task_ids, position = reads.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=after)
-    order = replace(order, stops_running=TaskState.RUNNING in wanted.states)
-    done = cancel_tasks(principal, task_ids, order, is_over=is_over)
+    options = replace(options, stops_running=TaskState.RUNNING in wanted.states)
+    done = cancel_tasks(principal, task_ids, options, is_over=is_over)
     handled = len(done.outcomes)
     return done, task_ids[handled - 1] if handled < len(task_ids) else position
 
@@ -81,18 +81,18 @@ def _cancelable(wanted: TaskFilter) -> TaskFilter:
 
 
 def cancel_tasks(
-    principal: Principal, task_ids: Sequence[str], order: CancelOrder, *, is_over: Callable[[], bool]
+    principal: Principal, task_ids: Sequence[str], options: CancelOrder, *, is_over: Callable[[], bool]
 ) -> Cancellations:
     """Cancels tasks in order, whatever their revisions. Stops early once `is_over()`, but handles at least one task."""
     done = Cancellations()
-    parents = _parents_among(task_ids, only_flows=not order.children)
+    parents = _parents_among(task_ids, only_flows=not options.children)
     for is_parent, group in groupby(task_ids, key=parents.__contains__):
         for batch in _batches(list(group), 1 if is_parent else TRANSACTION_TASKS_MAX):
             if is_parent:
-                _cancel_family(principal, batch[0], order, done)
+                _cancel_family(principal, batch[0], options, done)
             else:
-                done.outcomes |= _cancel(principal, order, selected=batch)
-                _cancel_late_children(principal, batch, order, done)
+                done.outcomes |= _cancel(principal, options, selected=batch)
+                _cancel_late_children(principal, batch, options, done)
             if is_over():
                 return done
     return done
@@ -106,60 +106,60 @@ def _parents_among(task_ids: Sequence[str], *, only_flows: bool) -> set[str]:
     return parents
 
 
-def _cancel_family(principal: Principal, task_id: str, order: CancelOrder, done: Cancellations) -> None:
+def _cancel_family(principal: Principal, task_id: str, options: CancelOrder, done: Cancellations) -> None:
     found = children.unfinished_descendants(principal, task_id)
     if not all(principal.in_scope(queue_id) for _, queue_id in found):
         done.outcomes[task_id] = Outcome.REFUSED
         return
-    if not order.stops_running and Task.objects.filter(pk=task_id, state=TaskState.RUNNING).exists():
+    if not options.stops_running and Task.objects.filter(pk=task_id, state=TaskState.RUNNING).exists():
         done.outcomes[task_id] = Outcome.SKIPPED
         return
-    order = replace(order, stops_running=True)  # from here on the task loses descendants, so it must not continue
+    options = replace(options, stops_running=True)  # from here on the task loses descendants, so it must not continue
     # The nearest descendants share the task's transaction. Until then they keep a waiting task from resuming.
     descendants = [child_id for child_id, _ in found]
     nearest, others = descendants[: children.CANCEL_BATCH], descendants[children.CANCEL_BATCH :]
     outcomes: dict[str, Outcome] = {}
     for batch in _batches(others, children.CANCEL_BATCH):
-        outcomes |= _cancel(principal, order, descendants=batch)
-    outcomes |= _cancel(principal, order, selected=[task_id], descendants=nearest)
+        outcomes |= _cancel(principal, options, descendants=batch)
+    outcomes |= _cancel(principal, options, selected=[task_id], descendants=nearest)
     done.outcomes[task_id] = outcomes.pop(task_id)
     done.descendants[task_id] += sum(outcome is not Outcome.SKIPPED for outcome in outcomes.values())
     if done.outcomes[task_id] is not Outcome.SKIPPED:
         done.descendants[task_id] += children.cancel_descendants(
-            principal, task_id, reason=order.reason, actor=order.actor, handled=descendants
+            principal, task_id, reason=options.reason, actor=options.actor, handled=descendants
         )
 
 
 def _cancel_late_children(
-    principal: Principal, task_ids: Sequence[str], order: CancelOrder, done: Cancellations
+    principal: Principal, task_ids: Sequence[str], options: CancelOrder, done: Cancellations
 ) -> None:
     """Covers a task that submitted its first child between the search for parents and its cancellation."""
-    for task_id in _parents_among(task_ids, only_flows=not order.children):
+    for task_id in _parents_among(task_ids, only_flows=not options.children):
         if done.outcomes[task_id] is not Outcome.SKIPPED:
             done.descendants[task_id] += children.cancel_descendants(
-                principal, task_id, reason=order.reason, actor=order.actor
+                principal, task_id, reason=options.reason, actor=options.actor
             )
 
 
 def _cancel(
-    principal: Principal, order: CancelOrder, *, selected: Sequence[str] = (), descendants: Sequence[str] = ()
+    principal: Principal, options: CancelOrder, *, selected: Sequence[str] = (), descendants: Sequence[str] = ()
 ) -> dict[str, Outcome]:
-    spared = () if order.stops_running else selected
+    skip_if_running = () if options.stops_running else selected
     task_ids = [*selected, *descendants]
-    return run_idempotent_transaction(partial(_cancel_in, principal, order, task_ids, spared))
+    return run_idempotent_transaction(partial(_cancel_in, principal, options, task_ids, skip_if_running))
 
 
 def _cancel_in(
-    principal: Principal, order: CancelOrder, task_ids: Sequence[str], spared_if_running: Collection[str], tx: Tx
+    principal: Principal, options: CancelOrder, task_ids: Sequence[str], skip_if_running: Collection[str], tx: Tx
 ) -> dict[str, Outcome]:
     outcomes = dict.fromkeys(task_ids, Outcome.SKIPPED)
     for task_id, row in lock(tx, task_ids).items():
         is_own = row.namespace_id == principal.namespace_id and principal.in_scope(row.queue_id)
         is_running = row.state is TaskState.RUNNING
-        if not is_own or (is_running and task_id in spared_if_running):
+        if not is_own or (is_running and task_id in skip_if_running):
             continue
         if row.state in CANCELABLE or row.state is TaskState.CANCELED:
-            cancel_locked(tx, row, revision=row.revision, reason=order.reason, actor=order.actor)
+            cancel_locked(tx, row, revision=row.revision, reason=options.reason, actor=options.actor)
             outcomes[task_id] = Outcome.REQUESTED if is_running else Outcome.CANCELED
     return outcomes
 

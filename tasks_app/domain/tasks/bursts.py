@@ -1,6 +1,6 @@
 """Tracks the bursts of debounced submits, so that only the last task of each runs.
 
-A submit locks the row of its burst and then the burst's newest task. The first lock makes submits take turns, and the
+A submit locks the row of its burst and then the burst's newest task. The first lock serializes the submits, and the
 second decides the race with a worker that starts the task. Nothing else updates a burst: it is over as soon as its
 newest task has started or ended. See docs/internals/decisions/debounce.md.
 """
@@ -106,7 +106,7 @@ def lock_bursts(tx: Tx, requests: Iterable[SubmitRequest]) -> list[BurstRow]:
 
 
 def _burst_id(request: SubmitRequest) -> str | None:
-    """The handler's version is left out, so that a burst continues through a deploy. The form must never change."""
+    """The handler's version is left out, so that a burst continues through a deploy. The format must never change."""
     if request.debounce is None:
         return None
     identity = json.dumps([request.queue_id, request.handler, request.debounce.key])

@@ -73,12 +73,12 @@ class Parents:
         return [parent_id for parent_id, _, has_ended in rows if has_ended]
 
 
-def _watched(which: str, params: Sequence[str]) -> Sequence[tuple[str, str, bool]]:
+def _watched(condition: str, params: Sequence[str]) -> Sequence[tuple[str, str, bool]]:
     """Returns (parent, watched child, whether it ended or was pruned). Locks would block a busy parent."""
     with reading() as tx:
         return tx.rows(
             "SELECT w.task_id, w.child_id, c.finished_at IS NOT NULL OR c.task_id IS NULL"
-            f" FROM (SELECT task_id, child_id FROM orbit_wait WHERE {which}) w"
+            f" FROM (SELECT task_id, child_id FROM orbit_wait WHERE {condition}) w"
             " LEFT JOIN orbit_task c ON c.task_id = w.child_id",
             params,
         )

@@ -53,7 +53,7 @@ def read_first_keys(
     extra_rows: int,
 ) -> FirstKeys:
     """Returns the keys that could get one of the claim's slots, except the `skipped` rows."""
-    tx, changes = ledger.tx, ledger.keys.so_far(queue_id)
+    tx, changes = ledger.tx, ledger.keys.for_queue(queue_id)
     # The rows of the keys that this claim has served still have their old rank.
     extra_rows += len(skipped) + sum(change.claimed > 0 for change in changes.values())
     (queue_row,), backlog_rows, keyless_rows = tx.queries(

@@ -45,23 +45,23 @@ def candidates(
         _note_limits(capacity, queue_id, first)
 
         # Such a row may have hidden a key that should come before those that were read.
-        misleading = [backlog for backlog in held if backlog.opens_at == backlogs.OPEN] + empty
-        for backlog in misleading:
+        stale = [backlog for backlog in held if backlog.opens_at == backlogs.OPEN] + empty
+        for backlog in stale:
             ledger.keys.of(queue_id, backlog.key).may_be_empty = True
             skipped.add((backlog.key, backlog.group))
         if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, capacity.remaining, extra_rows):
             extra_rows += 2 * len(usable)
-        elif not misleading:
+        elif not stale:
             break
     else:
         capacity.may_have_more = True
 
     tasks[None] = first.keyless_tasks
-    everyone = [first.keyless, *contenders.values()]
+    all_contenders = [first.keyless, *contenders.values()]
     chosen = key_choice.choose(
-        everyone, tasks, clock=first.clock, limit=capacity.remaining, urgent_limit=capacity.urgent_left
+        all_contenders, tasks, clock=first.clock, limit=capacity.remaining, urgent_limit=capacity.urgent_left
     )
-    slow = [contender for contender in everyone if (queue_id, contender.key) in capacity.slow_keys]
+    slow = [contender for contender in all_contenders if (queue_id, contender.key) in capacity.slow_keys]
     fitting = key_choice.until_slow_key([key for key, _ in chosen], slow, free_slots=capacity.free_slots)
     capacity.needs_free_slot = fitting < len(chosen)
     del chosen[fitting:]

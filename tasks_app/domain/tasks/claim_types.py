@@ -78,7 +78,7 @@ class ClaimRequest:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no task could match, so that the database need not be asked."""
+        """Whether no task could match, so that no query is needed."""
         return not self.claimant.handler_refs or not self.queue_ids or self.limit < 1
 
     @property

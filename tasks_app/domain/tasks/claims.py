@@ -31,7 +31,7 @@ __all__ = [
 ]
 
 _ROUNDS_MAX = 64  # how often one claim may read further candidates
-_TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last place under a `max_running`
+_TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last permit under a `max_running`
 
 
 def claim(request: ClaimRequest) -> ClaimOutcome:

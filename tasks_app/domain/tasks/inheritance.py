@@ -111,17 +111,17 @@ class Records:
         return found
 
 
-def mark_of_replay(source_id: str, edits: Edits) -> Steps:
+def replay_steps_status(source_id: str, edits: Edits) -> Steps:
     """Returns the `steps` column of the replay."""
     if edits.signal is None and not edits.rerun_repeatable:
-        return steps.mark_of_done(source_id)
+        return steps.inherited_status(source_id)
     states = {step.state for step in Records(source_id).inherited(edits)}
     if edits.signal is not None and edits.signal.payload is not None:
         states.add(StepState.SIGNAL)
-    return steps.mark_of(states)
+    return steps.status_of(states)
 
 
-def copy_to_replay(tx: Tx, source_id: str, task_id: str, mark: Steps, edits: Edits, actor: Actor) -> None:
+def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: Edits, actor: Actor) -> None:
     """Stores the inherited records and the corrected signal. Raises FailedPrecondition if they exceed the limit."""
     records = Records(source_id)
     copies = records.inherited(edits)
@@ -135,7 +135,7 @@ def copy_to_replay(tx: Tx, source_id: str, task_id: str, mark: Steps, edits: Edi
     for step in copies:
         step.step_id, step.task_id, step.attempt = ids.new_id(tx.now_us), task_id, 0
     Step.objects.bulk_create(copies)
-    Task.objects.filter(task_id=task_id).update(steps=mark)
+    Task.objects.filter(task_id=task_id).update(steps=status)
 
 
 def _require_room_in_frame(records: Sequence[Step]) -> None:

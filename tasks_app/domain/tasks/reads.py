@@ -60,7 +60,7 @@ class TaskView:
 
 _ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an id is random
 
-# In the order of the view.
+# In the order of the fields of `TaskView`.
 _COLUMNS: Final = (
     "t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, {payload}, t.priority, t.state,"
     " t.available_at, t.deadline_at, t.attempt_timeout_ms, k.resource_key, t.plan_id, t.parent_task_id, t.created_at,"
@@ -140,7 +140,7 @@ def page(
                 found, last = found[:limit], found[limit - 1]
         if not found:
             return [], last
-        where, params = _where([_among("t.task_id", found)])
+        where, params = _where([_in_condition("t.task_id", found)])
         columns = _COLUMNS.format(payload="NULL", result="t.result" if wanted.with_results else "NULL")
         tasks = f"orbit_task t{dialect.force_primary_key(tx.connection)}{_JOINS}"
         rows = tx.rows(f"SELECT {columns} FROM {tasks} WHERE {where} ORDER BY t.task_id DESC", params)
@@ -165,7 +165,7 @@ def matching_ids(
 
 
 class _Order(NamedTuple):
-    """The SQL that walks through task IDs in one direction."""
+    """The SQL that scans task IDs in one direction."""
 
     keyword: str
     beyond: str  # the comparison for IDs that come after a given one
@@ -181,8 +181,8 @@ _OLDEST_FIRST: Final = _Order("ASC", ">", "<=", "f")
 class _Plan:
     """The conditions of a filter, grouped by the index that serves them."""
 
-    walk: list[Query]  # served by `walk_index`, in the order of ids
-    walk_index: str = "task_in_namespace"
+    scan: list[Query]  # served by `scan_index`, in the order of ids
+    scan_index: str = "task_in_namespace"
     rest: list[Query] = field(default_factory=list)  # all others
     indexed: list[Query] = field(default_factory=list)  # those of `rest` that `index` serves, in another order
     index: str = "task_to_claim"
@@ -200,7 +200,7 @@ def _children(
     parent = wanted.parent_task_id  # an ID or a reference
     of_parent = (f"c.parent_id = COALESCE(({NEWEST_TASK_SQL}), %s)", [parent, namespace_id, parent])
     family: list[Query] = [of_parent, *_before("c.child_id", before)]
-    where, params = _where([*plan.walk, *plan.rest, *family])
+    where, params = _where([*plan.scan, *plan.rest, *family])
     size = "COALESCE(LENGTH(t.result), 0)" if wanted.with_results else "0"
     rows = tx.rows(
         f"SELECT c.child_id, {size} FROM {children_sql(tx)} WHERE {where} ORDER BY c.child_id DESC LIMIT {limit + 1}",
@@ -224,27 +224,27 @@ def _search(
     a filter that matches nothing never reads millions of rows in one statement.
     """
     beyond = f"t.task_id {order.beyond} %s"
-    walk = plan.walk if start is None else [*plan.walk, (beyond, [start])]
+    scan = plan.scan if start is None else [*plan.scan, (beyond, [start])]
     if plan.indexed:
         where, params = _where(plan.indexed)
         index = dialect.force_index(tx.connection, plan.index)
         few = f"SELECT 1 FROM orbit_task t{index} WHERE {where} LIMIT {LIST_STRETCH_ROWS + 1}"
         if tx.rows(f"SELECT COUNT(*) FROM ({few}) few", params)[0][0] <= LIST_STRETCH_ROWS:
-            return _ids(tx, plan.index, walk + plan.rest, order, count), None
+            return _ids(tx, plan.index, scan + plan.rest, order, count), None
     found: list[str] = []
     ends_at = time.monotonic() + LIST_SECONDS_MAX
     while True:
-        edge = _ids(tx, plan.walk_index, walk, order, 1, offset=LIST_STRETCH_ROWS - 1) if plan.rest else []
-        if edge and is_scoped:
-            # The edge may become a cursor, which the caller can decode, and it may be a task outside the scope.
-            edge = [edge[0][:_ID_TIME_DIGITS].ljust(len(edge[0]), order.last_digit)]
-        stretch = [*walk, (f"t.task_id {order.within} %s", edge)] if edge else walk
-        found += _ids(tx, plan.walk_index, stretch + plan.rest, order, count - len(found))
-        if not edge or len(found) == count:
+        boundary = _ids(tx, plan.scan_index, scan, order, 1, offset=LIST_STRETCH_ROWS - 1) if plan.rest else []
+        if boundary and is_scoped:
+            # The boundary may become a cursor, which the caller can decode, and it may be a task outside the scope.
+            boundary = [boundary[0][:_ID_TIME_DIGITS].ljust(len(boundary[0]), order.last_digit)]
+        chunk = [*scan, (f"t.task_id {order.within} %s", boundary)] if boundary else scan
+        found += _ids(tx, plan.scan_index, chunk + plan.rest, order, count - len(found))
+        if not boundary or len(found) == count:
             return found, None
         if time.monotonic() >= ends_at:
-            return found, edge[0]
-        walk = [*plan.walk, (beyond, edge)]
+            return found, boundary[0]
+        scan = [*plan.scan, (beyond, boundary)]
 
 
 def _ids(tx: Tx, index: str, conditions: list[Query], order: _Order, count: int, *, offset: int = 0) -> list[str]:
@@ -258,27 +258,27 @@ def _ids(tx: Tx, index: str, conditions: list[Query], order: _Order, count: int,
 def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
     """Returns the query plan for a filter, or None if nothing can match."""
     namespace_id = principal.namespace_id
-    plan = _Plan(walk=[("t.namespace_id = %s", [namespace_id])])
+    plan = _Plan(scan=[("t.namespace_id = %s", [namespace_id])])
     if wanted.queue_id is not None:
         plan.indexed.append(("t.queue_id = %s", [wanted.queue_id]))
     elif principal.queue_scope is not None:
         if not principal.queue_scope:
             return None
-        plan.indexed.append(_among("t.queue_id", sorted(principal.queue_scope)))
+        plan.indexed.append(_in_condition("t.queue_id", sorted(principal.queue_scope)))
     only_unknown = set(wanted.states) == {TaskState.UNKNOWN}
     if wanted.dead or only_unknown:
-        plan.walk_index = "task_needing_attention"
+        plan.scan_index = "task_needing_attention"
     if wanted.dead:
-        plan.walk.append(("t.attention = 'DEAD'", []))
+        plan.scan.append(("t.attention = 'DEAD'", []))
     elif wanted.dead is False:
         plan.rest.append(("(t.attention IS NULL OR t.attention <> 'DEAD')", []))
     if only_unknown:
-        plan.walk.append(("t.attention = 'UNKNOWN'", []))
+        plan.scan.append(("t.attention = 'UNKNOWN'", []))
     elif wanted.states:
         if not plan.indexed:
             all_queues = "t.queue_id IN (SELECT queue_id FROM orbit_queue WHERE namespace_id = %s)"
             plan.indexed.append((all_queues, [namespace_id]))
-        plan.indexed.append(_among("t.state", [state.value for state in wanted.states]))
+        plan.indexed.append(_in_condition("t.state", [state.value for state in wanted.states]))
     plan.rest += plan.indexed
     if wanted.priority is not None:
         plan.rest.append(("t.priority = %s", [wanted.priority]))
@@ -286,7 +286,7 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         handlers = Handler.objects.filter(namespace_id=namespace_id, handler=wanted.handler)
         if not handlers:
             return None
-        plan.rest.append(_among("t.handler_ref", [handler.pk for handler in handlers]))
+        plan.rest.append(_in_condition("t.handler_ref", [handler.pk for handler in handlers]))
     if wanted.fairness_key is not None:
         # The key follows the queue and the state in its index. With both listed, every combination is one seek.
         states = [state.value for state in wanted.states or TaskState]
@@ -295,7 +295,7 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
             return None
         of_key = ("t.fairness_key = %s", [wanted.fairness_key])
         plan.index = "task_of_fairness_key"
-        plan.indexed = [_among("t.queue_id", queue_ids), _among("t.state", states), of_key]
+        plan.indexed = [_in_condition("t.queue_id", queue_ids), _in_condition("t.state", states), of_key]
         plan.rest += plan.indexed
     if wanted.resource_key is not None:
         key = ResourceKey.objects.filter(namespace_id=namespace_id, resource_key=wanted.resource_key).first()
@@ -305,11 +305,11 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         plan.rest += plan.indexed
     # Ids begin with the acceptance time. The id range narrows the scan, and the column gives the exact bound.
     if wanted.created_from is not None:
-        plan.walk.append(("t.task_id >= %s", [ids.id_floor(max(0, wanted.created_from))]))
+        plan.scan.append(("t.task_id >= %s", [ids.id_floor(max(0, wanted.created_from))]))
         plan.rest.append(("t.created_at >= %s", [wanted.created_from]))
     if wanted.created_to is not None:
         slack = wanted.created_to + 2 * US_PER_SECOND  # ids of one burst may run ahead of the clock by a second
-        plan.walk.append(("t.task_id < %s", [ids.id_floor(max(0, slack))]))
+        plan.scan.append(("t.task_id < %s", [ids.id_floor(max(0, slack))]))
         plan.rest.append(("t.created_at < %s", [wanted.created_to]))
     return plan
 
@@ -330,7 +330,7 @@ def _queues_with_key(principal: Principal, wanted: TaskFilter, states: Sequence[
     return [queue_id for (queue_id,) in rows if principal.in_scope(queue_id)]
 
 
-def _among(column: str, values: Sequence[Any]) -> Query:
+def _in_condition(column: str, values: Sequence[Any]) -> Query:
     return f"{column} IN ({dialect.placeholders(values)})", values
 
 

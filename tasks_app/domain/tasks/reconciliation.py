@@ -43,7 +43,7 @@ class Verdict:
 
 
 def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> TaskRow:
-    """Settles an UNKNOWN task. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict."""
+    """Resolves an UNKNOWN task. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict."""
 
     def run(tx: Tx, *, may_be_done: bool = False) -> TaskRow:
         row = lock_own(tx, principal, task_id)
@@ -99,34 +99,34 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
     changes: dict[str, Any] = {"error": None, "error_code": None}
     if verdict.decision is Decision.SUCCEEDED:
         return TaskState.SUCCEEDED, {**changes, "result": verdict.result or "null"}
-    settled = _settle_open_step(ledger, row, verdict, actor)
-    changes |= settled
-    if settled and row.cancel_requested_at is not None:
+    step_changes = _resolve_open_step(ledger, row, verdict, actor)
+    changes |= step_changes
+    if step_changes and row.cancel_requested_at is not None:
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
     changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
-    changes["max_attempts"] = row.max_attempts + 1 if settled else max(row.max_attempts, row.attempts + 1)
+    changes["max_attempts"] = row.max_attempts + 1 if step_changes else max(row.max_attempts, row.attempts + 1)
     if row.is_past_deadline(ledger.tx.now_us):
         changes["deadline_at"] = None  # the decision overrides a deadline that passed while the outcome was unknown
     return TaskState.READY, changes
 
 
-def _settle_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> dict[str, Any]:
-    """Records the open step as done (CONTINUE) or forgets it (RETRY). Returns the task's columns that change."""
+def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> dict[str, Any]:
+    """Records the open step as done (CONTINUE) or undone (RETRY). Returns the task's columns that change."""
     step = steps.open_step(row.task_id)
     name, happened = None if step is None else step.name, verdict.decision is Decision.CONTINUE
     if name is None:
         return {}
-    book = steps.open_books(ledger.tx, [row], [name])[row.task_id]
+    task_steps = steps.load(ledger.tx, [row], [name])[row.task_id]
     if happened:
-        _set_result(book, name, verdict.result or "null", actor)
+        _set_result(task_steps, name, verdict.result or "null", actor)
     else:
-        book.put(name, StepState.UNDONE, None).decided_by = None
-    return steps.write(ledger, [book])[row.task_id]
+        task_steps.put(name, StepState.UNDONE, None).decided_by = None
+    return steps.write(ledger, [task_steps])[row.task_id]
 
 
-def _set_result(book: steps.Book, name: str, result: str, actor: Actor) -> None:
+def _set_result(task_steps: steps.TaskSteps, name: str, result: str, actor: Actor) -> None:
     try:
-        book.put(name, StepState.DONE, result).decided_by = actor.name
+        task_steps.put(name, StepState.DONE, result).decided_by = actor.name
     except steps.StepRefused as refused:
         raise FailedPrecondition.about("step.result", refused.message, refused.message) from None
 
@@ -158,17 +158,17 @@ def correct_step(
         if row.state is not TaskState.FAILED or row.replayed_as is not None:
             raise FailedPrecondition("only the steps of a dead letter can be corrected")
         require_revision(row, revision)
-        book = steps.open_books(tx, [row], [name])[task_id]
-        step = book.steps.get(name)
+        task_steps = steps.load(tx, [row], [name])[task_id]
+        step = task_steps.steps.get(name)
         if step is None or step.state != StepState.DONE or step.decided_by is None:
             raise FailedPrecondition("only a step result that an operator entered can be corrected")
         if (step.result, step.decided_by) == (result, actor.name):
             return row
         if count_corrections(task_id) != corrections:
             raise RevisionConflict("another operator has corrected a step of the task")
-        _set_result(book, name, result, actor)
+        _set_result(task_steps, name, result, actor)
         ledger = Ledger(tx)
-        steps.write(ledger, [book])
+        steps.write(ledger, [task_steps])
         ledger.note(row, event=EventType.STEP_DONE, data={"attempt": row.attempts, "step": name})
         ledger.write_audit(actor, CORRECT_STEP, row, revision=revision, reason=reason, data={"step": name})
         ledger.flush()

@@ -26,7 +26,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.cancellation import cancel_locked
 from tasks_app.domain.tasks.duplicates import find_receipt
-from tasks_app.domain.tasks.inheritance import NO_EDITS, Edits, copy_to_replay, mark_of_replay
+from tasks_app.domain.tasks.inheritance import NO_EDITS, Edits, copy_to_replay, replay_steps_status
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.registry import handler_refs
 from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revision, wrong_state
@@ -42,8 +42,8 @@ from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import SubmitRequest, priority_range
 from tasks_app.states import ENDS, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 
-_ONE_FORM: Final = b"orbit replay 1\n"  # must change if the canonical form changes
-_MANY_FORM: Final = b"orbit replay many 1\n"
+_REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
+_REPLAY_MANY_DIGEST_PREFIX: Final = b"orbit replay many 1\n"
 
 
 def replay(
@@ -73,7 +73,7 @@ def replay(
         content["steps"] = False
     if edits != NO_EDITS:
         content["edits"] = asdict(edits)
-    digest = _digest(_ONE_FORM, content)
+    digest = _digest(_REPLAY_DIGEST_PREFIX, content)
     author = actor or principal.actor
     changes = edits.for_audit() | ({} if steps else {"steps_discarded": "all"})
 
@@ -87,16 +87,16 @@ def replay(
     source = own.select_related("handler", "resource").first()
     if source is None:
         return earlier_receipt(otherwise=errors.NotFound("no such task"))  # it may have been pruned since
-    request = _request_again(source, priority, delay_ms, edits.payload)
-    mark = mark_of_replay(source_id, edits) if steps else Steps.NONE
+    request = _replay_request(source, priority, delay_ms, edits.payload)
+    steps_status = replay_steps_status(source_id, edits) if steps else Steps.NONE
     handler_ref = None
-    if mark is Steps.RECORDED:
+    if steps_status is Steps.RECORDED:
         handler = (request.handler, request.handler_version)
         handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
 
     def inherit(tx: Tx, task: TaskView) -> None:
-        if mark:
-            copy_to_replay(tx, source_id, task.task_id, mark, edits, author)
+        if steps_status:
+            copy_to_replay(tx, source_id, task.task_id, steps_status, edits, author)
         _inherit_parent(tx, source_id, task.task_id)
 
     submission = Submission(
@@ -118,12 +118,12 @@ def replay(
         return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
 
 
-def _request_again(task: Task, priority: int | None, delay_ms: int | None, payload: str | None) -> SubmitRequest:
+def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payload: str | None) -> SubmitRequest:
     retry = NEVER
     if task.retry_mode == RetryMode.SAFE:
         attempts = min(task.max_attempts, RETRY_ATTEMPTS_MAX)  # an operator's RETRY may have raised it past the limit
         retry = RetryPolicy(RetryMode.SAFE, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
-    lasts = None if task.deadline_at is None else task.deadline_at - task.created_at
+    ttl = None if task.deadline_at is None else task.deadline_at - task.created_at
     return SubmitRequest(
         queue_id=task.queue_id,
         handler=task.handler.handler,
@@ -132,7 +132,7 @@ def _request_again(task: Task, priority: int | None, delay_ms: int | None, paylo
         payload=task.payload if payload is None else payload,
         priority=task.priority if priority is None else priority,
         delay_ms=delay_ms,
-        expires_in_ms=None if lasts is None else lasts // timedelta(milliseconds=1),
+        expires_in_ms=None if ttl is None else ttl // timedelta(milliseconds=1),
         attempt_timeout_ms=task.attempt_timeout_ms,
         retry=retry,
         resource_key=None if task.resource is None else task.resource.resource_key,
@@ -278,7 +278,7 @@ class ReplayedItem(NamedTuple):
 
 
 def replay_many(
-    principal: Principal, order: SelectionOrder, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
+    principal: Principal, criteria: SelectionOrder, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
 ) -> list[ReplayedItem]:
     """Replays a selection, oldest first and one transaction per task, until `is_over()` returns True.
 
@@ -286,8 +286,8 @@ def replay_many(
     returns the same receipts, and retries the tasks that were rejected or not reached. Raises InvalidArgument,
     NotFound, PermissionDenied, IdempotencyConflict and Unavailable, all before any replay.
     """
-    sources = _frozen_selection(principal, order, key, actor or principal.actor)
-    replay_item = partial(replay, principal, priority=order.priority, actor=actor, operation=Operation.TASKS_REPLAY)
+    sources = _frozen_selection(principal, criteria, key, actor or principal.actor)
+    replay_item = partial(replay, principal, priority=criteria.priority, actor=actor, operation=Operation.TASKS_REPLAY)
     results = dict.fromkeys(sources, NOT_ATTEMPTED)
     for source_id in sources:
         if is_over():
@@ -308,26 +308,26 @@ def replay_many(
     return [ReplayedItem(*item) for item in results.items()]
 
 
-def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, actor: Actor) -> list[str]:
+def _frozen_selection(principal: Principal, criteria: SelectionOrder, key: str, actor: Actor) -> list[str]:
     """Returns the tasks stored for the idempotency key. The first use of the key selects and stores them."""
-    namespace_id, operation, states = principal.namespace_id, Operation.TASKS_REPLAY.value, sorted(order.states)
+    namespace_id, operation, states = principal.namespace_id, Operation.TASKS_REPLAY.value, sorted(criteria.states)
     identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
-    digest = _digest(_MANY_FORM, {**asdict(order), "states": states})
+    digest = _digest(_REPLAY_MANY_DIGEST_PREFIX, {**asdict(criteria), "states": states})
 
     def run(tx: Tx) -> list[str]:
         caller = authorize(tx, principal, Action.TASKS_REPLAY)
         record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
         if record is not None and bytes(record.digest) == digest:
-            caller.require_queue(order.queue_id)
+            caller.require_queue(criteria.queue_id)
             return list(json.loads(record.selection or ""))
-        _require_valid(caller, order)
+        _require_valid(caller, criteria)
         if record is not None:
             raise errors.IdempotencyConflict.about("idempotency_key", "was already used with different content")
-        selection = _select(caller, order)
+        selection = _select(caller, criteria)
         stored = {"digest": digest, "selection": json.dumps(selection), "created_at": tx.now_us}
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
-        data = {"selected": len(selection), "states": states, "handler": order.handler, "limit": order.limit}
-        audit.write(tx, actor, operation, "queue", order.queue_id, namespace_id=namespace_id, data=data)
+        data = {"selected": len(selection), "states": states, "handler": criteria.handler, "limit": criteria.limit}
+        audit.write(tx, actor, operation, "queue", criteria.queue_id, namespace_id=namespace_id, data=data)
         return selection
 
     try:
@@ -340,29 +340,29 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, act
     return selection
 
 
-def _require_valid(principal: Principal, order: SelectionOrder) -> None:
-    errors.require_range("limit", order.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
-    if not order.states or not order.states <= REPLAYABLE:
+def _require_valid(principal: Principal, criteria: SelectionOrder) -> None:
+    errors.require_range("limit", criteria.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
+    if not criteria.states or not criteria.states <= REPLAYABLE:
         allowed = sorted(state.value for state in REPLAYABLE)
         raise errors.InvalidArgument.field("states", "must contain only CANCELED, EXPIRED and FAILED", allowed=allowed)
-    errors.require_range("priority", order.priority, *priority_range(principal.policy))
-    queues.get(principal, order.queue_id)
+    errors.require_range("priority", criteria.priority, *priority_range(principal.policy))
+    queues.get(principal, criteria.queue_id)
 
 
-def _select(principal: Principal, order: SelectionOrder) -> list[str]:
+def _select(principal: Principal, criteria: SelectionOrder) -> list[str]:
     """Selects tasks oldest first. Ids begin with the acceptance time."""
     wanted = Task.objects.filter(
-        namespace_id=principal.namespace_id, queue_id=order.queue_id, replayed_as=None, dismissed_at=None
+        namespace_id=principal.namespace_id, queue_id=criteria.queue_id, replayed_as=None, dismissed_at=None
     )
-    if order.states == {TaskState.FAILED}:
+    if criteria.states == {TaskState.FAILED}:
         wanted = wanted.filter(attention="DEAD")  # the same rows, from an index that has them in order
     else:
-        wanted = wanted.filter(state__in=sorted(order.states), superseded_by=None)
-    if order.handler is not None:
-        handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=order.handler)
+        wanted = wanted.filter(state__in=sorted(criteria.states), superseded_by=None)
+    if criteria.handler is not None:
+        handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=criteria.handler)
         wanted = wanted.filter(handler__in=list(handlers))
-    return list(wanted.order_by("task_id").values_list("task_id", flat=True)[: order.limit])
+    return list(wanted.order_by("task_id").values_list("task_id", flat=True)[: criteria.limit])
 
 
-def _digest(form: bytes, content: dict[str, Any]) -> bytes:
-    return hashlib.sha256(form + json.dumps(content, sort_keys=True).encode("ascii")).digest()
+def _digest(prefix: bytes, content: dict[str, Any]) -> bytes:
+    return hashlib.sha256(prefix + json.dumps(content, sort_keys=True).encode("ascii")).digest()

@@ -70,31 +70,31 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     if row.state in ENDS:
         raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
     step = SIGNAL_PREFIX + name
-    book = steps.open_books(ledger.tx, [row], [step])[row.task_id]
-    if step in book.steps:
+    task_steps = steps.load(ledger.tx, [row], [step])[row.task_id]
+    if step in task_steps.steps:
         raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
     wait = waits.current(row)
     is_awaited = wait is not None and name in json.loads(wait.signals)
     if not is_awaited:
-        _require_room_for_early_signal(book, steps.entry_bytes(step, len(payload.encode())))
+        _require_room_for_early_signal(task_steps, steps.entry_bytes(step, len(payload.encode())))
     try:
-        book.put(step, StepState.SIGNAL, payload)
+        task_steps.put(step, StepState.SIGNAL, payload)
     except steps.StepRefused as refused:
         raise FailedPrecondition.about("name", refused.message, refused.message) from None
-    changes = steps.write(ledger, [book])[row.task_id]
+    changes = steps.write(ledger, [task_steps])[row.task_id]
     ledger.note(row, event=EventType.SIGNALED, data={"signal": name}, changes=changes)
     if is_awaited:
         waits.wake(ledger, row)
 
 
-def _require_room_for_early_signal(book: steps.Book, added_bytes: int) -> None:
+def _require_room_for_early_signal(task_steps: steps.TaskSteps, added_bytes: int) -> None:
     """Steps and signals reach a worker in one frame. This limit keeps room in it for steps and awaited signals."""
     advice = "send this signal again when the task waits for it"
-    count = book.counts[StepState.SIGNAL]
+    count = task_steps.counts[StepState.SIGNAL]
     if count >= SIGNALS_MAX:
         message = f"the task has {count} signals and the limit is {SIGNALS_MAX}; {advice}"
         raise limit_reached("signals", message, maximum=SIGNALS_MAX, current=count)
-    taken = steps.bytes_of_signals(book.tx, book.row.task_id) if count else 0
+    taken = steps.bytes_of_signals(task_steps.tx, task_steps.row.task_id) if count else 0
     if taken + added_bytes > SIGNALS_BYTES_MAX:
         message = f"the task's signals would exceed the limit of {SIGNALS_BYTES_MAX} bytes; {advice}"
         raise limit_reached("signal_bytes", message, maximum=SIGNALS_BYTES_MAX, current=taken)

@@ -107,7 +107,7 @@ def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
     """Return the members of a result that may be the record of a wait, or nothing."""
-    if step.begun_at is not None:  # Only a once-only step has a beginning.
+    if step.begun_at is not None:  # Only a once-only step has `begun_at`.
         return {}
     text = step.result or ""
     if not text.startswith("{") or not ('"until"' in text or '"children"' in text):

@@ -61,7 +61,7 @@ def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
 
 def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]:
     tasks = LockedTasks(tx, {item.held.task_id for item in items}, wait=wait)
-    books = open_books(tx, tasks.rows.values(), {item.name for item in items})
+    by_task = load(tx, tasks.rows.values(), {item.name for item in items})
     ledger = Ledger(tx)
     results = []
     for item in items:
@@ -70,7 +70,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
             results.append(tasks.refusal(item.held))
             continue
         try:
-            answer = books[row.task_id].report(item)
+            answer = by_task[row.task_id].report(item)
         except StepRefused as refused:
             results.append(Result(item.held.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
             continue
@@ -78,7 +78,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
         if answer is Answer.RECORDED:
             event = EventType(f"STEP_{item.event.value}")
             ledger.note(row, event=event, data={"attempt": row.attempts, "step": item.name})
-    for task_id, changes in write(ledger, books.values()).items():
+    for task_id, changes in write(ledger, by_task.values()).items():
         ledger.note(tasks.rows[task_id], changes=changes)
     ledger.flush()
     crash_points.point("step.before_commit")
@@ -106,7 +106,7 @@ _COLUMNS = tuple(_Step.__annotations__)
 
 
 @dataclass(slots=True)
-class Book:
+class TaskSteps:
     """The steps of one locked task that this transaction refers to, and the count and size of all its steps."""
 
     tx: Tx
@@ -193,36 +193,36 @@ def bytes_of_signals(tx: Tx, task_id: str) -> int:
     return int(tx.rows(sql, [task_id])[0][0])
 
 
-def open_books(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Book]:
-    """Returns a `Book` for each locked task, with the steps in `names` loaded."""
-    books = {row.task_id: Book(tx, row) for row in rows}
-    if not books:
-        return books
+def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, TaskSteps]:
+    """Returns a `TaskSteps` for each locked task, with the steps in `names` loaded."""
+    by_task = {row.task_id: TaskSteps(tx, row) for row in rows}
+    if not by_task:
+        return by_task
     names = sorted(names)
-    in_order, by_name = _of_tasks(tx, books), _of_tasks(tx, books, by_name=True)
+    in_order, by_name = _of_tasks(tx, by_task), _of_tasks(tx, by_task, by_name=True)
     totals, named = tx.queries(
-        (f"SELECT task_id, state, COUNT(*), SUM(size), MAX(number) {in_order} GROUP BY task_id, state", [*books]),
-        (f"SELECT {', '.join(_COLUMNS)} {by_name} AND name IN ({dialect.placeholders(names)})", [*books, *names]),
+        (f"SELECT task_id, state, COUNT(*), SUM(size), MAX(number) {in_order} GROUP BY task_id, state", [*by_task]),
+        (f"SELECT {', '.join(_COLUMNS)} {by_name} AND name IN ({dialect.placeholders(names)})", [*by_task, *names]),
     )
     for task_id, state, count, size, number in totals:
-        book = books[task_id]
-        book.counts[state] = int(count)
-        book.sizes[state] = int(size)
-        book.last_number = max(book.last_number, int(number))
+        task_steps = by_task[task_id]
+        task_steps.counts[state] = int(count)
+        task_steps.sizes[state] = int(size)
+        task_steps.last_number = max(task_steps.last_number, int(number))
     for step in (_Step(*values) for values in named):
-        books[step.task_id].steps[step.name] = step
-    return books
+        by_task[step.task_id].steps[step.name] = step
+    return by_task
 
 
-def write(ledger: Ledger, books: Iterable[Book]) -> dict[str, dict[str, Any]]:
+def write(ledger: Ledger, tasks: Iterable[TaskSteps]) -> dict[str, dict[str, Any]]:
     """Adds the changed steps to the ledger as one statement. Returns the columns of each task that change with them."""
-    changed = [book for book in books if book.changed]
-    if rows := [attrgetter(*_COLUMNS)(book.steps[name]) for book in changed for name in sorted(book.changed)]:
+    changed = [task for task in tasks if task.changed]
+    if rows := [attrgetter(*_COLUMNS)(task.steps[name]) for task in changed for name in sorted(task.changed)]:
         ledger.also(*insert_statement("orbit_step", _COLUMNS, rows, verb="REPLACE INTO"))
-    return {book.row.task_id: _task_changes(ledger.tx, book.row, mark_of(+book.counts)) for book in changed}
+    return {task.row.task_id: _task_changes(ledger.tx, task.row, status_of(+task.counts)) for task in changed}
 
 
-def mark_of(states: Container[str]) -> Steps:
+def status_of(states: Container[str]) -> Steps:
     """The `steps` column of a task that has steps in these states."""
     if StepState.OPEN in states:
         return Steps.OPEN
@@ -231,17 +231,17 @@ def mark_of(states: Container[str]) -> Steps:
     return Steps.SIGNALS if StepState.SIGNAL in states else Steps.NONE
 
 
-def _task_changes(tx: Tx, row: TaskRow, mark: Steps) -> dict[str, Any]:
+def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
     """Moves a task with steps to the handler's `with_steps` row, claimed only by workers with step support."""
-    if row.steps == mark:
+    if row.steps == status:
         return {}
-    changes: dict[str, Any] = {"steps": mark.value}
-    if (row.steps >= Steps.RECORDED) is not (mark >= Steps.RECORDED):
-        changes["handler_ref"] = _twin_handler(tx, row.handler_ref, with_steps=mark >= Steps.RECORDED)
+    changes: dict[str, Any] = {"steps": status.value}
+    if (row.steps >= Steps.RECORDED) is not (status >= Steps.RECORDED):
+        changes["handler_ref"] = _handler_variant(tx, row.handler_ref, with_steps=status >= Steps.RECORDED)
     return changes
 
 
-def _twin_handler(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
+def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
     find = (
         "SELECT other.handler_ref FROM orbit_handler one JOIN orbit_handler other"
         " ON other.namespace_id = one.namespace_id AND other.handler = one.handler"
@@ -258,9 +258,9 @@ def _twin_handler(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
     return int(found[0][0])
 
 
-def mark_of_done(task_id: str) -> Steps:
+def inherited_status(task_id: str) -> Steps:
     """The `steps` column of a replay that inherits all finished steps of this task."""
-    return mark_of(set(Step.objects.filter(task_id=task_id, state__in=FINISHED).values_list("state", flat=True)))
+    return status_of(set(Step.objects.filter(task_id=task_id, state__in=FINISHED).values_list("state", flat=True)))
 
 
 # -- reading
@@ -272,21 +272,21 @@ def of_task(principal: Principal, task_id: str) -> list[Step]:
     return list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
 
 
-def beyond_a_frame(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
+def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
     """Returns the tasks in `sessions` (task -> session) whose steps do not fit into one response to their session."""
     sizes = tx.rows(
         f"SELECT task_id, SUM({ENTRY_BYTES_SQL}) {_of_tasks(tx, sessions)} AND state <> 'UNDONE' GROUP BY task_id",
         list(sessions),
     )
     taken: Counter[str] = Counter()
-    beyond = set()
+    exceeding = set()
     for task_id, size in sorted(sizes):
         session_id = sessions[task_id]
         if taken[session_id] and taken[session_id] + size > STEPS_BYTES_MAX:
-            beyond.add(task_id)
+            exceeding.add(task_id)
         else:
             taken[session_id] += int(size)
-    return beyond
+    return exceeding
 
 
 def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedStep, ...]]:

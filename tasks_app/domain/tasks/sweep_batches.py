@@ -53,21 +53,21 @@ class BatchSelector:
         skipped_applications = self._failing_applications.resting()
         with reading() as tx:
             waiting = sorted(self._applications_with_due_tasks(tx) - skipped_applications)
-            turn = self._turn(waiting)
-            if not turn:
+            selected = self._next_applications(waiting)
+            if not selected:
                 return Batch([], more=False)
-            equal_share = max(1, BATCH // len(turn))
-            shares = {application_id: min(equal_share, _share_max(application_id, load)) for application_id in turn}
+            equal_share = max(1, BATCH // len(selected))
+            shares = {application_id: min(equal_share, _share_max(application_id, load)) for application_id in selected}
             # Read extra rows, so that skipped tasks do not use up an application's share.
             skipped_counts = Counter(task.application_id for task in skipped)
             limits = {
-                application_id: shares[application_id] + skipped_counts[application_id] for application_id in turn
+                application_id: shares[application_id] + skipped_counts[application_id] for application_id in selected
             }
             rows = _read_due(tx, limits)
         read_counts = Counter(row.application_id for row in rows)
         reached_a_limit = any(read_counts[application_id] == limit for application_id, limit in limits.items())
         due = _within_shares([row for row in rows if row not in skipped], shares)
-        return Batch(due, more=reached_a_limit or len(turn) < len(waiting))
+        return Batch(due, more=reached_a_limit or len(selected) < len(waiting))
 
     def split_off_earlier_failures(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
         """Splits a batch so that rows that failed before are tried separately, after the others."""
@@ -81,7 +81,7 @@ class BatchSelector:
         """Leaves these tasks out of the next batches, because another transaction has locked them."""
         self._locked.update(dict.fromkeys(tasks, time.monotonic() + LOCKED_SECONDS))
 
-    def forget_busy_tasks(self) -> None:
+    def clear_busy_tasks(self) -> None:
         """Includes the tasks that were found locked in the next batch again."""
         self._locked.clear()
 
@@ -94,7 +94,7 @@ class BatchSelector:
         self._failing_applications.failed(application_id, error, application=_name_of(application_id))
 
     def record_success(self, tasks: Iterable[DueTask]) -> None:
-        """Forgets the earlier failures of these tasks and of their applications."""
+        """Clears the earlier failures of these tasks and of their applications."""
         for task in tasks:
             self._failing_tasks.worked(task)
             self._failing_applications.worked(task.application_id)
@@ -105,7 +105,7 @@ class BatchSelector:
         self._locked = {task: until for task, until in self._locked.items() if until > time.monotonic()}
         return self._failing_tasks.resting() | self._locked.keys()
 
-    def _turn(self, waiting: Sequence[str]) -> list[str]:
+    def _next_applications(self, waiting: Sequence[str]) -> list[str]:
         """Returns the next applications to serve, round robin in the order of their ids."""
         if len(waiting) <= APPLICATIONS_PER_BATCH:
             return list(waiting)

@@ -23,7 +23,7 @@ from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.set_aside import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
 from tasks_app.states import NOT_STARTED, EventType, TaskState
 
-_selector = BatchSelector()  # remembers, from one sweep to the next, whose turn it is and what to skip
+_selector = BatchSelector()  # keeps the round-robin position and the rows to skip between sweeps
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
     for part in _selector.split_off_earlier_failures(due):
         changed += _sweep_batch(part)
     if not more:
-        _selector.forget_busy_tasks()  # The backlog is done, so the next sweep retries the rows that it could not lock.
+        _selector.clear_busy_tasks()  # The backlog is done, so the next sweep retries the rows that it could not lock.
     return Swept(len(due), changed, more)
 
 

@@ -265,8 +265,8 @@ class Ledger:
                 columns["updated_at"] = now_us
             state, revision = columns.get("state", task.state.value), columns.get("revision", task.revision)
             text = json.dumps(data, ensure_ascii=False, separators=(",", ":")) if data else None
-            whose = (task.namespace_id, task.task_id, task.queue_id)
-            self._events.append((ids.new_id(now_us), *whose, event.value, revision, state, now_us, text))
+            identifiers = (task.namespace_id, task.task_id, task.queue_id)
+            self._events.append((ids.new_id(now_us), *identifiers, event.value, revision, state, now_us, text))
             self._hint_about(task, HintKind.TASK_CHANGED, detail=state)
         if columns:
             # The guard is the row as it was before this change.

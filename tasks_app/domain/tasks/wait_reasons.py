@@ -70,10 +70,10 @@ class Worker:
 _workers_of: Callable[[str], Sequence[Worker]] | None = None
 
 
-def know_workers_by(look_up: Callable[[str], Sequence[Worker]]) -> None:
+def know_workers_by(lookup: Callable[[str], Sequence[Worker]]) -> None:
     """Registers the function that returns the workers of a namespace, on all nodes."""
     global _workers_of
-    _workers_of = look_up
+    _workers_of = lookup
 
 
 def why(task_id: str) -> Waiting | None:

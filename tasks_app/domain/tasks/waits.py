@@ -21,7 +21,7 @@ from tasks_app.states import EventType, Lane, Steps, TaskState
 
 # The `available_at` of a wait without a timeout: 9999-12-31. The task's deadline still applies.
 NEVER_AT: Final = 253_402_214_400_000_000
-# A task that restarts this often without progress is slowed down, from the first interval to the second.
+# A task that restarts this often without progress is throttled, with exponential backoff between these intervals.
 IDLE_RESTARTS_FREE: Final = 5
 _FIRST_INTERVAL_US: Final = 100 * US_PER_MS
 _LONGEST_INTERVAL_US: Final = 1000 * US_PER_MS
@@ -35,7 +35,7 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
     child_id = last_unfinished_child(tx, row.task_id) if wait.children else None
     if _is_signaled(tx, row, wait) or (wait.children and child_id is None):
         due_at = tx.now_us
-    due_at = _paced(tx, row, due_at)
+    due_at = _throttled_due_at(tx, row, due_at)
     data: dict[str, Any] = {"attempt": row.attempts}
     if wait.until is not None:
         data["until"] = format_rfc3339(wait.until)
@@ -58,7 +58,7 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
     ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
 
 
-def _paced(tx: Tx, row: TaskRow, due_at: int) -> int:
+def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
     """`due_at`, or later for a task that keeps restarting without recording a step or receiving a signal."""
     started_at = row.started_at or tx.now_us
     if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + _LONGEST_INTERVAL_US:
@@ -83,7 +83,7 @@ def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
 
 
 def wake(ledger: Ledger, row: TaskRow) -> None:
-    """Ends the wait of a locked task, as if its time had come."""
+    """Ends the wait of a locked task, as if it had become due."""
     ledger.move(row, TaskState.READY, changes={"available_at": ledger.tx.now_us})
 
 
@@ -100,7 +100,7 @@ def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | Non
     Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
     next search can start here. A replay is newer, and becomes the watched child.
     """
-    join = "STRAIGHT_JOIN" if tx.is_mysql else "CROSS JOIN"  # in this order, a child at a time
+    join = "STRAIGHT_JOIN" if tx.is_mysql else "CROSS JOIN"  # forces the join order: one lookup per child
     found = tx.row(
         f"SELECT c.child_id FROM orbit_child c {join} orbit_task t ON t.task_id = c.child_id"
         " WHERE c.parent_id = %s AND c.child_id <= %s AND t.finished_at IS NULL ORDER BY c.child_id DESC LIMIT 1",

@@ -28,7 +28,7 @@ class WebSocketTransport:
         self._send = send
 
     async def send(self, data: bytes) -> None:
-        # A peer that does not read is cut by the server's own limits (4 MiB or 5 s unsent).
+        # A peer that does not read is disconnected by the server's own limits (4 MiB or 5 s unsent).
         await self._send({"type": "websocket.send", "bytes": data})
 
     async def close(self, reason: CloseReason | None, detail: str = "") -> None:

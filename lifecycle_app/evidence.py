@@ -1,10 +1,10 @@
 """Builds the evidence of an intent: a JSON array of what was learned, in order, for the operator who decides.
 
-SUBMIT       the one call: request, time, answer as far as read, fault
-RECOVERED    the owner was gone before it wrote the outcome down
-LOOKUP       what the upstream said when it was asked again, read-only
-REPORT       a storage node reported about it while it was not certain
-NODE_ERROR   a storage node could not do what it was told
+SUBMIT       the submit call: request, duration, response excerpt, error
+RECOVERED    the owning process died or failed before it recorded the outcome
+LOOKUP       the upstream's response to a read-only lookup
+REPORT       a storage node reported on the intent while it was UNKNOWN
+NODE_ERROR   a storage node failed to run a delete command
 """
 
 import json

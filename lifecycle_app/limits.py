@@ -23,7 +23,7 @@ PAUSED_BYTES_MAX = 2 * (FRAME_HEADER_BYTES + FRAME_BYTES_MAX)  # buffered while 
 HALF_FRAMES_BYTES_MAX = 64 * KIB * KIB  # in incomplete frames, across all connections of a process
 FRAME_JSON_DEPTH_MAX = 8  # no message is nested deeper than 3 levels
 NODE_CONNECTIONS_MAX = 1024  # of one process, over TCP and WebSocket together
-ENDING_CONNECTIONS_MAX = 32  # in addition, connections that are being closed
+CLOSING_CONNECTIONS_MAX = 32  # in addition, connections that are being closed
 IDENTITY_SECONDS = 5
 HELLO_SECONDS = 5
 REPORT_ID_LENGTH_MAX = 128
@@ -33,7 +33,7 @@ NODE_ERROR_LENGTH_MAX = 1000  # of a node's error text; the rest is cut off
 
 # -- Upstream
 UPSTREAM_ANSWER_BYTES_MAX = 256 * KIB  # a longer response is treated as unreadable
-UPSTREAM_EXCERPT_LENGTH_MAX = 2000  # of an answer that is no JSON, kept as evidence
+UPSTREAM_EXCERPT_LENGTH_MAX = 2000  # of a response body, kept as evidence
 UPSTREAM_CALLS_MAX = 4  # at once and per process, and never more than half of the API's threads
 SUBMIT_DELAY_SECONDS_MAX = 10  # between the commit of SUBMITTING and the call; later, the call is not made at all
 QUANTITY_MAX = 2**53 - 1
@@ -55,8 +55,8 @@ RETIRE_SWEEP_SECONDS = 60
 # -- Delivery
 DELIVERY_SCAN_SECONDS = 0.5
 DELIVERY_BATCH = 200
-GHOST_SECONDS = 10  # after this, a connection that its process does not hold is marked as closed
-AWAY_SECONDS = 60  # after this, a disconnected storage node with unfinished rows needs an operator
+STALE_CONNECTION_SECONDS = 10  # after this, a connection that its process does not hold is marked as closed
+OFFLINE_SECONDS = 60  # after this, a disconnected storage node with unfinished rows needs an operator
 UNSENT_BYTES_MAX = 4 * KIB * KIB
 UNSENT_SECONDS_MAX = 5
 

@@ -81,7 +81,7 @@ class LifecycleMaintenance:
             self._loops.append(Loop("silent nodes", RETIRE_SWEEP_SECONDS, ownership.retire_silent_nodes, load=load))
 
     def recover_first(self) -> None:
-        """The first heartbeat and the recovery of a start; after a failure the loop tries again."""
+        """Records the first heartbeat and runs the startup recovery. After a failure, the loop retries."""
         self._beat(NodeState.STARTING)
         self._recover()
 
@@ -100,7 +100,7 @@ class LifecycleMaintenance:
         return self._refused
 
     def _recover(self) -> None:
-        """Recovery until it has succeeded once, then its sweeps."""
+        """Runs one recovery sweep. The first sweep that succeeds completes the startup recovery."""
         try:
             recovery.sweep(self._owner)
             if not self._order.is_recovered:

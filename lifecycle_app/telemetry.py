@@ -35,14 +35,14 @@ def node_closed(name: str | None, peer: str, reason: CloseReason | None, detail:
     """Logs the end of a connection; without a reason, the node itself left."""
     if name is not None:
         NODES_CONNECTED.dec()
-    word = "LEFT" if reason is None else reason.name
-    NODE_CLOSES.labels(reason=word).inc()
+    label = "LEFT" if reason is None else reason.name
+    NODE_CLOSES.labels(reason=label).inc()
     level = logging.INFO if reason in (None, CloseReason.REPLACED, CloseReason.RESTART) else logging.WARNING
-    facts = {"storage_node": name, "peer": peer, "reason": word, "detail": detail}
+    facts = {"storage_node": name, "peer": peer, "reason": label, "detail": detail}
     logger.log(level, "storage node connection ended", extra=facts)
 
 
-def legacy_message_passed_over(name: str | None, code: int) -> None:
+def legacy_message_ignored(name: str | None, code: int) -> None:
     logger.info("ignored a reserved legacy message", extra={"storage_node": name, "frame_type": code})
 
 

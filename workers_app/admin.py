@@ -30,7 +30,7 @@ from tasks_app.models import Queue, Task
 from tasks_app.states import LEASED
 from workers_app.connected_workers import silent_workers, stranded
 from workers_app.models import WorkerSession
-from workers_app.operators import STARTS_LOOKED_AT, Right, drain_session, lost_leases
+from workers_app.operators import ATTEMPTS_SCANNED_MAX, Right, drain_session, lost_leases
 
 HELD_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
@@ -288,16 +288,16 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "status": self.status(target),
             "versions": Versions.parse(target.sdk),
             "queues": list(queues),
-            "handlers": [(name, version, self._workers_address(name, version)) for name, version in _handlers(target)],
+            "handlers": [(name, version, self._workers_url(name, version)) for name, version in _handlers(target)],
             "flow_handler": FLOW_HANDLER,
             "flow_note": _FLOW_NOTE,
             "held": list(shown),
             "held_count": len(held_ids),
             "last_sign": self.last_sign(target),
             "leases_lost": lost_leases([target.session_id]).get(target.session_id, 0),
-            "attempts_checked": f"{STARTS_LOOKED_AT:,}",
+            "attempts_checked": f"{ATTEMPTS_SCANNED_MAX:,}",
         }
 
-    def _workers_address(self, handler: str, version: str) -> str:
+    def _workers_url(self, handler: str, version: str) -> str:
         query = urlencode({"handler_name": handler, "handler_version": version, "connected": "1"})
         return f"{self.address('changelist')}?{query}"

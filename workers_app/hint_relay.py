@@ -17,7 +17,7 @@ class HintRelay:
         self._pending: deque[Hint] = deque(maxlen=PENDING_MAX)
         self._subscribers: list[Callable[[Hint], None]] = []
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._undo: Callable[[], None] = lambda: None
+        self._unsubscribe: Callable[[], None] = lambda: None
         self._is_waking = False
 
     def subscribe(self, subscriber: Callable[[Hint], None]) -> None:
@@ -26,17 +26,17 @@ class HintRelay:
 
     def start(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._undo = hints.subscribe(self._take)
+        self._unsubscribe = hints.subscribe(self._take)
 
     def stop(self) -> None:
-        self._undo()
-        self._undo = lambda: None
+        self._unsubscribe()
+        self._unsubscribe = lambda: None
         self._loop = None
 
-    def tell(self, hint: Hint, *, but: Callable[[Hint], None] | None = None) -> None:
-        """Calls the subscribers except `but`, which is the one that read the hint from another node's events."""
+    def dispatch(self, hint: Hint, *, exclude: Callable[[Hint], None] | None = None) -> None:
+        """Calls the subscribers except `exclude`, which is the one that read the hint from another node's events."""
         for subscriber in self._subscribers:
-            if subscriber != but:
+            if subscriber != exclude:
                 subscriber(hint)
 
     def _take(self, hint: Hint) -> None:
@@ -51,4 +51,4 @@ class HintRelay:
     def _deliver(self) -> None:
         self._is_waking = False
         while self._pending:
-            self.tell(self._pending.popleft())
+            self.dispatch(self._pending.popleft())

@@ -36,7 +36,7 @@ from workers_app.yields import Yields
 
 TICK_SECONDS = 0.1
 WATCH_SECONDS = 1.0
-GOODBYE_SECONDS = 2.0
+SHUTDOWN_WAIT_SECONDS = 2.0
 CLAIM_WAITING_MAX = 16
 WATCH_WAITING_MAX = 512  # room for a handshake on every connection at once, plus the periodic checks
 TAKEN_OVER = "the session was resumed on another connection"
@@ -96,7 +96,7 @@ class WorkersHub:
     # -- A part of the node
 
     async def start(self) -> None:
-        self._relay.subscribe(self._own_hint)
+        self._relay.subscribe(self._on_local_hint)
         self._timers = [
             asyncio.create_task(_every(TICK_SECONDS, self._tick, "tick")),
             asyncio.create_task(_every(WATCH_SECONDS, self._watch, "watch")),
@@ -127,7 +127,7 @@ class WorkersHub:
             connection.end(CloseCode.NODE_RESTARTS, "the node is restarting")
         # Wait for the sockets to close, which releases their unstarted attempts.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(GOODBYE_SECONDS):
+            async with asyncio.timeout(SHUTDOWN_WAIT_SECONDS):
                 while self._connections:  # noqa: ASYNC110 - once in the life of a node
                     await asyncio.sleep(TICK_SECONDS / 4)
         for task in self._timers:
@@ -177,9 +177,9 @@ class WorkersHub:
 
     def forget(self, connection: WorkerConnection) -> None:
         del self._connections[connection.connection_id]
-        neighbours = self._by_namespace[connection.principal.namespace_id]
-        del neighbours[connection.connection_id]
-        if not neighbours:
+        in_namespace = self._by_namespace[connection.principal.namespace_id]
+        del in_namespace[connection.connection_id]
+        if not in_namespace:
             del self._by_namespace[connection.principal.namespace_id]
         if connection.session is not None and self._by_session.get(connection.session.session_id) is connection:
             del self._by_session[connection.session.session_id]
@@ -199,14 +199,14 @@ class WorkersHub:
 
     # -- Hints
 
-    def _own_hint(self, hint: Hint) -> None:
+    def _on_local_hint(self, hint: Hint) -> None:
         self._tail.own(hint)
-        self._act_on(hint)
+        self._handle_hint(hint)
 
-    def _act_on(self, hint: Hint) -> None:
+    def _handle_hint(self, hint: Hint) -> None:
         if hint.kind is HintKind.CANCEL_REQUESTED:
             for session, attempt_id in self._holders(hint):
-                session.ask_to_stop(attempt_id, CancelReason.REQUESTED)
+                session.send_cancel(attempt_id, CancelReason.REQUESTED)
         elif hint.kind is HintKind.ATTEMPT_REVOKED:
             for session, attempt_id in self._holders(hint):
                 session.on_attempt_revoked(attempt_id, RevokeReason(hint.detail))
@@ -247,8 +247,8 @@ class WorkersHub:
             events, read_at = await self.watch_pool.run(self._tail.read)
             self.clock.note(read_at)
             for hint in self._tail.news(events):
-                self._relay.tell(hint, but=self._own_hint)
-                self._act_on(hint)
+                self._relay.dispatch(hint, exclude=self._on_local_hint)
+                self._handle_hint(hint)
 
     async def _scan(self) -> None:
         """Makes room for urgent tasks, and scans the queues that were skipped in this cycle."""
@@ -276,7 +276,7 @@ class WorkersHub:
                 connection.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
             elif connection.connection_id in report.unauthorised:
                 connection.end(CloseCode.CREDENTIAL, "the credential was revoked, has expired or has lost permissions")
-            elif connection.connection_id in report.sent_away:
+            elif connection.connection_id in report.drain_requested:
                 connection.session.drains.for_operator()
             elif report.paused_queues:
                 await connection.session.offers.revoke_paused(report.paused_queues)

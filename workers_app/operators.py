@@ -12,7 +12,7 @@ from tasks_app.states import AttemptState
 from workers_app.models import WorkerSession
 
 ABSENT = "no such worker session"
-STARTS_LOOKED_AT = 10_000
+ATTEMPTS_SCANNED_MAX = 10_000
 
 
 class Right(Enum):
@@ -56,7 +56,7 @@ def lost_leases(session_ids: Collection[str]) -> dict[str, int]:
     """Counts each session's attempts that ended with a lost lease. Sessions with none are omitted.
 
     Attempts are not indexed by session, because that index would slow down every start. The query searches the newest
-    `STARTS_LOOKED_AT` starts of all workers instead, so it counts only recent losses.
+    `ATTEMPTS_SCANNED_MAX` starts of all workers instead, so it counts only recent losses.
     """
     if not session_ids:
         return {}
@@ -64,7 +64,7 @@ def lost_leases(session_ids: Collection[str]) -> dict[str, int]:
     with reading() as tx:
         rows = tx.rows(
             "SELECT session_id, COUNT(*) FROM (SELECT session_id, state FROM orbit_attempt"  # noqa: S608
-            f" ORDER BY attempt_id DESC LIMIT {STARTS_LOOKED_AT}) newest"
+            f" ORDER BY attempt_id DESC LIMIT {ATTEMPTS_SCANNED_MAX}) newest"
             f" WHERE state = %s AND session_id IN ({dialect.placeholders(wanted)}) GROUP BY session_id",
             [AttemptState.LOST.value, *wanted],
         )

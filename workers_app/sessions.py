@@ -127,7 +127,7 @@ class WatchReport:
     now_us: int
     taken_over: frozenset[str]  # connections that no longer own their session
     unauthorised: frozenset[str]  # connections whose credential was revoked, has expired or has lost permissions
-    sent_away: frozenset[str | None]  # connections that an operator asked to drain
+    drain_requested: frozenset[str | None]  # connections that an operator asked to drain
     paused_queues: frozenset[str]
 
 
@@ -157,9 +157,9 @@ def watch(connected: Sequence[Connected], *, held_queues: Collection[str], mark_
             # Skip a locked row until the next check, so that it does not delay the check for all applications.
             free = sessions.filter(connection_id__isnull=False).select_for_update(skip_locked=True)
             WorkerSession.objects.filter(pk__in=list(free.values_list("pk", flat=True))).update(seen_at=tx.now_us)
-        sent_away = frozenset(owner for _, owner, asked_at in rows if asked_at is not None)
+        drain_requested = frozenset(owner for _, owner, asked_at in rows if asked_at is not None)
         paused = Queue.objects.filter(pk__in=held_queues, paused=True).values_list("pk", flat=True)
-        return WatchReport(tx.now_us, frozenset(taken_over), unauthorised, sent_away, frozenset(paused))
+        return WatchReport(tx.now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused))
 
     return run_transaction(run)
 

@@ -60,9 +60,9 @@ class Yields:
             self._check_again.add(session)
         else:
             self._checking.add(session)
-            self._background.spawn(self._check_in_turn(session))
+            self._background.spawn(self._run_check(session))
 
-    async def _check_in_turn(self, session: Session) -> None:
+    async def _run_check(self, session: Session) -> None:
         # After an error, the next scan checks again. A reservation that yielded unnoticed is dropped when its lease
         # expires.
         await logging_errors(self._make_room(session), "yield")

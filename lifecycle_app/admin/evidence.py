@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from django.utils.translation import gettext_lazy as _
 
-from lifecycle_app.admin.pages import status_shown
+from lifecycle_app.admin.pages import status_label
 from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision
 from lifecycle_app.statuses import SHOWN, NodeStatus
@@ -70,7 +70,7 @@ def line(entry: Entry, *, may_read_payload: bool) -> Line:
     facts: list[tuple[Words, Words]] = [(_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry]
     place = 1 if "request" in entry else 0
     if "status" in entry and kind == Kind.REPORT:
-        facts.insert(place, (_("Reported status"), status_shown(SHOWN[NodeStatus(entry["status"])])))
+        facts.insert(place, (_("Reported status"), status_label(SHOWN[NodeStatus(entry["status"])])))
     elif "status" in entry:
         facts.insert(place, (_("HTTP status"), str(entry["status"])))
     facts += [(name, str(value)) for name, value in entry.items() if name not in (*_FACTS, "kind", "at", "status")]

@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 
 from lifecycle_app.admin.decisions import DECISION_ACTIONS, node_name
 from lifecycle_app.admin.evidence import line
-from lifecycle_app.admin.pages import status_shown
+from lifecycle_app.admin.pages import status_label
 from lifecycle_app.domain.reconciliation import Right as LifecycleRight
 from lifecycle_app.domain.upkeep import unknown_intents
 from lifecycle_app.evidence import entries_of, may_have_lost_entries
@@ -120,7 +120,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("download status"))
     def shown_status(self, intent: OperationIntent) -> str:
-        return "–" if intent.task is None else status_shown(intent.task.status)
+        return "–" if intent.task is None else status_label(intent.task.status)
 
     @admin.display(description=_("name"))
     def name(self, intent: OperationIntent) -> str:

@@ -22,7 +22,7 @@ from tasks_app.databases.transactions import reading
 from tasks_app.domain.operators.rights import Operator
 
 
-def status_shown(status: str) -> str:
+def status_label(status: str) -> str:
     """Returns the label of a download status in the active language."""
     return TEXTS[status]["zh" if (get_language() or "").startswith("zh") else "en"]
 
@@ -37,13 +37,13 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("download status"), ordering="status")
     def shown_status(self, row: models.LifecycleTask) -> str:
-        return status_shown(row.status)
+        return status_label(row.status)
 
 
-_AWAY = _("Offline storage nodes with unfinished downloads")
+_OFFLINE_TITLE = _("Offline storage nodes with unfinished downloads")
 index.add_tile(
     "storage_nodes",
-    _AWAY,
+    _OFFLINE_TITLE,
     away_storage_nodes,
     "lifecycle_app.storagenode",
     "?away=1",
@@ -51,12 +51,12 @@ index.add_tile(
 )
 
 
-class AwayFilter(filters.OnlyFilter):
+class OfflineFilter(filters.OnlyFilter):
     title = _("offline with unfinished downloads")
     parameter_name = "away"
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        return storage_nodes.away_with_work(queryset)
+        return storage_nodes.offline_with_work(queryset)
 
 
 def _nodes_with(credential_id: str) -> list[str]:
@@ -70,7 +70,7 @@ credentials.know_users_by(_nodes_with)
 @admin.register(models.StorageNode)
 class StorageNodeAdmin(OrbitModelAdmin):
     list_display = ("name", "namespace", "protocol", "is_connected", "orbit_node_id", "last_seen")
-    list_filter = (AwayFilter, "protocol")
+    list_filter = (OfflineFilter, "protocol")
     search_fields = ("=name",)
     search_help_text = _("Search by exact name.")
     panel_template = "admin/lifecycle_app/storagenode/panel.html"

@@ -73,7 +73,7 @@ class Generation:
                 self._release_reservation()
                 raise
             crash_points.point("lifecycle.create.answered")
-            state = self._conclude(outcome)
+            state = self._record_outcome(outcome)
         telemetry.OPERATIONS.labels(result=state).inc()
         return state
 
@@ -92,7 +92,8 @@ class Generation:
         while True:
             try:
                 run_transaction(
-                    self._insert, on_unknown=lambda: self._is(IntentState.RESERVED) or run_transaction(self._insert)
+                    self._insert,
+                    on_unknown=lambda: self._has_state(IntentState.RESERVED) or run_transaction(self._insert),
                 )
                 return
             except metering.WeekRowMissing:
@@ -128,9 +129,9 @@ class Generation:
             created_at=now,
             updated_at=now,
         )
-        why = Why(self.actor, "operation.create", data={"requester": self.requester})
-        transitions.reserve(tx, task, tombstone, why, operation_id=self.operation_id, owner=self.owner)
-        metering.require_room(tx, self.namespace_id, self.requester)
+        context = Why(self.actor, "operation.create", data={"requester": self.requester})
+        transitions.reserve(tx, task, tombstone, context, operation_id=self.operation_id, owner=self.owner)
+        metering.check_weekly_limit(tx, self.namespace_id, self.requester)
         crash_points.point("lifecycle.create.before_reserved")
         return True
 
@@ -160,12 +161,12 @@ class Generation:
             intent = self._locked(IntentState.RESERVED)
             if intent is None:
                 return False
-            why = Why(self.actor, "operation.submit")
-            transitions.move(tx, intent, IntentState.SUBMITTING, why, quantity=prepared.quantity)
+            context = Why(self.actor, "operation.submit")
+            transitions.move(tx, intent, IntentState.SUBMITTING, context, quantity=prepared.quantity)
             crash_points.point("lifecycle.create.before_submitting")
             return True
 
-        return run_transaction(run, on_unknown=lambda: self._is(IntentState.SUBMITTING) or run_transaction(run))
+        return run_transaction(run, on_unknown=lambda: self._has_state(IntentState.SUBMITTING) or run_transaction(run))
 
     def _release_reservation(self) -> None:
         try:
@@ -177,7 +178,7 @@ class Generation:
 
     # -- Transaction 3
 
-    def _conclude(self, outcome: SubmitOutcome | None) -> IntentState:
+    def _record_outcome(self, outcome: SubmitOutcome | None) -> IntentState:
         if outcome is None:
             self._release(*CALL_MAY_BE_OPEN)
             raise Unavailable("the node stalled before it could submit; nothing was submitted")
@@ -201,8 +202,8 @@ class Generation:
                 self._audit_late_answer(tx, outcome)
                 return False
             if intent.state in CALL_MAY_BE_OPEN:  # otherwise an operator already made the same decision
-                why = Why(self.actor, "operation.submitted", data={"answer": outcome.evidence})
-                transitions.mark_submitted(tx, intent, why)
+                context = Why(self.actor, "operation.submitted", data={"answer": outcome.evidence})
+                transitions.mark_submitted(tx, intent, context)
                 crash_points.point("lifecycle.create.before_submitted")
             return True
 
@@ -270,7 +271,7 @@ class Generation:
     def _locked(self, *states: IntentState) -> OperationIntent | None:
         return transitions.lock_generation(self.namespace_id, self.gid, self.operation_id, states)
 
-    def _is(self, state: IntentState) -> bool:
+    def _has_state(self, state: IntentState) -> bool:
         return run_transaction(lambda tx: self._locked(state) is not None)
 
 

@@ -34,17 +34,17 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
                 details=[{"field": "gid", "reason": reason, "state": intent.state}],
             )
         if intent.state == IntentState.SUBMITTED:
-            why = Why(actor, "operation.delete")
-            transitions.move(tx, intent, IntentState.DELETE_PENDING, why, delete_operation_id=ids.new_id(tx.now_us))
+            context = Why(actor, "operation.delete")
+            transitions.move(tx, intent, IntentState.DELETE_PENDING, context, delete_operation_id=ids.new_id(tx.now_us))
         if task.status != DisplayStatus.DELETE_PENDING:
             transitions.show(tx, intent, task, DisplayStatus.DELETE_PENDING, delivery=Delivery.WAITING)
         crash_points.point("lifecycle.delete.before_requested")
 
-    def look_again(tx: Tx) -> None:
+    def retry_unless_committed(tx: Tx) -> None:
         """Handles a lost COMMIT response. Repeating changes nothing, unless the node has confirmed meanwhile."""
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state != IntentState.DELETED:
             run(tx)
 
-    run_transaction(run, on_unknown=lambda: run_transaction(look_again))
+    run_transaction(run, on_unknown=lambda: run_transaction(retry_unless_committed))
     crash_points.point("lifecycle.delete.requested")

@@ -65,9 +65,9 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
     """Returns the connections that have commands to send, with one query however many connections are idle."""
     # Filter by namespace: listing a thousand idle connections would cost more than the query itself.
     rows = _WAITING.filter(storage_node__isnull=False, namespace_id__in={one.namespace_id for one in connections})
-    here = {one.connection_id for one in connections}
+    local_ids = {one.connection_id for one in connections}
     sent = rows.values_list("storage_node_id", "sent_connection_id").distinct()
-    node_ids = {node_id for node_id, connection_id in sent if connection_id not in here}
+    node_ids = {node_id for node_id, connection_id in sent if connection_id not in local_ids}
     return [one for one in connections if one.storage_node_id in node_ids]
 
 
@@ -83,27 +83,27 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
     if not gids:
         return []
 
-    def run(tx: Tx, *, marked_too: bool = False) -> list[Command]:
+    def run(tx: Tx, *, include_sent: bool = False) -> list[Command]:
         if not connected.row().exists():
             return []  # commands marked on a replaced connection would needlessly wait for the newer one
         intents = OperationIntent.objects.select_for_update().filter(namespace_id=connected.namespace_id, gid__in=gids)
         commands = []
         for intent in intents.order_by("gid"):
             action = COMMANDS.get(intent.state)
-            task = (rows if marked_too else unsent).select_for_update().filter(pk=intent.task_id).first()
+            task = (rows if include_sent else unsent).select_for_update().filter(pk=intent.task_id).first()
             if action is None or task is None:
                 continue
             if protocol is StorageProtocol.LEGACY and action is CommandAction.DOWNLOAD and not intent.legacy:
                 transitions.update(tx, intent, legacy=True)
             mark = {"sent_connection_id": connected.connection_id, "sent_at": tx.now_us}
             LifecycleTask.objects.filter(pk=task.pk).update(**mark)
-            # By a CHECK, the delete id is set exactly while deleting.
+            # A CHECK constraint ensures that the delete id is set if and only if a delete was requested.
             commands.append(Command(action, intent.gid, task.name, intent.delete_operation_id or intent.operation_id))
         crash_points.point("lifecycle.deliver.before_marked")
         return commands
 
     # If the COMMIT response is lost, the rows were marked here but never sent. Without this check they would wait for
     # the node's next connection.
-    commands = run_transaction(run, on_unknown=lambda: run_transaction(partial(run, marked_too=True)))
+    commands = run_transaction(run, on_unknown=lambda: run_transaction(partial(run, include_sent=True)))
     crash_points.point("lifecycle.deliver.marked")
     return commands

@@ -41,7 +41,7 @@ def ensure_week(namespace_id: str, requester: str) -> None:
     run_transaction(lambda tx: _add_to_week(tx, [namespace_id, requester, iso_week(tx.now_us)], 0))
 
 
-def require_room(tx: Tx, namespace_id: str, requester: str) -> None:
+def check_weekly_limit(tx: Tx, namespace_id: str, requester: str) -> None:
     """Raises QuotaExceeded if this week's sum, plus 1 per open reservation, reaches the namespace's limit.
 
     The open reservations include the caller's own. Locking the week's row serialises a requester's concurrent creates,

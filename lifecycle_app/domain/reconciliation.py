@@ -16,7 +16,7 @@ from lifecycle_app.domain.transitions import OBJECT_TYPE, Why
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
-from lifecycle_app.upstream.client import LookedUp, Upstream
+from lifecycle_app.upstream.client import LookupResult, Upstream
 from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
@@ -51,7 +51,7 @@ class Verdict:
     seen_storage_node_id: str | None = None
 
 
-def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Upstream | None) -> LookedUp | None:
+def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Upstream | None) -> LookupResult | None:
     """`reconcile` for the admin site.
 
     It checks the permission itself, in case a page does not. It checks the tenant first, so that an error reveals
@@ -62,7 +62,7 @@ def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Ups
     return reconcile(verdict, upstream=upstream, actor=operator.actor)
 
 
-def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> LookedUp | None:
+def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> LookupResult | None:
     """Applies a decision. For LOOKUP, returns the upstream's answer.
 
     Raises InvalidArgument without a reason, NotFound, RevisionConflict if the operation has changed since it was read,
@@ -77,21 +77,21 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
     if verdict.decision is Decision.LOOKUP:
         return _look_up(verdict, upstream, actor)
     decision_id = ids.new_id(process_now_us())
-    why = Why(actor, _ACTION, verdict.reason, {"decision": verdict.decision, "decision_id": decision_id})
+    context = Why(actor, _ACTION, verdict.reason, {"decision": verdict.decision, "decision_id": decision_id})
 
     def run(tx: Tx) -> None:
         intent = _locked_as_seen(verdict)
         if verdict.decision is Decision.SUBMITTED:
-            transitions.mark_submitted(tx, intent, why)
+            transitions.mark_submitted(tx, intent, context)
         elif verdict.decision is Decision.NOT_SUBMITTED:
-            transitions.release(tx, intent, why)
+            transitions.release(tx, intent, context)
         elif verdict.decision is Decision.DELETED:
-            transitions.bury(tx, intent, why)
+            transitions.bury(tx, intent, context)
         else:
-            _reassign(tx, intent, verdict, why)
+            _reassign(tx, intent, verdict, context)
         crash_points.point("lifecycle.reconcile.before_commit")
 
-    def look_again(tx: Tx) -> None:
+    def retry_unless_committed(tx: Tx) -> None:
         """Handles a lost COMMIT response. Only this call can have written an entry with this decision's id."""
         transitions.lock_intent(verdict.namespace_id, verdict.gid)
         entries = AuditEntry.objects.filter(
@@ -100,12 +100,12 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         if not any(json.loads(entry.data or "{}").get("decision_id") == decision_id for entry in entries):
             run(tx)
 
-    run_transaction(run, on_unknown=lambda: run_transaction(look_again))
+    run_transaction(run, on_unknown=lambda: run_transaction(retry_unless_committed))
     crash_points.point("lifecycle.reconcile.committed")
     return None
 
 
-def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, why: Why) -> None:
+def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: Why) -> None:
     task = transitions.lock_task(intent)
     current = task.storage_node_id or ""
     if verdict.seen_storage_node_id not in (None, current):
@@ -122,10 +122,10 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, why: Why) -> No
     transitions.update(tx, intent, last_revision=0, legacy=False)
     columns = {"delivery": Delivery.WAITING, "progress": 0, "storage_node_id": chosen}
     transitions.show(tx, intent, task, DisplayStatus.SUBMITTED, **columns)
-    transitions.write_audit(tx, intent, why, storage_node_id=chosen)
+    transitions.write_audit(tx, intent, context, storage_node_id=chosen)
 
 
-def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> LookedUp:
+def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> LookupResult:
     """Queries the upstream outside any transaction, then stores the answer if the intent has not changed."""
     run_transaction(lambda tx: _locked_as_seen(verdict))
     if upstream is None:
@@ -135,12 +135,12 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looke
     facts = {"found": looked_up.found, **looked_up.evidence}
     if looked_up.is_of_another(verdict.seen_operation_id):
         facts["known_generation"] = looked_up.operation_id
-    why = Why(actor, _ACTION, verdict.reason, {"decision": Decision.LOOKUP, "found": looked_up.found})
+    context = Why(actor, _ACTION, verdict.reason, {"decision": Decision.LOOKUP, "found": looked_up.found})
 
     def run(tx: Tx) -> None:
         intent = _locked_as_seen(verdict)
         transitions.add_evidence(tx, intent, evidence.Kind.LOOKUP, facts)
-        transitions.write_audit(tx, intent, why)
+        transitions.write_audit(tx, intent, context)
         crash_points.point("lifecycle.lookup.before_commit")
 
     run_transaction(run, on_unknown=lambda: run_transaction(run))  # at worst the answer is in the evidence twice

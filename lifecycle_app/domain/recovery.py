@@ -1,9 +1,9 @@
 """Settles intents that a crashed process left between reserving and recording the outcome.
 
-    RESERVED     nothing was asked of the upstream: released
+    RESERVED     nothing was submitted to the upstream: released
     SUBMITTING   the call may have been made: UNKNOWN, with the same operation id, and nothing is sent
 
-Each intent is recovered in a transaction of its own, under its lock, by what it is then: recovery may be cut off
+Each intent is recovered in its own transaction, based on the state read under its lock. Recovery may be interrupted
 anywhere, run twice, or run on two nodes at once, and each intent is still recovered by one of them.
 """
 
@@ -62,11 +62,11 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
         if intent is None:
             return None  # another node recovered it, or its owner was only slow
         facts = {"owner": intent.owner_node_id, "recovered_by": owner.node_id}
-        why = Why(SYSTEM, "operation.recover", data=facts)
+        context = Why(SYSTEM, "operation.recover", data=facts)
         if intent.state == IntentState.RESERVED:
-            transitions.release(tx, intent, why)
+            transitions.release(tx, intent, context)
         else:
-            transitions.mark_unknown(tx, intent, evidence.Kind.RECOVERED, facts, why)
+            transitions.mark_unknown(tx, intent, evidence.Kind.RECOVERED, facts, context)
         crash_points.point("lifecycle.recovery.before_commit")
         return "unknown" if intent.state == IntentState.UNKNOWN else "released"
 

@@ -56,7 +56,7 @@ def decide(
     *,
     adoptable: bool = True,
 ) -> Decision:
-    """What `entry`, sent by `storage_node_id` with `revision` (None: a legacy message), does.
+    """Returns the effect of `entry`, sent by `storage_node_id`. `revision` is None for a legacy message.
 
     `adoptable` is false when the entry's operation id already names a generation of another gid.
     """

@@ -7,7 +7,12 @@ from typing import Any
 from django.db.models import Case, Exists, OuterRef, Q, QuerySet, When
 
 from lifecycle_app.domain.ownership import Owner
-from lifecycle_app.limits import AWAY_SECONDS, GHOST_SECONDS, NAMESPACE_STORAGE_NODES_MAX, OWNER_SILENCE_SECONDS_MAX
+from lifecycle_app.limits import (
+    NAMESPACE_STORAGE_NODES_MAX,
+    OFFLINE_SECONDS,
+    OWNER_SILENCE_SECONDS_MAX,
+    STALE_CONNECTION_SECONDS,
+)
 from lifecycle_app.models import LifecycleTask, StorageNode
 from lifecycle_app.states import StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
@@ -58,7 +63,7 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
             )
 
     def run(tx: Tx) -> Connected:
-        _require_room(namespace_id, name)
+        _check_node_limit(namespace_id, name)
         connection_id = ids.new_id(tx.now_us)
         columns = {
             "credential_id": principal.credential_id,
@@ -70,8 +75,8 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
             "last_seen_at": tx.now_us,
             "disconnected_at": None,
         }
-        first = {**columns, "storage_node_id": ids.new_id(tx.now_us), "created_at": tx.now_us}
-        node, _ = StorageNode.objects.update_or_create(columns, first, namespace_id=namespace_id, name=name)
+        create_defaults = {**columns, "storage_node_id": ids.new_id(tx.now_us), "created_at": tx.now_us}
+        node, _ = StorageNode.objects.update_or_create(columns, create_defaults, namespace_id=namespace_id, name=name)
         crash_points.point("lifecycle.connect.before_commit")
         return Connected(node.storage_node_id, namespace_id, name, connection_id, principal.credential_id)
 
@@ -80,16 +85,16 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
     return connected
 
 
-def _require_room(namespace_id: str, name: str) -> None:
+def _check_node_limit(namespace_id: str, name: str) -> None:
     nodes = StorageNode.objects.filter(namespace_id=namespace_id)
     if nodes.filter(name=name).exists():
         return
     # The lock keeps concurrent connections from passing the limit together.
     Namespace.objects.select_for_update().get(namespace_id=namespace_id)
-    count, most = nodes.exclude(name=name).count(), NAMESPACE_STORAGE_NODES_MAX
-    if count >= most:
-        message = f"the namespace has {count} storage nodes and the limit is {most}; reuse a name"
-        raise limit_reached("storage_nodes", message, maximum=most, current=count)
+    count, limit = nodes.exclude(name=name).count(), NAMESPACE_STORAGE_NODES_MAX
+    if count >= limit:
+        message = f"the namespace has {count} storage nodes and the limit is {limit}; reuse a name"
+        raise limit_reached("storage_nodes", message, maximum=limit, current=count)
 
 
 def negotiated(connected: Connected, protocol: StorageProtocol) -> bool:
@@ -113,10 +118,14 @@ def forget_ghosts(owner: Owner, connections: Collection[Connected]) -> None:
     own = StorageNode.objects.filter(orbit_node_id=owner.node_id, orbit_incarnation=owner.incarnation)
     with reading() as tx:
         # A newer one may be about to be added to `connections`.
-        old = own.filter(connection_id__isnull=False, connected_at__lt=tx.now_us - GHOST_SECONDS * US_PER_SECOND)
-    had = {one.connection_id for one in connections}
-    if ghosts := {pk: ghost for pk, ghost in old.values_list("pk", "connection_id") if ghost not in had}:
-        rows = StorageNode.objects.filter(pk__in=list(ghosts), connection_id__in=list(ghosts.values()))
+        old = own.filter(
+            connection_id__isnull=False, connected_at__lt=tx.now_us - STALE_CONNECTION_SECONDS * US_PER_SECOND
+        )
+    held = {one.connection_id for one in connections}
+    if stale := {
+        pk: connection_id for pk, connection_id in old.values_list("pk", "connection_id") if connection_id not in held
+    }:
+        rows = StorageNode.objects.filter(pk__in=list(stale), connection_id__in=list(stale.values()))
         run_transaction(lambda tx: rows.update(connection_id=None, disconnected_at=tx.now_us))
 
 
@@ -148,12 +157,12 @@ def with_connected(tx: Tx, rows: QuerySet[Any]) -> QuerySet[Any]:
     return rows.annotate(is_connected=Case(When(Exists(holder), connection_id__isnull=False, then=True), default=False))
 
 
-def away_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
+def offline_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
     """Returns the nodes that have been disconnected for a minute and hold incomplete rows.
 
     Those rows make no progress until the node reconnects or an operator reassigns them.
     """
     unfinished = LifecycleTask.objects.filter(storage_node=OuterRef("pk")).exclude(status=DisplayStatus.COMPLETE)
     with reading() as tx:
-        ended = Q(disconnected_at__isnull=True) | Q(disconnected_at__lt=tx.now_us - AWAY_SECONDS * US_PER_SECOND)
+        ended = Q(disconnected_at__isnull=True) | Q(disconnected_at__lt=tx.now_us - OFFLINE_SECONDS * US_PER_SECOND)
         return with_connected(tx, rows).filter(ended, Exists(unfinished), is_connected=False)

@@ -67,12 +67,12 @@ def lock_task(intent: OperationIntent) -> LifecycleTask:
 
 
 def reserve(
-    tx: Tx, task: LifecycleTask, tombstone: OperationIntent | None, why: Why, *, operation_id: str, owner: Owner
+    tx: Tx, task: LifecycleTask, tombstone: OperationIntent | None, context: Why, *, operation_id: str, owner: Owner
 ) -> None:
     """Starts a generation for a new placeholder row. The previous tombstone is saved until the outcome is certain."""
     columns = {"operation_id": operation_id, "owner_node_id": owner.node_id, "owner_incarnation": owner.incarnation}
     if tombstone is None:
-        _insert(tx, task, why, state=IntentState.RESERVED, **columns)
+        _insert(tx, task, context, state=IntentState.RESERVED, **columns)
         return
     remembered = {
         "operation_id": tombstone.operation_id,
@@ -85,7 +85,7 @@ def reserve(
     }
     reset = {"delete_operation_id": None, "last_revision": 0, "legacy": False, "evidence": None, "submitted_at": None}
     fresh = {"task_id": task.task_id, "tombstone": json.dumps(remembered), "created_at": task.created_at}
-    move(tx, tombstone, IntentState.RESERVED, why, **columns, **reset, **fresh)
+    move(tx, tombstone, IntentState.RESERVED, context, **columns, **reset, **fresh)
 
 
 def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> OperationIntent:
@@ -103,23 +103,23 @@ def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> Op
     )
 
 
-def mark_submitted(tx: Tx, intent: OperationIntent, why: Why) -> None:
+def mark_submitted(tx: Tx, intent: OperationIntent, context: Why) -> None:
     """A SUBMITTING or UNKNOWN intent was certainly submitted: state, row and metering change together."""
     task = lock_task(intent)
-    move(tx, intent, IntentState.SUBMITTED, why, submitted_at=to_datetime(tx.now_us), tombstone=None)
+    move(tx, intent, IntentState.SUBMITTED, context, submitted_at=to_datetime(tx.now_us), tombstone=None)
     show(tx, intent, task, DisplayStatus.SUBMITTED, delivery=Delivery.WAITING)
     metering.record_usage(tx, intent, task)
 
 
-def mark_unknown(tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: evidence.Facts, why: Why) -> None:
-    """A SUBMITTING intent lost its outcome, or an UNKNOWN one has more evidence."""
+def mark_unknown(tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: evidence.Facts, context: Why) -> None:
+    """Adds evidence to the intent, and moves it from SUBMITTING to UNKNOWN unless it is UNKNOWN already."""
     add_evidence(tx, intent, kind, facts)
     if intent.state != IntentState.UNKNOWN:
-        move(tx, intent, IntentState.UNKNOWN, why)
+        move(tx, intent, IntentState.UNKNOWN, context)
         show(tx, intent, lock_task(intent), DisplayStatus.SUBMIT_UNKNOWN)
 
 
-def release(tx: Tx, intent: OperationIntent, why: Why) -> None:
+def release(tx: Tx, intent: OperationIntent, context: Why) -> None:
     """Removes a generation that certainly did not reach the upstream, and its placeholder row.
 
     If there was a previous generation, its tombstone is restored.
@@ -128,7 +128,7 @@ def release(tx: Tx, intent: OperationIntent, why: Why) -> None:
         raise IllegalMove(f"an intent in state {intent.state} cannot be released")
     _remove_task(intent)
     # first, because the entry refers to the generation being removed
-    write_audit(tx, intent, why, before=intent.state, after=None)
+    write_audit(tx, intent, context, before=intent.state, after=None)
     if intent.tombstone is None:
         _require_matched(_as_read(intent).delete()[0])
     else:
@@ -136,21 +136,21 @@ def release(tx: Tx, intent: OperationIntent, why: Why) -> None:
         update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **remembered)
 
 
-def bury(tx: Tx, intent: OperationIntent, why: Why) -> None:
+def bury(tx: Tx, intent: OperationIntent, context: Why) -> None:
     """Completes a deletion: removes the favourites and the row, and keeps the tombstone."""
     Favorite.objects.of(intent.namespace_id, intent.gid).delete()
     _remove_task(intent)
-    move(tx, intent, IntentState.DELETED, why, task_id=None)
+    move(tx, intent, IntentState.DELETED, context, task_id=None)
     notifications.add(tx, [(intent, IntentState.DELETED)])
 
 
-def move(tx: Tx, intent: OperationIntent, to: IntentState, why: Why, **columns: Any) -> None:
+def move(tx: Tx, intent: OperationIntent, to: IntentState, context: Why, **columns: Any) -> None:
     """Moves an intent to `to`; `columns` change with it."""
     before = IntentState(intent.state)
     if to not in MOVES[before]:
         raise IllegalMove(f"{before} -> {to}")
     update(tx, intent, state=to, **columns)
-    write_audit(tx, intent, why, before=before, after=to)
+    write_audit(tx, intent, context, before=before, after=to)
 
 
 def add_evidence(tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: evidence.Facts) -> None:
@@ -173,11 +173,11 @@ def show(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: DisplaySt
         notifications.add(tx, [(intent, status)])
 
 
-def write_audit(tx: Tx, intent: OperationIntent, why: Why, **data: Any) -> None:
+def write_audit(tx: Tx, intent: OperationIntent, context: Why, **data: Any) -> None:
     """Records what was done to an intent, and to which of its generations."""
-    data = {"operation_id": intent.operation_id, **data, **why.data}
-    more = {"namespace_id": intent.namespace_id, "reason": why.reason, "data": data}
-    audit.write(tx, why.actor, why.action, OBJECT_TYPE, str(intent.gid), **more)
+    data = {"operation_id": intent.operation_id, **data, **context.data}
+    more = {"namespace_id": intent.namespace_id, "reason": context.reason, "data": data}
+    audit.write(tx, context.actor, context.action, OBJECT_TYPE, str(intent.gid), **more)
 
 
 class ReportedRows:
@@ -218,7 +218,7 @@ class ReportedRows:
         notifications.add(tx, self._notifications)
 
 
-def _insert(tx: Tx, task: LifecycleTask, why: Why, **columns: Any) -> OperationIntent:
+def _insert(tx: Tx, task: LifecycleTask, context: Why, **columns: Any) -> OperationIntent:
     intent = OperationIntent.objects.create(
         intent_id=ids.new_id(tx.now_us),
         namespace_id=task.namespace_id,
@@ -228,7 +228,7 @@ def _insert(tx: Tx, task: LifecycleTask, why: Why, **columns: Any) -> OperationI
         updated_at=to_datetime(tx.now_us),
         **columns,
     )
-    write_audit(tx, intent, why, before=None, after=intent.state)
+    write_audit(tx, intent, context, before=None, after=intent.state)
     return intent
 
 

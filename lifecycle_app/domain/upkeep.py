@@ -37,9 +37,9 @@ def _retained_days() -> int:
 
 
 def _findings() -> Iterator[Finding]:
-    for rule, breakers in broken_rules().items():
-        for breaker in breakers:
-            yield Finding(CHECK, breaker, f"invariant violated: {rule}")
+    for rule, violators in broken_rules().items():
+        for violator in violators:
+            yield Finding(CHECK, violator, f"invariant violated: {rule}")
 
 
 def unknown_intents(tenants: Tenants = None) -> Need:
@@ -48,14 +48,14 @@ def unknown_intents(tenants: Tenants = None) -> Need:
     unknown = intents.filter(state=IntentState.UNKNOWN)
     # By operation id, which is time-ordered: asking the upstream changes `updated_at`.
     oldest = unknown.order_by("operation_id").values_list("created_at", flat=True).first()
-    whose = Counter(unknown.values_list("namespace__application__name", flat=True)[: COUNTED_MAX + 1])
-    names = tuple(name for name, _count in whose.most_common())
-    return Need(whose.total(), None if oldest is None else from_datetime(oldest), names)
+    by_application = Counter(unknown.values_list("namespace__application__name", flat=True)[: COUNTED_MAX + 1])
+    names = tuple(name for name, _count in by_application.most_common())
+    return Need(by_application.total(), None if oldest is None else from_datetime(oldest), names)
 
 
 def away_storage_nodes(tenants: Tenants = None) -> Need:
     """Returns the disconnected storage nodes that have unfinished rows, and when the first one disconnected."""
     rows = only_of(StorageNode.objects.all(), "namespace__application_id", tenants)
-    away = list(storage_nodes.away_with_work(rows)[: COUNTED_MAX + 1])
-    since = [from_datetime(node.disconnected_at or node.last_seen_at) for node in away]
-    return Need(len(away), min(since, default=None), tuple(node.name for node in away))
+    offline = list(storage_nodes.offline_with_work(rows)[: COUNTED_MAX + 1])
+    since = [from_datetime(node.disconnected_at or node.last_seen_at) for node in offline]
+    return Need(len(offline), min(since, default=None), tuple(node.name for node in offline))

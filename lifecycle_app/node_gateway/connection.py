@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_INBOX_MAX = 2  # pieces waiting to be read, each at most one message; beyond it the transport waits
+_INBOX_MAX = 2  # chunks waiting to be read, each at most one message; beyond it the transport waits
 
 REPLACED = CloseReason.REPLACED, "replaced by a newer connection from the same storage node"
-_DATABASE_AWAY = CloseReason.TRY_LATER, "the database is not responding"
+_DATABASE_UNAVAILABLE = CloseReason.TRY_LATER, "the database is not responding"
 _NOT_READING = CloseReason.TIMEOUT, "the storage node is not reading its messages"
 
 
@@ -61,7 +61,7 @@ class NodeConnection:
         self._principal = principal
         self.peer = transport.peer
         self.namespace_id = None if principal is None else principal.namespace_id  # where the transport knows it
-        self._application_id: str | None = None  # known from its identity on
+        self._application_id: str | None = None  # set once the identity frame is authenticated
         self._session = NodeSession(
             site_name=gateway.owner.node_id, now=time.monotonic(), whole_messages=whole_messages
         )
@@ -71,7 +71,7 @@ class NodeConnection:
         self.has_unsent_commands = False
         self._closed: Closed | None = None
         self._is_over = False
-        self.is_ending = False
+        self.is_closing = False
         self._tasks: set[asyncio.Task[None]] = set()
         self.connected: Connected | None = None
 
@@ -91,16 +91,16 @@ class NodeConnection:
     def deliver(self, commands: Sequence[Command]) -> None:
         """Sends commands that were marked as sent on this very connection."""
         self.has_unsent_commands = True
-        self._soon(lambda: self._send_commands(commands))
+        self._spawn_threadsafe(lambda: self._send_commands(commands))
 
     def close(self, reason: CloseReason, detail: str) -> None:
-        self.is_ending = True
-        self._soon(lambda: self._end(reason, detail))
+        self.is_closing = True
+        self._spawn_threadsafe(lambda: self._end(reason, detail))
 
-    def _soon(self, act: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _spawn_threadsafe(self, act: Callable[[], Coroutine[Any, Any, None]]) -> None:
         def begin() -> None:
             task = self._loop.create_task(act())
-            self._tasks.add(task)  # the loop itself keeps no reference that would hold it
+            self._tasks.add(task)  # the event loop keeps only weak references to tasks
             task.add_done_callback(self._tasks.discard)
 
         with contextlib.suppress(RuntimeError):  # the loop is closed: the connection went with it
@@ -118,7 +118,7 @@ class NodeConnection:
                     break
                 waiting = deque(events)
                 while waiting:
-                    waiting.extendleft(reversed(await self._act(waiting.popleft())))
+                    waiting.extendleft(reversed(await self._handle_event(waiting.popleft())))
                     await self._flush()
         except OSError:
             self._closed = self._closed or Closed(*_NOT_READING)
@@ -140,10 +140,10 @@ class NodeConnection:
         if data is None:
             return None
         events = self._session.receive(data)
-        self._gateway.holds(self, self._session.buffered)
+        self._gateway.set_buffered(self, self._session.buffered)
         return events
 
-    async def _act(self, event: Event) -> list[Event]:
+    async def _handle_event(self, event: Event) -> list[Event]:
         """Handles an event, which may produce more events."""
         match event:
             case Identity():
@@ -153,7 +153,7 @@ class NodeConnection:
             case TaskReport() if self.connected:
                 await self._reported(self.connected, event)
             case FrameType():
-                telemetry.legacy_message_passed_over(self._name, int(event))
+                telemetry.legacy_message_ignored(self._name, int(event))
             case Closed():
                 self._closed = event
         return []
@@ -175,17 +175,17 @@ class NodeConnection:
         except FailedPrecondition as refusal:
             return self._session.close(CloseReason.FORBIDDEN, refusal.message)
         except AWAY:
-            return self._session.close(*_DATABASE_AWAY)
+            return self._session.close(*_DATABASE_UNAVAILABLE)
         self.connected = connected
         telemetry.node_identified(connected.name, self.peer)
-        self._gateway.joined(connected, self)
+        self._gateway.register(connected, self)
         return self._session.accept(now=time.monotonic())
 
     async def _negotiated(self, connected: Connected, protocol: StorageProtocol) -> list[Event]:
         try:
             current = await self._run(lambda: storage_nodes.negotiated(connected, protocol))
         except AWAY:
-            return self._session.close(*_DATABASE_AWAY)
+            return self._session.close(*_DATABASE_UNAVAILABLE)
         if not current:
             return self._session.close(*REPLACED)
         telemetry.node_negotiated(connected.name, protocol)
@@ -226,7 +226,7 @@ class NodeConnection:
 
     async def _finish(self) -> None:
         self._is_over = True
-        self._gateway.holds(self, 0)
+        self._gateway.set_buffered(self, 0)
         while not self._inbox.empty():
             self._inbox.get_nowait()  # unblocks `feed`, because the inbox is no longer read
         closed = self._closed
@@ -235,7 +235,7 @@ class NodeConnection:
         await self._transport.close(reason, detail)
         telemetry.node_closed(self._name, self.peer, reason, detail)
         if connected := self.connected:
-            self._gateway.left(connected, self)
+            self._gateway.unregister(connected, self)
             try:
                 await self._run(lambda: storage_nodes.disconnected(connected))
             except AWAY as error:
@@ -243,7 +243,7 @@ class NodeConnection:
                 telemetry.loop_failed("disconnect", error)
 
     async def _run(self, work: Callable[[], T]) -> T:
-        """Work in a database thread, on the application's share once it is known."""
+        """Runs `work` in a database thread, counted against the application's share once that is known."""
         return await self._gateway.pool.run(work, key=self._application_id)
 
     @property

@@ -49,12 +49,12 @@ class NodeGateway:
         self._lock = threading.Lock()
         self._open: dict[NodeConnection, None] = {}  # identified or not, oldest first
         self._identified: dict[str, tuple[Connected, NodeConnection]] = {}  # by storage node
-        self._holdings: dict[NodeConnection, int] = {}  # bytes of frames that are not whole yet
+        self._buffered: dict[NodeConnection, int] = {}  # bytes of incomplete frames
         self._held_bytes = 0
         self._stopping = threading.Event()
 
     def open(self) -> None:
-        """Connections may come from now on. Raises StartOrderViolation before recovery was tried."""
+        """Starts delivery and accepts connections. Raises StartOrderViolation before recovery was tried."""
         self.order.connections_begin()
         threading.Thread(target=self._deliver_until_stopped, name="orbit-deliver", daemon=True).start()
         NodeGateway.current = self
@@ -73,21 +73,21 @@ class NodeGateway:
         """Whether another connection may be opened. If so, the caller must call `ended` later.
 
         At the limit, the oldest unauthenticated connection is closed, so that such connections cannot lock storage
-        nodes out. If all are authenticated, `joined` picks one to close later, but a connection from the namespace that
-        already has the most is rejected immediately.
+        nodes out. If all are authenticated, `register` picks one to close later, but a connection from the namespace
+        that already has the most is rejected immediately.
         """
         with self._lock:
-            beyond = len(self._open) - self.connections_max
-            if beyond >= 0:
-                stranger = next((c for c in self._open if c.connected is None and not c.is_ending), None)
+            excess = len(self._open) - self.connections_max
+            if excess >= 0:
+                anonymous = next((c for c in self._open if c.connected is None and not c.is_closing), None)
                 # A closed connection keeps its file descriptor briefly, and a burst must not use up the reserve.
-                if beyond >= limits.ENDING_CONNECTIONS_MAX or (
-                    stranger is None and self._has_most(connection.namespace_id)
+                if excess >= limits.CLOSING_CONNECTIONS_MAX or (
+                    anonymous is None and self._has_most(connection.namespace_id)
                 ):
                     telemetry.node_closed(None, connection.peer, CloseReason.TRY_LATER, TOO_MANY)
                     return False
-                if stranger is not None:
-                    stranger.close(CloseReason.TRY_LATER, "closed to make room for a newer connection")
+                if anonymous is not None:
+                    anonymous.close(CloseReason.TRY_LATER, "closed to make room for a newer connection")
             self._open[connection] = None
             return True
 
@@ -95,7 +95,7 @@ class NodeGateway:
         """The identified connections, oldest first."""
         found: dict[str, list[NodeConnection]] = defaultdict(list)
         for connection in self._open:
-            if connection.connected is not None and not connection.is_ending:
+            if connection.connected is not None and not connection.is_closing:
                 found[connection.connected.namespace_id].append(connection)
         return found
 
@@ -108,7 +108,7 @@ class NodeGateway:
         with self._lock:
             self._open.pop(connection, None)
 
-    def joined(self, connected: Connected, connection: NodeConnection) -> None:
+    def register(self, connected: Connected, connection: NodeConnection) -> None:
         """A connection was authenticated. An older one of the same node in this process ends at once. Beyond the limit
         the newest connection of the namespace that has the most is closed, which may be this one."""
         with self._lock:
@@ -118,27 +118,27 @@ class NodeGateway:
             nodes = list(self._by_namespace().values())
             if sum(map(len, nodes)) > self.connections_max:
                 most = max(map(len, nodes))
-                newest = [mine[-1] for mine in nodes if len(mine) == most]
+                newest = [group[-1] for group in nodes if len(group) == most]
                 (connection if connection in newest else newest[0]).close(CloseReason.TRY_LATER, TOO_MANY)
 
-    def left(self, connected: Connected, connection: NodeConnection) -> None:
+    def unregister(self, connected: Connected, connection: NodeConnection) -> None:
         with self._lock:
             if self._identified.get(connected.storage_node_id) == (connected, connection):
                 del self._identified[connected.storage_node_id]
 
-    def holds(self, connection: NodeConnection, count: int) -> None:
+    def set_buffered(self, connection: NodeConnection, count: int) -> None:
         """Records how many bytes of incomplete frames a connection has buffered.
 
         If the total is too high, the connection with the most is closed. A legitimate frame completes quickly.
         """
         with self._lock:
-            self._held_bytes += count - self._holdings.pop(connection, 0)
+            self._held_bytes += count - self._buffered.pop(connection, 0)
             if count:
-                self._holdings[connection] = count
+                self._buffered[connection] = count
             if self._held_bytes <= limits.HALF_FRAMES_BYTES_MAX:
                 return
-            largest = max(self._holdings, key=self._holdings.__getitem__)
-            self._held_bytes -= self._holdings.pop(largest)
+            largest = max(self._buffered, key=self._buffered.__getitem__)
+            self._held_bytes -= self._buffered.pop(largest)
         largest.close(CloseReason.TRY_LATER, "too much data is buffered in incomplete frames")
 
     def identified(self) -> dict[Connected, NodeConnection]:
@@ -148,17 +148,17 @@ class NodeGateway:
     # -- Delivery
 
     def _deliver_until_stopped(self) -> None:
-        looked_at = 0.0
+        checked_at = 0.0
         while not self._stopping.is_set():
-            # Each scan covers all connections, and each new connection asks for one: in overload they share the next.
+            # Each scan covers all connections, and each new connection triggers one. Under overload, only poll.
             (self._stopping if self._load.is_heavy else wakeups.DELIVER).wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()
             if self._stopping.is_set():
                 return
             try:
                 close_old_connections()
-                if time.monotonic() - looked_at >= CHECK_SECONDS:
-                    looked_at = time.monotonic()
+                if time.monotonic() - checked_at >= CHECK_SECONDS:
+                    checked_at = time.monotonic()
                     self._close_invalid()
                 self.deliver_once()
             except Exception as error:
@@ -167,7 +167,7 @@ class NodeGateway:
                 self._stopping.wait(limits.DELIVERY_SCAN_SECONDS)
 
     def deliver_once(self) -> None:
-        """Sends what waits for the nodes connected here. Nothing before recovery succeeded."""
+        """Sends pending commands to this process's storage nodes. Does nothing until recovery has succeeded."""
         ready = {who: one for who, one in self.identified().items() if one.protocol and not one.has_unsent_commands}
         if not ready or not self.order.may_dispatch:
             return

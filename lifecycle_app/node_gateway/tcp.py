@@ -13,7 +13,7 @@ from lifecycle_app.startup import StartOrderViolation
 READ_BYTES = 64 * 1024
 # asyncio accepts this many connections per loop iteration, and several iterations pass before `admit` checks the first.
 # A burst must not use up the file descriptors that the database needs.
-ACCEPTED_AT_ONCE = 32
+LISTEN_BACKLOG = 32
 # No system has all of these: macOS calls the idle time TCP_KEEPALIVE, and TCP_USER_TIMEOUT is specific to Linux.
 KEEPALIVE_OPTIONS = {
     "TCP_KEEPIDLE": 10,
@@ -62,7 +62,7 @@ class TcpNodeServer:
         if not self._gateway.order.may_connect:
             raise StartOrderViolation("storage nodes cannot connect until recovery is complete")
         self._server = await asyncio.start_server(
-            self._accepted, host or None, port, limit=READ_BYTES, backlog=ACCEPTED_AT_ONCE, reuse_port=is_shared
+            self._accepted, host or None, port, limit=READ_BYTES, backlog=LISTEN_BACKLOG, reuse_port=is_shared
         )
         name = self._server.sockets[0].getsockname()
         return str(name[0]), int(name[1])
@@ -93,7 +93,7 @@ class TcpNodeServer:
 
 async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, connection: NodeConnection) -> None:
     async def read() -> None:
-        with contextlib.suppress(OSError):  # a reset is an end like any other
+        with contextlib.suppress(OSError):  # treat a connection reset as EOF
             while data := await reader.read(READ_BYTES):
                 await connection.feed(data)
         await connection.feed(None)

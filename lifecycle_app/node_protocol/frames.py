@@ -57,7 +57,7 @@ def encode_frame(frame_type: FrameType, body: bytes) -> bytes:
 
 
 def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType, int]) -> tuple[FrameType, int]:
-    """Type and length of the frame at `at`. Raises FrameRefused; a type not in `lengths_max` may not come now."""
+    """Type and length of the frame at `at`. Raises FrameRefused; only types in `lengths_max` are allowed."""
     code, length = _HEADER.unpack_from(data, at)
     if code > max(FrameType):
         raise FrameRefused(f"frame type {code} is unknown")
@@ -94,7 +94,7 @@ class FrameDecoder:
             return None
         body = bytes(self._buffer[start:end])
         self._at = end
-        # Cut off only what is at least half of the buffer, so that many small frames in one piece cost linear time.
+        # Compact the buffer only when half of it is consumed, so that many small frames in one chunk cost linear time.
         if self._at * 2 >= len(self._buffer):
             del self._buffer[: self._at]
             self._at = 0
@@ -104,7 +104,7 @@ class FrameDecoder:
 def check_whole(message: bytes) -> None:
     """A WebSocket message holds one or more whole frames. Raises FrameRefused for anything else; looks at headers only.
 
-    Which types may come at this point is not judged here.
+    It does not check whether the session's state allows the frame types.
     """
     at = 0
     while at < len(message):

@@ -174,7 +174,7 @@ def _report(document: Node) -> TaskReport:
 
 
 def _legacy_status(document: Node) -> TaskReport:
-    """Gid and status only, whatever else an old node may put beside them."""
+    """Reads only the gid and status of each entry, and ignores any other fields."""
     tasks = []
     for entry in _entries(_Members(document, "galleryTasks")):
         if not entry.has("status"):
@@ -184,8 +184,8 @@ def _legacy_status(document: Node) -> TaskReport:
 
 
 def _operation_ids(members: _Members) -> dict[int, str]:
-    most, operation_ids = limits.REPORT_TASKS_MAX, {}
-    node = members.node("operationIds", "object", f"an object of at most {most} members", size_max=most)
+    limit, operation_ids = limits.REPORT_TASKS_MAX, {}
+    node = members.node("operationIds", "object", f"an object of at most {limit} members", size_max=limit)
     for key, value in node.members().items():
         if _DECIMAL_GID.fullmatch(key) is None or int(key) > limits.GID_MAX:
             raise _Invalid("a key of operationIds is not a gid in decimal")
@@ -196,8 +196,10 @@ def _operation_ids(members: _Members) -> dict[int, str]:
 
 
 def _entries(members: _Members) -> Iterator[_Members]:
-    most = limits.REPORT_TASKS_MAX
-    for node in members.node("galleryTasks", "array", f"an array of at most {most} entries", size_max=most).elements():
+    limit = limits.REPORT_TASKS_MAX
+    for node in members.node(
+        "galleryTasks", "array", f"an array of at most {limit} entries", size_max=limit
+    ).elements():
         if node.kind != "object":
             raise _Invalid("an entry of galleryTasks is not an object")
         yield _Members(node, "gid", "status", "progress", "deleted", "error")

@@ -73,7 +73,7 @@ FROM_SITE: Final[_Messages] = {
 
 def node_asyncapi() -> Schema:
     """The AsyncAPI document, seen from the site: it receives what is in `node` and sends what is in `site`."""
-    unasked = [name for name in FROM_SITE if name != "report_ack"]
+    unsolicited = [name for name in FROM_SITE if name != "report_ack"]
     report_id = asyncapi.correlation_id(
         "reportId", "The ID that the node assigns to a report. It stays the same when the report is resent."
     )
@@ -85,7 +85,7 @@ def node_asyncapi() -> Schema:
         },
         operations={
             **{f"receive_{name}": _receive(name) for name in FROM_NODE},
-            **{f"send_{name}": {"action": "send", **asyncapi.on("site", name)} for name in unasked},
+            **{f"send_{name}": {"action": "send", **asyncapi.on("site", name)} for name in unsolicited},
         },
         credential=(
             "A credential with `nodes:connect`. Over WebSocket, send it in the handshake. Over TCP, send it as "

@@ -5,7 +5,7 @@
                             `--close()--> CLOSED       (any fault closes, once, with one Closed event)
 
 Both transports share it. The caller feeds what arrives, acts on the events, sends `take_output()`, and calls `tick`
-when `deadline` has passed. While the database authenticates a node, frames that came along are held unread. After a
+when `deadline` has passed. While the database authenticates a node, further frames are buffered. After a
 Closed event nothing that still arrives has an effect.
 """
 
@@ -50,7 +50,7 @@ class Closed:
 
 
 # What the caller does about an event:
-#   Identity         asks who this is, then calls `accept` or `close`
+#   Identity         authenticates the node, then calls `accept` or `close`
 #   StorageProtocol  what was negotiated
 #   TaskReport       applies it; then, for a report with an id, `acknowledge`, and only after the commit
 #   FrameType        a reserved legacy message was ignored: worth a log line, nothing else

@@ -1,13 +1,13 @@
 """The client of the upstream: sends a creation request, and classifies the answer as done, refused or unknown.
 
-An adapter has three calls. `prepare` and `lookup` only read. `submit` has the side effect that must never be asked for
-twice: it makes one request and says what is known afterwards, and what is not known is UNKNOWN.
+An adapter has three calls. `prepare` and `lookup` only read. `submit` has the side effect and must never be
+repeated: it makes one request and classifies the response. Any ambiguous outcome is UNKNOWN.
 
     answer to submit                                         outcome
     200 or 201 with a JSON object                            ACCEPTED
     4xx                                                      REFUSED
     anything else: 5xx, a redirect, another 2xx, a body      UNKNOWN
-    that is no JSON object, time-out, cut or no connection
+    that is not a JSON object, timeout, connection error
 """
 
 from dataclasses import dataclass, field
@@ -43,11 +43,11 @@ class SubmitResult(StrEnum):
 @dataclass(frozen=True)
 class SubmitOutcome:
     result: SubmitResult
-    evidence: Evidence  # request, time, answer as far as read; no secrets
+    evidence: Evidence  # request, duration, response excerpt; no secrets
 
 
 @dataclass(frozen=True)
-class LookedUp:
+class LookupResult:
     """`operation_id` is the generation that the upstream reported, if any. It may be an earlier one."""
 
     found: bool
@@ -66,7 +66,7 @@ class Upstream(Protocol):
     def submit(self, prepared: Prepared, *, gid: int, operation_id: str) -> SubmitOutcome:
         """One request with a side effect; called once in the life of an intent."""
 
-    def lookup(self, gid: int) -> LookedUp:
+    def lookup(self, gid: int) -> LookupResult:
         """Read-only: does the upstream know a submission of this gid? Raises UpstreamFailed when it cannot say."""
 
 
@@ -98,15 +98,15 @@ class HttpUpstream:
         answer = self._call(request, content)
         return SubmitOutcome(judge_submit(answer), evidence_of(request, answer))
 
-    def lookup(self, gid: int) -> LookedUp:
+    def lookup(self, gid: int) -> LookupResult:
         request = f"GET /submissions/{gid}"
         answer = self._call(request)
         if answer.status == 404 and answer.fault is None:
-            return LookedUp(False, evidence_of(request, answer))
+            return LookupResult(False, evidence_of(request, answer))
         document = _document_about(gid, "lookup", request, answer)
         named = document.members().get("operation_id")
         operation_id = named.text if named is not None and named.kind == "string" and is_id(named.text) else None
-        return LookedUp(True, evidence_of(request, answer), operation_id)
+        return LookupResult(True, evidence_of(request, answer), operation_id)
 
     def _call(self, request: str, content: bytes | None = None) -> Answer:
         method, path = request.split(" ")
@@ -152,7 +152,7 @@ def excerpt(body: bytes) -> str:
 
 
 def _object_of(answer: Answer) -> Node | None:
-    """The JSON object that the whole body is; None when it is not one or was not read to its end."""
+    """Parses the body as a JSON object. Returns None if it is not one or is incomplete."""
     if answer.fault is not None:
         return None
     try:

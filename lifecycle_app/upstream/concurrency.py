@@ -19,34 +19,34 @@ from tasks_app.errors import Unavailable
 class UpstreamTurns:
     """The upstream counts as slow while any call has been open for longer than `slow_seconds`."""
 
-    def __init__(self, places: int, *, slow_seconds: float = 1.0, wait_seconds_max: float = 2.0) -> None:
-        self._places = places
+    def __init__(self, slots: int, *, slow_seconds: float = 1.0, wait_seconds_max: float = 2.0) -> None:
+        self._slots = slots
         self._slow_seconds = slow_seconds
         self._wait_seconds_max = wait_seconds_max
         self._freed = threading.Condition()
-        self._begun: dict[object, float] = {}  # open calls, and when they began
+        self._started_at: dict[object, float] = {}  # open calls, and when they began
 
     @contextmanager
     def turn(self) -> Iterator[None]:
         """Holds one slot for the duration of the block. Raises Unavailable if none will be free soon."""
         call = object()
         with self._freed:
-            self._wait_for_a_place()
-            self._begun[call] = time.monotonic()
+            self._wait_for_slot()
+            self._started_at[call] = time.monotonic()
         try:
             yield
         finally:
             with self._freed:
-                del self._begun[call]
+                del self._started_at[call]
                 self._freed.notify()
 
-    def _wait_for_a_place(self) -> None:
-        last = time.monotonic() + self._wait_seconds_max
-        while len(self._begun) >= self._places:
-            patience = min(last, min(self._begun.values()) + self._slow_seconds) - time.monotonic()
-            if patience <= 0:
+    def _wait_for_slot(self) -> None:
+        deadline = time.monotonic() + self._wait_seconds_max
+        while len(self._started_at) >= self._slots:
+            timeout = min(deadline, min(self._started_at.values()) + self._slow_seconds) - time.monotonic()
+            if timeout <= 0:
                 raise Unavailable("too many operations are waiting for the upstream; nothing was submitted")
-            self._freed.wait(patience)
+            self._freed.wait(timeout)
 
 
 @cache

@@ -96,7 +96,7 @@ def _share_tier(
         taken[winner] = taken.get(winner, 0) + 1
         left[winner] -= 1
         if left[winner] == 0 and sum(taken.values()) < limit:
-            # The next pick would find it without such work.
+            # The winner has no more candidates in this tier, so it stops competing.
             competing = _competing(left, credit)
             total_weight = sum(weights[queue] for queue in competing)
     for queue in competing:
@@ -105,7 +105,7 @@ def _share_tier(
 
 
 def _competing(left: Mapping[str, int], credit: dict[str, int]) -> list[str]:
-    """The queues that have such work, by id; the others lose their credit here."""
+    """Returns the queues that have candidates left, sorted by id, and resets the credit of the others."""
     for queue in left:
         if left[queue] <= 0:
             credit[queue] = 0

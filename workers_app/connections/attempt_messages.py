@@ -227,7 +227,7 @@ class AttemptMessages:
         return [refusal or next(results) for refusal in refusals]
 
     def _forget(self, held: Held, *, running: bool | None = None) -> None:
-        """Drops an attempt that the database no longer knows under this token.
+        """Drops an attempt whose fencing token the database no longer accepts.
 
         A message with another token says nothing about the attempt that is held here. Neither does a message for a
         `running` attempt while it is only reserved, or the other way round: the right message may still come.

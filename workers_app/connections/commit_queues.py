@@ -95,17 +95,19 @@ class CommitQueues:
             "orbit-renewal", threads=1, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS, load=load
         )
         self.start: CommitQueue[StartItem] = CommitQueue(
-            _located(partial(attempts.start, wait=False)), self.pool, load=load
+            _with_task_lookup(partial(attempts.start, wait=False)), self.pool, load=load
         )
         self.renew: CommitQueue[RenewItem] = CommitQueue(
-            _located(partial(attempts.renew, wait=False)), self.renewal_pool, self.pool, load=load
+            _with_task_lookup(partial(attempts.renew, wait=False)), self.renewal_pool, self.pool, load=load
         )
         self.step: CommitQueue[StepItem] = CommitQueue(
-            _located(partial(steps.record, wait=False)), self.pool, load=load
+            _with_task_lookup(partial(steps.record, wait=False)), self.pool, load=load
         )
         self.finish: CommitQueue[FinishItem] = CommitQueue(self._finish, self.pool, load=load)
         self.release: CommitQueue[Item] = CommitQueue(
-            _located(lambda items: attempts.release([item.held for item in items], wait=False)), self.pool, load=load
+            _with_task_lookup(lambda items: attempts.release([item.held for item in items], wait=False)),
+            self.pool,
+            load=load,
         )
 
     async def _finish(self, items: Sequence[FinishItem], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
@@ -132,7 +134,7 @@ def _may_retry_in_parts(error: BaseException) -> bool:
     return not isinstance(error, CommitOutcomeUnknown) and not (isinstance(error, Error) and is_lost(error))
 
 
-def _located(action: Callable[[Sequence[T]], list[Result]]) -> Transaction[T, Result]:
+def _with_task_lookup(action: Callable[[Sequence[T]], list[Result]]) -> Transaction[T, Result]:
     return in_thread(lambda items: action(_with_tasks(items)))
 
 

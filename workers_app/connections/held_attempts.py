@@ -16,7 +16,7 @@ from tasks_app.rules.attempt_items import Held
 from tasks_app.states import TaskState
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
-Due = RevokeReason | CancelReason
+ExpiryReason = RevokeReason | CancelReason
 
 
 @dataclass(slots=True)
@@ -71,7 +71,7 @@ class HeldAttempts:
         self.urgent = 0  # those with a priority above 0
         self._attempts: dict[str, HeldAttempt] = {}  # in the order of their claims
         self._by_task: dict[str, str] = {}
-        self._dues: list[tuple[int, int, str, Due]] = []  # a heap
+        self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap
         self._numbers = count(1)
 
     def __len__(self) -> int:
@@ -137,11 +137,11 @@ class HeldAttempts:
         sent = (attempt for attempt in reversed(self._attempts.values()) if attempt.is_delivered)
         return sum(1 for _ in takewhile(lambda attempt: attempt.offered_at > moment, sent))
 
-    def due(self, now_us: int) -> list[tuple[str, Due]]:
+    def due(self, now_us: int) -> list[tuple[str, ExpiryReason]]:
         """Returns each expired lease, deadline or timeout once, as the attempt id and the reason for the worker."""
         found = []
-        while self._dues and self._dues[0][0] <= now_us:
-            _, _, attempt_id, due = heapq.heappop(self._dues)
+        while self._expiries and self._expiries[0][0] <= now_us:
+            _, _, attempt_id, due = heapq.heappop(self._expiries)
             attempt = self._attempts.get(attempt_id)
             if attempt is None:
                 continue
@@ -157,5 +157,5 @@ class HeldAttempts:
         if attempt.timeout_at is not None:
             self._watch(attempt.timeout_at, attempt, CancelReason.ATTEMPT_TIMEOUT)
 
-    def _watch(self, at: int, attempt: HeldAttempt, due: Due) -> None:
-        heapq.heappush(self._dues, (at, next(self._numbers), attempt.attempt_id, due))
+    def _watch(self, at: int, attempt: HeldAttempt, due: ExpiryReason) -> None:
+        heapq.heappush(self._expiries, (at, next(self._numbers), attempt.attempt_id, due))

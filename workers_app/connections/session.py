@@ -134,7 +134,7 @@ class Session:
         results = await self._attempts.renew(message.items)
         for result in results:
             if result.cancel_requested:
-                self.ask_to_stop(result.attempt_id, CancelReason.REQUESTED)
+                self.send_cancel(result.attempt_id, CancelReason.REQUESTED)
         return results
 
     async def _append_logs(self, message: client_messages.Log) -> None:
@@ -179,7 +179,7 @@ class Session:
             if isinstance(reason, RevokeReason):
                 self.on_attempt_revoked(attempt_id, reason)
             else:
-                self.ask_to_stop(attempt_id, reason)
+                self.send_cancel(attempt_id, reason)
 
     def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
         """Handles an attempt whose reservation was revoked or whose lease expired."""
@@ -194,7 +194,7 @@ class Session:
         self.offers.request_tasks()
         self.drains.close_if_done()
 
-    def ask_to_stop(self, attempt_id: str, reason: CancelReason) -> None:
+    def send_cancel(self, attempt_id: str, reason: CancelReason) -> None:
         """Sends `cancel` for a running attempt, once for each reason."""
         attempt = self.held.get(attempt_id)
         if attempt is not None and attempt.is_running and reason not in attempt.cancels_sent:
@@ -206,7 +206,7 @@ class Session:
         """Sends the `cancel` messages that a resumed session may have missed while it was disconnected."""
         for task in tasks:
             if task.cancel_requested_at is not None:
-                self.ask_to_stop(task.attempt_id or "", CancelReason.REQUESTED)
+                self.send_cancel(task.attempt_id or "", CancelReason.REQUESTED)
 
     # -- Disconnect
 

@@ -145,10 +145,10 @@ _READERS: Final[dict[str, tuple[tuple[str, ...], Callable[[int, Fields], Sequenc
     "heartbeat": ((), lambda seq, fields: Heartbeat(seq)),
     "drain": ((), lambda seq, fields: Drain(seq)),
     "resize": (("capacity",), lambda seq, fields: _resize(seq, fields)),
-    "start": (("items",), lambda seq, fields: Start(seq, _items(fields, _bare_item, _usual_bare_item))),
-    "release": (("items",), lambda seq, fields: Release(seq, _items(fields, _release_item, _usual_bare_item))),
-    "renew": (("items",), lambda seq, fields: Renew(seq, _items(fields, _renew_item, _usual_renew_item))),
-    "finish": (("items",), lambda seq, fields: Finish(seq, _items(fields, _finish_item, _usual_finish_item))),
+    "start": (("items",), lambda seq, fields: Start(seq, _items(fields, _bare_item, _fast_bare_item))),
+    "release": (("items",), lambda seq, fields: Release(seq, _items(fields, _release_item, _fast_bare_item))),
+    "renew": (("items",), lambda seq, fields: Renew(seq, _items(fields, _renew_item, _fast_renew_item))),
+    "finish": (("items",), lambda seq, fields: Finish(seq, _items(fields, _finish_item, _fast_finish_item))),
     "step": (("items",), lambda seq, fields: Step(seq, _items(fields, _step_item))),
     "log": (("items",), lambda seq, fields: Log(seq, _items(fields, _log_item))),
 }
@@ -226,26 +226,26 @@ def _capability(node: Node) -> Capability:
 
 
 def _items(
-    fields: Fields, read: Callable[[Node], T], read_usual: Callable[[Any], T | None] = lambda value: None
+    fields: Fields, read: Callable[[Node], T], read_fast: Callable[[Any], T | None] = lambda value: None
 ) -> tuple[T, ...]:
     """Parses the items of a message.
 
-    `read_usual` is a fast path for the common valid form, at a fifth of the cost. `read` handles all other items and
+    `read_fast` is a fast path for the common valid form, at a fifth of the cost. `read` handles all other items and
     reports their errors.
     """
     member = fields.required_node("items")
     if member.kind == "array" and 1 <= member.size <= limits.MESSAGE_ITEMS_MAX:
-        usual = tuple(filter(None, map(read_usual, member.plain)))
-        if len(usual) == member.size:
-            return usual
+        parsed = tuple(filter(None, map(read_fast, member.plain)))
+        if len(parsed) == member.size:
+            return parsed
     elements = read_array(member, at_least=1, at_most=limits.MESSAGE_ITEMS_MAX)
-    return tuple(read_usual(element.plain) or read(element) for element in elements)
+    return tuple(read_fast(element.plain) or read(element) for element in elements)
 
 
-# -- The usual items
+# -- Fast path for common items
 
 
-def _usual_held(value: Any, members: frozenset[str], *optional: str) -> Held | None:
+def _fast_held(value: Any, members: frozenset[str], *optional: str) -> Held | None:
     if type(value) is not dict or value.keys() - optional != members:
         return None
     attempt_id, token = value["attempt_id"], value["fencing_token"]
@@ -255,13 +255,13 @@ def _usual_held(value: Any, members: frozenset[str], *optional: str) -> Held | N
     return None if number == NO_TOKEN else Held(UNKNOWN_TASK, attempt_id, number, "")
 
 
-def _usual_bare_item(value: Any) -> Item | None:
-    held = _usual_held(value, _HELD_MEMBERS)
+def _fast_bare_item(value: Any) -> Item | None:
+    held = _fast_held(value, _HELD_MEMBERS)
     return None if held is None else Item(held)
 
 
-def _usual_renew_item(value: Any) -> RenewItem | None:
-    held = _usual_held(value, _HELD_MEMBERS, "progress")
+def _fast_renew_item(value: Any) -> RenewItem | None:
+    held = _fast_held(value, _HELD_MEMBERS, "progress")
     if held is None:
         return None
     if "progress" not in value:
@@ -275,17 +275,17 @@ def _usual_renew_item(value: Any) -> RenewItem | None:
     return RenewItem(held, percent, progress.get("message"))
 
 
-def _usual_finish_item(value: Any) -> FinishItem | None:
-    held = _usual_held(value, _FINISH_MEMBERS, "result", "next")
+def _fast_finish_item(value: Any) -> FinishItem | None:
+    held = _fast_held(value, _FINISH_MEMBERS, "result", "next")
     if held is None or value["outcome"] != Report.SUCCEEDED or value.get("result") is not None:
         return None
     if "next" not in value:
         return FinishItem(held, Report.SUCCEEDED, "null")
-    following = _usual_held(value["next"], _HELD_MEMBERS)
+    following = _fast_held(value["next"], _HELD_MEMBERS)
     return None if following is None else FinishItem(held, Report.SUCCEEDED, "null", next=following)
 
 
-# -- Any item
+# -- Full validation
 
 
 def _held(fields: Fields) -> Held:

@@ -186,15 +186,15 @@ def _client_messages() -> dict[str, Schema]:
             ),
             **hello,
         },
-        "heartbeat": _asked("heartbeat"),
-        "resize": _asked("resize", {"capacity": integer(0, limits.CAPACITY_MAX)}, {"reserve": reserve}),
-        "drain": _asked("drain"),
-        "start": _asked("start", {"items": held}),
-        "release": _asked("release", {"items": _items(_attempt({}, {"unstarted": unstarted}))}),
-        "log": _asked("log", {"items": _items(_attempt({"text": text}, {"dropped": dropped}))}),
-        "renew": _asked("renew", {"items": _items(_attempt({}, {"progress": progress}))}),
-        "step": _asked("step", {"items": _items({"oneOf": _step_items()})}),
-        "finish": _asked("finish", {"items": _items({"oneOf": _finish_items()})}),
+        "heartbeat": _request("heartbeat"),
+        "resize": _request("resize", {"capacity": integer(0, limits.CAPACITY_MAX)}, {"reserve": reserve}),
+        "drain": _request("drain"),
+        "start": _request("start", {"items": held}),
+        "release": _request("release", {"items": _items(_attempt({}, {"unstarted": unstarted}))}),
+        "log": _request("log", {"items": _items(_attempt({"text": text}, {"dropped": dropped}))}),
+        "renew": _request("renew", {"items": _items(_attempt({}, {"progress": progress}))}),
+        "step": _request("step", {"items": _items({"oneOf": _step_items()})}),
+        "finish": _request("finish", {"items": _items({"oneOf": _finish_items()})}),
     }
 
 
@@ -232,11 +232,14 @@ def _finish_items() -> list[Schema]:
 def _server_messages() -> dict[str, Schema]:
     lease = {"lease_until": ref("instant")}
     task_end = {"state": _enum(TaskState), "revision": ref("decimal")}
-    why = {"code": STRING, "message": STRING}
+    error_fields = {"code": STRING, "message": STRING}
     steps = {"type": "array", "items": ref("recorded_step"), "minItems": 1}
     steps["description"] = "The task's recorded steps, in order. Sent only to workers that support steps."
-    why_not = {name: {**schema, "description": "Why the progress update was rejected."} for name, schema in why.items()}
-    renewed = _item("RENEWED", {**lease, "cancel_requested": BOOLEAN}, why_not)
+    progress_error = {
+        name: {**schema, "description": "Why the progress update was rejected."}
+        for name, schema in error_fields.items()
+    }
+    renewed = _item("RENEWED", {**lease, "cancel_requested": BOOLEAN}, progress_error)
     renewed["dependentRequired"] = {"code": ["message"], "message": ["code"]}
     examples = sorted({*ERROR_CODES.values(), *CLOSE_CODES, "UNAVAILABLE"})
     error_code = {"type": "string", "pattern": "^[A-Z][A-Z_]{0,62}$", "examples": examples}
@@ -271,13 +274,15 @@ def _server_messages() -> dict[str, Schema]:
         "drained": exact_object({"type": {"const": "drained"}}),
         "started": _answers("started", *starts),
         "renewed": _answers("renewed", renewed, ref("lost")),
-        "stepped": _answers("stepped", _item("RECORDED"), _item("ALREADY"), ref("lost"), _item("INVALID", why)),
+        "stepped": _answers(
+            "stepped", _item("RECORDED"), _item("ALREADY"), ref("lost"), _item("INVALID", error_fields)
+        ),
         "finished": _answers(
             "finished",
             _item("COMMITTED", task_end, following),
             _item("ALREADY", task_end, following),
             _item("LOST", {}, following),
-            _item("INVALID", why),
+            _item("INVALID", error_fields),
         ),
         "released": _answers("released", _item("RELEASED"), ref("lost")),
         "offer": {
@@ -331,7 +336,7 @@ def _offer() -> Schema:
     return exact_object({"type": {"const": "offer"}, **attempt, "task": task}, {"started": started, "limited": limited})
 
 
-def _asked(name: str, required: Schema | None = None, optional: Schema | None = None) -> Schema:
+def _request(name: str, required: Schema | None = None, optional: Schema | None = None) -> Schema:
     return exact_object({"type": {"const": name}, "seq": ref("seq"), **(required or {})}, optional)
 
 

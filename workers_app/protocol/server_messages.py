@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tasks_app.domain.tasks.rows import TaskRow
 
 # Attempts that were reserved, started or renewed in one transaction share an instant. Formatting it is half the work.
-_when: Final = lru_cache(maxsize=64)(format_rfc3339)
+_timestamp: Final = lru_cache(maxsize=64)(format_rfc3339)
 _text: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
@@ -65,7 +65,7 @@ def welcome(
         "type": "welcome",
         "session_id": session_id,
         "node_id": node_id,
-        "server_time": _when(server_time),
+        "server_time": _timestamp(server_time),
         "scan_cycle_ms": scan_cycle_ms,
         "reservation_ms": reservation_ms,
         "lease_ms": lease_ms,
@@ -79,7 +79,7 @@ def welcome(
                 "fencing_token": str(task.fencing_token),
                 "task_id": task.task_id,
                 "state": task.state.value,
-                "lease_until": _when(task.lease_until),
+                "lease_until": _timestamp(task.lease_until),
             }
             for task in held
         ],
@@ -92,7 +92,7 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
     task = claimed.task
     may_see_parent = queue_scope is None or claimed.parent_queue_id in queue_scope
     is_running = task.state is TaskState.RUNNING  # the claim has started it already
-    lease_until = _when(task.lease_until)
+    lease_until = _timestamp(task.lease_until)
     head = _present(
         type="offer",
         attempt_id=task.attempt_id,
@@ -108,9 +108,9 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
         handler_version=capability.handler_version,
         payload_version=claimed.payload_version,
         attempt=task.attempts + (not is_running),
-        available_at=_when(task.available_at),
+        available_at=_timestamp(task.available_at),
         priority=task.priority if policy == Policy.STRICT or task.priority else None,  # as in the HTTP API
-        deadline_at=None if task.deadline_at is None else _when(task.deadline_at),
+        deadline_at=None if task.deadline_at is None else _timestamp(task.deadline_at),
         attempt_timeout_ms=task.attempt_timeout_ms,
         resource_key=claimed.resource_key,
         parent_task_id=task.parent_task_id if may_see_parent else None,
@@ -141,7 +141,7 @@ def _item(result: Result) -> dict[str, Any]:
         return {"attempt_id": result.attempt_id, "status": "REFUSED", "code": result.answer.value}
     members: dict[str, Any] = {"attempt_id": result.attempt_id, "status": result.answer.value}
     if result.lease_until is not None:
-        members["lease_until"] = _when(result.lease_until)
+        members["lease_until"] = _timestamp(result.lease_until)
     if result.answer is Answer.RENEWED:
         members["cancel_requested"] = result.cancel_requested
     if result.state is not None:
@@ -172,7 +172,7 @@ def drained() -> str:
 
 
 def heartbeat_ack(*, re: int, server_time: int) -> str:
-    return _text({"type": "heartbeat_ack", "re": re, "server_time": _when(server_time)})
+    return _text({"type": "heartbeat_ack", "re": re, "server_time": _timestamp(server_time)})
 
 
 def logged(*, re: int) -> str:

@@ -40,19 +40,19 @@ class UnknownQueue(InvalidRequest):
 
 
 class QueueNames(dict[str, str]):
-    """Names of queues with their ids. `ask` looks up a name that is missing, and can raise LookupDenied."""
+    """Names of queues with their ids. `lookup` resolves a name that is missing, and can raise LookupDenied."""
 
-    def __init__(self, known: Mapping[str, str], ask: Callable[[str], Mapping[str, str]]) -> None:
+    def __init__(self, known: Mapping[str, str], lookup: Callable[[str], Mapping[str, str]]) -> None:
         super().__init__(known)
-        self.ask = ask
+        self.lookup = lookup
 
     def __missing__(self, name: str) -> str:
         if not is_id(name):
-            self.update(self.ask(name))
+            self.update(self.lookup(name))
         return dict(self)[name]
 
     def __reduce__(self) -> Any:
-        """Pickled for a handler's process as a plain dict, without `ask`."""
+        """Pickled for a handler's process as a plain dict, without `lookup`."""
         return dict, (dict(self),)
 
 
@@ -167,7 +167,7 @@ class Credentials:
         """Return a copy with additional queue names."""
         known = {**self.queues, **queues}
         if isinstance(self.queues, QueueNames):
-            known = QueueNames(known, self.queues.ask)
+            known = QueueNames(known, self.queues.lookup)
         return replace(self, queues=known)
 
     @classmethod
@@ -228,7 +228,7 @@ class Credentials:
         )
 
     def _has_other_namespace_than(self, other: Self) -> bool:
-        """A file that was written by hand may lack `namespace_id`. Then only its queue ids can tell."""
+        """A file that was written by hand may lack `namespace_id`. Then the queue ids are compared."""
         if self.namespace_id and other.namespace_id:
             return self.namespace_id != other.namespace_id
         return any(self.queues.get(name, queue_id) != queue_id for name, queue_id in other.queues.items())

@@ -7,26 +7,26 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-async def adrive(work: Generator[S, Any, T], do: Callable[[S], Awaitable[Any]]) -> T:
-    """Runs `work` to its end. `do` performs each step; its result, or its exception, is sent back into `work`."""
+async def adrive(work: Generator[S, Any, T], perform: Callable[[S], Awaitable[Any]]) -> T:
+    """Runs `work` to its end. `perform` executes each step; its result, or its exception, is sent back into `work`."""
     resume: Callable[[Any], S] = work.send
-    answer: Any = None
+    value: Any = None
     while True:
         try:
-            step = resume(answer)
+            step = resume(value)
         except StopIteration as end:
             return cast(T, end.value)
         try:
-            resume, answer = work.send, await do(step)
+            resume, value = work.send, await perform(step)
         except BaseException as error:
-            resume, answer = work.throw, error
+            resume, value = work.throw, error
 
 
-def drive(work: Generator[S, Any, T], do: Callable[[S], Any]) -> T:
-    """Like `adrive`, with a blocking `do`."""
+def drive(work: Generator[S, Any, T], perform: Callable[[S], Any]) -> T:
+    """Like `adrive`, with a blocking `perform`."""
 
     async def blocking(step: S) -> Any:
-        return do(step)
+        return perform(step)
 
     try:
         adrive(work, blocking).send(None)  # it never suspends, so one `send` runs it to its end

@@ -5,7 +5,8 @@ from weakref import WeakSet
 from orbit_sdk.client.blocking import OrbitClient
 
 orbit: OrbitClient | None = None
-# Tests that never write to a Django project's outbox may have no database, so only these Orbits read it unasked.
+# Tests that never write to a Django project's outbox may have no database, so only these instances read the outbox
+# automatically.
 with_outbox_entries: WeakSet[OrbitClient] = WeakSet()
 
 

@@ -28,7 +28,7 @@ def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list
 
     A child that ended by itself (an error in the code) is not restarted before the code changes; a killed one is.
     """
-    passed_on = 0
+    forwarded = 0
     changed = False
     while True:
         time.sleep(SIGNAL_POLL_SECONDS)
@@ -37,17 +37,17 @@ def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list
         code = child.poll()
         if code is not None and (changed or signals or code < 0):
             return code
-        if code is None and (newly_changed or passed_on < len(signals)):
-            passed_on = len(signals)
+        if code is None and (newly_changed or forwarded < len(signals)):
+            forwarded = len(signals)
             child.terminate()
 
 
 def fingerprint(folder: Path) -> int:
     """Changes whenever a Python file below `folder` is written, made or removed."""
     stamps = []
-    for place, folders, files in os.walk(folder):
+    for directory, folders, files in os.walk(folder):
         folders[:] = [name for name in folders if name not in _SKIPPED and not name.startswith(".")]
-        for path in (os.path.join(place, name) for name in files if name.endswith(".py")):
+        for path in (os.path.join(directory, name) for name in files if name.endswith(".py")):
             with suppress(FileNotFoundError):  # removed meanwhile
                 stamps.append((path, os.stat(path).st_mtime_ns))
     return hash(tuple(sorted(stamps)))

@@ -10,10 +10,10 @@ SIGNAL_POLL_SECONDS = 0.3  # The main thread polls for signals, because the syst
 
 
 @contextmanager
-def stop_signals(act: Callable[[], None] = lambda: None) -> Iterator[list[int]]:
-    """Record each SIGTERM and SIGINT during the block, and call `act`. Does nothing outside the main thread.
+def stop_signals(callback: Callable[[], None] = lambda: None) -> Iterator[list[int]]:
+    """Record each SIGTERM and SIGINT during the block, and call `callback`. Does nothing outside the main thread.
 
-    `act` interrupts the main thread wherever it is, so it must take no lock: `Event.set()` would wait for ever for an
+    `callback` interrupts the main thread at any point, so it must take no lock: `Event.set()` would wait forever for an
     `Event.wait()` that it has interrupted. A SIGINT that was ignored stays ignored: a shell script ignores it for
     `command &`, so that Ctrl-C stops only the foreground command.
     """
@@ -21,7 +21,7 @@ def stop_signals(act: Callable[[], None] = lambda: None) -> Iterator[list[int]]:
 
     def on_signal(number: int, frame: object) -> None:
         received.append(number)
-        act()
+        callback()
 
     previous = {}
     if threading.current_thread() is threading.main_thread():

@@ -15,22 +15,22 @@ from orbit_sdk.models.tasks import Accepted, Receipt, Task
 T = TypeVar("T")
 
 
-def one(kind: type[T], member: str, **asked: Any) -> Callable[[Answer], T]:
-    """The object at `member`. Its attributes must be those that were `asked` for."""
-    return lambda answer: _checked(answer.member(member, kind), member, _with_task_id(answer, asked))
+def one(kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T]:
+    """A verifier that reads the object at `member`. Its attributes must match `requested`."""
+    return lambda answer: _checked(answer.member(member, kind), member, _with_task_id(answer, requested))
 
 
-def _with_task_id(answer: Answer, asked: dict[str, Any]) -> dict[str, Any]:
-    """`asked`, with the task's ID in place of a reference that the response says it has resolved."""
+def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
+    """`requested`, with the task's ID in place of a reference that the response says it has resolved."""
     resolved = answer.member("resolved", dict[str, str] | None)
     if resolved is None:
-        return asked
+        return requested
     reference, task_id = resolved.get("reference"), resolved.get("task_id")
-    return {name: task_id if value == reference else value for name, value in asked.items()}
+    return {name: task_id if value == reference else value for name, value in requested.items()}
 
 
-def _checked(found: T, what: str, asked: dict[str, Any]) -> T:
-    for name, value in asked.items():
+def _checked(found: T, what: str, requested: dict[str, Any]) -> T:
+    for name, value in requested.items():
         if getattr(found, name) != value:
             reason = f"the {name} of the {what} is {getattr(found, name)}, but {value} was requested"
             raise UnverifiableResponse(reason)
@@ -41,21 +41,21 @@ def any_object(answer: Answer) -> None:
     answer.member("", Any)
 
 
-def accepted(key: str, **asked: Any) -> Callable[[Answer], Accepted]:
-    """The receipt must belong to `key` and agree with task and status, and the task must be what was `asked` for."""
+def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
+    """The receipt must belong to `key` and agree with task and status, and the task must match `requested`."""
 
     def verify(answer: Answer) -> Accepted:
-        answered_key = answer.member("idempotency_key", str | None)  # an older server sends none
-        if answered_key not in (None, key):
+        returned_key = answer.member("idempotency_key", str | None)  # an older server sends none
+        if returned_key not in (None, key):
             raise UnverifiableResponse("the receipt belongs to another idempotency key")
         receipt: Receipt = answer.member("receipt", Receipt)
         task: Task | None = answer.member("task", Task | None)
-        if "queue_id" in asked:
-            _checked(receipt, "receipt", {"queue_id": asked["queue_id"]})
+        if "queue_id" in requested:
+            _checked(receipt, "receipt", {"queue_id": requested["queue_id"]})
         if receipt.deduplicated != (answer.status == 200) or "task" not in answer.data:
             raise UnverifiableResponse("the receipt, the status and the task are inconsistent")
         if task is not None:
-            expected = {"task_id": receipt.task_id, "queue_id": receipt.queue_id, **_with_task_id(answer, asked)}
+            expected = {"task_id": receipt.task_id, "queue_id": receipt.queue_id, **_with_task_id(answer, requested)}
             _checked(task, "task", expected)
         return Accepted(receipt=receipt, task=task, request_id=answer.request_id)
 
@@ -67,23 +67,23 @@ class Page(Generic[T]):
     """Some items of a list, and the call for the next page if there is one."""
 
     items: tuple[T, ...]
-    following: Call[Page[T]] | None
+    next_call: Call[Page[T]] | None
 
 
 def page(
-    path: str, kind: type[T], size: int | None, cursor: str | None = None, query: Query = (), **asked: Any
+    path: str, kind: type[T], size: int | None, cursor: str | None = None, query: Query = (), **requested: Any
 ) -> Call[Page[T]]:
-    """The call for one page, whose items must be what was `asked` for. Raises InvalidRequest; never clamps `size`."""
+    """The call for one page, whose items must match `requested`. Raises InvalidRequest; never clamps `size`."""
     if size is not None and not PAGE_LIMIT_MIN <= size <= PAGE_LIMIT_MAX:
         raise InvalidRequest("page_size", f"must be {PAGE_LIMIT_MIN} to {PAGE_LIMIT_MAX}")
 
     def verify(answer: Answer) -> Page[T]:
         items = answer.member("items", tuple[kind, ...])  # type: ignore[valid-type]
-        expected = _with_task_id(answer, asked)
+        expected = _with_task_id(answer, requested)
         for item in items:
             _checked(item, "item", expected)
-        further = answer.member("next_cursor", str | None)
-        return Page(items, None if further is None else page(path, kind, size, further, query, **asked))
+        next_cursor = answer.member("next_cursor", str | None)
+        return Page(items, None if next_cursor is None else page(path, kind, size, next_cursor, query, **requested))
 
     return get(path, verify, query + query_of(limit=size, cursor=cursor))
 

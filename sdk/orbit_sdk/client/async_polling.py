@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from orbit_sdk.client.repeating import INTERRUPTION_SECONDS_MAX, OVERRUN_SECONDS_MAX, Repetition, jittered
+from orbit_sdk.client.repeating import OUTAGE_SECONDS_MAX, OVERRUN_SECONDS_MAX, RetryBackoff, jittered
 from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout
 
 T = TypeVar("T")
@@ -15,7 +15,7 @@ T = TypeVar("T")
 async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: float | None) -> T:
     """Repeat `check` at least once a second while it raises WaitTimeout, and return its result."""
     deadline = math.inf if seconds is None else time.monotonic() + seconds
-    outage: Repetition | None = None
+    outage: RetryBackoff | None = None
     polls = 0
     while True:
         try:
@@ -26,7 +26,7 @@ async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: fl
             outage, polls = None, polls + 1
             pause = jittered(polls, first=0.02, longest=1.0)
         except OrbitError as error:
-            outage = outage or Repetition(INTERRUPTION_SECONDS_MAX if seconds is None else deadline - time.monotonic())
+            outage = outage or RetryBackoff(OUTAGE_SECONDS_MAX if seconds is None else deadline - time.monotonic())
             pause = outage.delay_after(error)
         await asyncio.sleep(min(pause, deadline - time.monotonic()))
 

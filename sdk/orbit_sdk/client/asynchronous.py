@@ -63,13 +63,13 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
 
     async def call(self, call: Call[T]) -> T:
         """Send one prepared call and verify the response. If the token was rotated, send it again with the new one."""
-        sending = self._rotation.begin(call.request)
+        outgoing = self._rotation.begin(call.request)
         try:
-            return await self._send(call, sending.request)
+            return await self._send(call, outgoing.request)
         except TOKEN_REFUSALS:
-            if (again := self._with_new_token(sending)) is None:
+            if (retry := self._with_new_token(outgoing)) is None:
                 raise
-        return await self._send(call, again)
+        return await self._send(call, retry)
 
     async def _send(self, call: Call[T], request: Request) -> T:
         response = await self._transport.send(request, timeout=min(self.timeout, call.seconds_max))
@@ -88,15 +88,15 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
             found = await self.call(call)
             for item in found.items:
                 yield item
-            call = found.following
+            call = found.next_call
 
     async def _items_through_outages(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
-        was_closed = self._closed_from_now_on()
+        was_closed = self._close_detector()
         while call is not None:
             found = await self._drive(until_answered(call, was_closed))
             for item in found.items:
                 yield item
-            call = found.following
+            call = found.next_call
 
     submit_task = _awaitable(OrbitClient.submit_task)
     submit_task_until_known = _awaitable(OrbitClient.submit_task_until_known)

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, Self, TypeVar
 
-from orbit_sdk.client.rotation import Sending, TokenRotation
+from orbit_sdk.client.rotation import OutgoingRequest, TokenRotation
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.encoding.wire import Request, without_none
@@ -67,11 +67,11 @@ class BaseClient(Generic[TransportT]):
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.credentials.url!r}, token=<hidden>)"
 
-    def _closed_from_now_on(self) -> Callable[[], bool]:
+    def _close_detector(self) -> Callable[[], bool]:
         before = self._times_closed
         return lambda: self._times_closed > before
 
-    def _with_new_token(self, refused: Sending) -> Request | None:
+    def _with_new_token(self, refused: OutgoingRequest) -> Request | None:
         """Read the credentials file again. Return the request to send if the file has another token."""
         fresh = self.credentials.read_again()
         request = self._rotation.retry(refused, fresh)

@@ -18,8 +18,8 @@ from orbit_sdk.client import answers
 from orbit_sdk.client.answers import Page, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.cancellations import cancel_all_pages
-from orbit_sdk.client.queue_lookup import after_lookup, learn_queue_names, looks_up_queues
-from orbit_sdk.client.repeating import Repetition, Script, until_answered, until_ended, until_known
+from orbit_sdk.client.queue_lookup import after_lookup, fetch_queue_names, looks_up_queues
+from orbit_sdk.client.repeating import RetryBackoff, Script, until_answered, until_ended, until_known
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.credentials import UnknownQueue
@@ -77,13 +77,13 @@ class OrbitClient(BaseClient[Transport]):
 
     def call(self, call: Call[T]) -> T:
         """Send one prepared call and verify the response. If the token was rotated, send it again with the new one."""
-        sending = self._rotation.begin(call.request)
+        outgoing = self._rotation.begin(call.request)
         try:
-            return self._send(call, sending.request)
+            return self._send(call, outgoing.request)
         except TOKEN_REFUSALS:
-            if (again := self._with_new_token(sending)) is None:
+            if (retry := self._with_new_token(outgoing)) is None:
                 raise
-        return self._send(call, again)
+        return self._send(call, retry)
 
     def _send(self, call: Call[T], request: Request) -> T:
         response = self._transport.send(request, timeout=min(self.timeout, call.seconds_max))
@@ -100,14 +100,14 @@ class OrbitClient(BaseClient[Transport]):
         while call is not None:
             found = self.call(call)
             yield from found.items
-            call = found.following
+            call = found.next_call
 
     def _items_through_outages(self, call: Call[Page[T]] | None) -> Iterator[T]:
-        was_closed = self._closed_from_now_on()
+        was_closed = self._close_detector()
         while call is not None:
             found = self._drive(until_answered(call, was_closed))
             yield from found.items
-            call = found.following
+            call = found.next_call
 
     # -- Tasks
 
@@ -124,7 +124,7 @@ class OrbitClient(BaseClient[Transport]):
 
         A rejection is raised immediately. At the deadline, the last error is raised; keep the key to retry later.
         """
-        return self._drive(_submit_until_known(self, key, task, Repetition(deadline)))
+        return self._drive(_submit_until_known(self, key, task, RetryBackoff(deadline)))
 
     @looks_up_queues
     def submit_tasks(self, items: Sequence[BatchItem]) -> BatchResult:
@@ -439,8 +439,8 @@ class OrbitClient(BaseClient[Transport]):
 
         With `key`, only that key is listed.
         """
-        path, asked = f"/v1/queues/{self.credentials.queue_id(queue)}/keys", without_none({"key": key})
-        return self._items(page(path, QueueKey, page_size, cursor, query_of(**asked), **asked))
+        path, filters = f"/v1/queues/{self.credentials.queue_id(queue)}/keys", without_none({"key": key})
+        return self._items(page(path, QueueKey, page_size, cursor, query_of(**filters), **filters))
 
     # -- Plans
 
@@ -536,11 +536,11 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(post(_operation_path(gid, ":reconcile"), document, verify))
 
 
-def _submit_until_known(client: BaseClient[Any], key: str, task: SubmitTask, retries: Repetition) -> Script[Accepted]:
+def _submit_until_known(client: BaseClient[Any], key: str, task: SubmitTask, retries: RetryBackoff) -> Script[Accepted]:
     try:
         document = task.as_json(client.credentials)
     except UnknownQueue as unknown:
-        yield from learn_queue_names(client, unknown, retries)
+        yield from fetch_queue_names(client, unknown, retries)
         document = after_lookup(partial(task.as_json, client.credentials))
     return (yield from until_known(_submission(key, document), retries.seconds_left))
 

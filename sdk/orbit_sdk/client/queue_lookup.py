@@ -6,7 +6,7 @@ from typing import Any, TypeVar, cast
 
 from orbit_sdk.client.answers import Page, page
 from orbit_sdk.client.base import BaseClient
-from orbit_sdk.client.repeating import Repetition, Script, until_known
+from orbit_sdk.client.repeating import RetryBackoff, Script, until_known
 from orbit_sdk.credentials import UnknownQueue
 from orbit_sdk.encoding.wire import Call
 from orbit_sdk.errors import InvalidRequest, PermissionDenied
@@ -28,14 +28,14 @@ def looks_up_queues(method: F) -> F:
         try:
             return method(self, *args, **kwargs)
         except UnknownQueue as unknown:
-            lookup = learn_queue_names(self, unknown)
+            lookup = fetch_queue_names(self, unknown)
         return self._drive_then(lookup, partial(after_lookup, partial(method, self, *args, **kwargs)))
 
     return cast(F, with_lookup)
 
 
-def learn_queue_names(
-    client: BaseClient[Any], unknown: UnknownQueue, retries: Repetition | None = None
+def fetch_queue_names(
+    client: BaseClient[Any], unknown: UnknownQueue, retries: RetryBackoff | None = None
 ) -> Script[None]:
     """Add the names of all visible queues to the client's credentials. Raises InvalidRequest without `queues:read`."""
     call: Call[Page[Queue]] | None = page("/v1/queues", Queue, PAGE_LIMIT_MAX)
@@ -45,7 +45,7 @@ def learn_queue_names(
         except PermissionDenied as denied:
             raise client.credentials.lookup_denied(unknown.queue, place=unknown.field) from denied
         client.credentials = client.credentials.with_queues({queue.name: queue.queue_id for queue in found.items})
-        call = found.following
+        call = found.next_call
 
 
 def after_lookup(function: Callable[[], T]) -> T:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from orbit_sdk.client.base import DEFAULT_TIMEOUT_SECONDS
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.repeating import Repetition
+from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.credentials import Credentials, LookupDenied, QueueNames
 from orbit_sdk.errors import AlreadyExists, InvalidRequest, OrbitError, PermissionDenied
 
@@ -18,20 +18,20 @@ def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEO
     `timeout` is in seconds, for one request.
     """
 
-    def ask(name: str) -> dict[str, str]:
+    def lookup(name: str) -> dict[str, str]:
         with OrbitClient.from_credentials(credentials.read_again(), timeout=timeout) as client:
             found = _visible_queues(client)
         if found is None:
             raise LookupDenied(name)
         return found
 
-    return replace(credentials, queues=QueueNames(credentials.queues, ask))
+    return replace(credentials, queues=QueueNames(credentials.queues, lookup))
 
 
 def make_missing_queues(client: OrbitClient) -> None:
     """Let `client` look up unknown queue names, and create missing queues if it has `queues:manage`."""
 
-    def ask(name: str) -> dict[str, str]:
+    def lookup(name: str) -> dict[str, str]:
         visible = _visible_queues(client)
         found = visible or {}
         if name not in found:
@@ -44,19 +44,19 @@ def make_missing_queues(client: OrbitClient) -> None:
                     raise LookupDenied(name) from None
         return found
 
-    client.credentials = replace(client.credentials, queues=QueueNames(client.credentials.queues, ask))
+    client.credentials = replace(client.credentials, queues=QueueNames(client.credentials.queues, lookup))
 
 
 def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
     """Make sure that a submit needs no lookup of this name. Retries for `seconds` while Orbit does not respond."""
-    repetition = Repetition(seconds)
+    backoff = RetryBackoff(seconds)
     while True:
         try:
             with suppress(InvalidRequest):  # The submit reports an unknown name, with the field that has it.
                 client.credentials.queue_id(name)
             return
         except OrbitError as error:
-            time.sleep(repetition.delay_after(error))
+            time.sleep(backoff.delay_after(error))
 
 
 def _visible_queues(client: OrbitClient) -> dict[str, str] | None:

@@ -1,4 +1,4 @@
-"""Repeats a request with back-off: a submit until its outcome is known, a long poll until the task ends.
+"""Retries a request with backoff: a submit until its outcome is known, a long poll until the task ends.
 
 The loops are generators that yield calls and pauses, so that the blocking and the async client can run them.
 """
@@ -23,7 +23,7 @@ Script = Generator[Call[Any] | float, Any, T]  # a float is a pause in seconds
 FIRST_DELAY_SECONDS = 0.1
 LONGEST_DELAY_SECONDS = 5.0
 SHORTEST_TIMEOUT_SECONDS = 0.5
-INTERRUPTION_SECONDS_MAX = 60.0  # how long a wait without a time limit tolerates a server that does not answer
+OUTAGE_SECONDS_MAX = 60.0  # how long a wait without a time limit tolerates a server that does not answer
 OVERRUN_SECONDS_MAX = 5.0  # how long the last request of a wait may take after the wait's time limit
 POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
 
@@ -37,8 +37,8 @@ def jittered(failures: int, *, first: float, longest: float) -> float:
     return ceiling * random.uniform(0.5, 1)  # noqa: S311 (not a secret)
 
 
-class Repetition:
-    """Repeats one request while its outcome is unknown, for at most `seconds`."""
+class RetryBackoff:
+    """Computes the retry delays of one request while its outcome is unknown, for at most `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self._deadline = time.monotonic() + seconds
@@ -60,18 +60,18 @@ class Repetition:
 
 
 def until_known(call: Call[T], seconds: float) -> Script[T]:
-    repetition = Repetition(seconds)
+    backoff = RetryBackoff(seconds)
     while True:
         try:
-            value: T = yield replace(call, seconds_max=max(SHORTEST_TIMEOUT_SECONDS, repetition.seconds_left))
+            value: T = yield replace(call, seconds_max=max(SHORTEST_TIMEOUT_SECONDS, backoff.seconds_left))
             return value
         except OrbitError as error:
-            yield repetition.delay_after(error)
+            yield backoff.delay_after(error)
 
 
 def until_answered(call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
-    """Repeats a read during an outage. The time counts from the first failure, because a long poll may fail late."""
-    outage: Repetition | None = None
+    """Retries a read during an outage. The time counts from the first failure, because a long poll may fail late."""
+    outage: RetryBackoff | None = None
     while True:
         try:
             value: T = yield call
@@ -79,7 +79,7 @@ def until_answered(call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
         except OrbitError as error:
             if was_closed():
                 raise
-            outage = outage or Repetition(INTERRUPTION_SECONDS_MAX)
+            outage = outage or RetryBackoff(OUTAGE_SECONDS_MAX)
             yield outage.delay_after(error)
             if was_closed():
                 raise
@@ -88,23 +88,23 @@ def until_answered(call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
 def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | None) -> Script[Task]:
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     revision: str | None = None
-    repetition: Repetition | None = None
+    backoff: RetryBackoff | None = None
     while True:
-        asked_at = time.monotonic()
+        requested_at = time.monotonic()
         # The first request does not wait: the task may have ended long ago.
-        wait_ms = None if revision is None else int(min(WAIT_MS_MAX, max(0.0, deadline - asked_at) * 1000))
+        wait_ms = None if revision is None else int(min(WAIT_MS_MAX, max(0.0, deadline - requested_at) * 1000))
         call = poll(task_id, wait_ms=wait_ms, revision=revision)
         if timeout:  # A timeout of 0 asks for one ordinary request.
-            seconds_after_wait = deadline - asked_at - call.request.wait_seconds
+            seconds_after_wait = deadline - requested_at - call.request.wait_seconds
             call = replace(call, seconds_max=max(OVERRUN_SECONDS_MAX, seconds_after_wait))
         try:
             task: Task = yield call
         except OrbitError as error:
-            left = INTERRUPTION_SECONDS_MAX if timeout is None else deadline - time.monotonic()
-            repetition = repetition or Repetition(left)
-            yield repetition.delay_after(error)
+            left = OUTAGE_SECONDS_MAX if timeout is None else deadline - time.monotonic()
+            backoff = backoff or RetryBackoff(left)
+            yield backoff.delay_after(error)
             continue
-        repetition = None
+        backoff = None
         if task.ended or task.state is TaskState.UNKNOWN:
             return task
         now = time.monotonic()
@@ -112,5 +112,5 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
             held_back_by = None if task.waiting is None else task.waiting.reason
             waits_for = None if task.waiting is None else awaited(task.waiting)
             raise WaitTimeout(task_id, str(task.state), timeout or 0.0, held_back_by=held_back_by, waits_for=waits_for)
-        yield 0.0 if task.revision != revision else max(0.0, POLL_SECONDS_MIN - (now - asked_at))
+        yield 0.0 if task.revision != revision else max(0.0, POLL_SECONDS_MIN - (now - requested_at))
         revision = task.revision

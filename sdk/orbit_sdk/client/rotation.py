@@ -12,7 +12,7 @@ TOKEN_REFUSALS = (Unauthenticated, RateLimited)
 
 
 @dataclass(frozen=True)
-class Sending:
+class OutgoingRequest:
     """A request with the token that it is sent with, and when it is sent."""
 
     request: Request
@@ -30,12 +30,14 @@ class TokenRotation:
     def __init__(self, token: str) -> None:
         self._first = self._current = token
 
-    def begin(self, request: Request) -> Sending:
-        """Until a rotation the request names no token, so that a custom transport can choose its own."""
+    def begin(self, request: Request) -> OutgoingRequest:
+        """Until a rotation the request carries no token, so that a custom transport can choose its own."""
         token = self._current
-        return Sending(request if token == self._first else replace(request, token=token), token, time.monotonic())
+        return OutgoingRequest(
+            request if token == self._first else replace(request, token=token), token, time.monotonic()
+        )
 
-    def retry(self, refused: Sending, fresh: Credentials) -> Request | None:
+    def retry(self, refused: OutgoingRequest, fresh: Credentials) -> Request | None:
         """Switch to the token of `fresh` and return the request to send. None if there is no new token to try."""
         # This compares with the refused token and not the current one: another thread may have switched already.
         if fresh.path is None or fresh.token == refused.token:

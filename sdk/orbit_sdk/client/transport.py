@@ -23,14 +23,14 @@ PoolT = TypeVar("PoolT")
 
 
 class Transport(Protocol):
-    """What a client needs. `timeout` is in seconds, for each step of the exchange; raises ConnectionLost."""
+    """Sends a client's requests. `timeout` is in seconds, for each phase of a request. Raises ConnectionLost."""
 
     def send(self, request: Request, *, timeout: float) -> Response: ...
     def close(self) -> None: ...
 
 
 class AsyncTransport(Protocol):
-    """The same for coroutines."""
+    """The async form of `Transport`."""
 
     async def send(self, request: Request, *, timeout: float) -> Response: ...  # noqa: ASYNC109
     async def close(self) -> None: ...
@@ -72,13 +72,15 @@ class _Address:
             extensions={"timeout": dict.fromkeys(("connect", "read", "write", "pool"), timeout + request.wait_seconds)},
         )
 
-    def response(self, answer: httpx2.Response) -> Response:
-        headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in answer.headers.raw}
-        return Response(status=answer.status_code, headers=headers, body=answer.content, server_url=self._server_url)
+    def response(self, response: httpx2.Response) -> Response:
+        headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers.raw}
+        return Response(
+            status=response.status_code, headers=headers, body=response.content, server_url=self._server_url
+        )
 
     def lost(self, request: Request, error: httpx2.RequestError) -> ConnectionLost:
-        what = str(error) or type(error).__name__
-        return ConnectionLost(f"no response from {self._origin} to {request.method} {request.path}: {what}")
+        reason = str(error) or type(error).__name__
+        return ConnectionLost(f"no response from {self._origin} to {request.method} {request.path}: {reason}")
 
 
 class _PerProcess(Generic[PoolT]):
@@ -111,18 +113,18 @@ class HttpTransport:
 
     def send(self, request: Request, *, timeout: float) -> Response:
         try:
-            with closing(self._pool.get().handle_request(self._address.request(request, timeout=timeout))) as answer:
-                answer.read()
+            with closing(self._pool.get().handle_request(self._address.request(request, timeout=timeout))) as response:
+                response.read()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
-        return self._address.response(answer)
+        return self._address.response(response)
 
     def close(self) -> None:
         self._pool.get().close()
 
 
 class AsyncHttpTransport:
-    """The same for coroutines; connections belong to the event loop that made them."""
+    """The async form of `HttpTransport`. Connections belong to the event loop that opened them."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._address = _Address(credentials)
@@ -131,12 +133,12 @@ class AsyncHttpTransport:
 
     async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (given to httpx2)
         try:
-            answer = await self._pool.get().handle_async_request(self._address.request(request, timeout=timeout))
-            async with aclosing(answer):
-                await answer.aread()
+            response = await self._pool.get().handle_async_request(self._address.request(request, timeout=timeout))
+            async with aclosing(response):
+                await response.aread()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
-        return self._address.response(answer)
+        return self._address.response(response)
 
     async def close(self) -> None:
         await self._pool.get().aclose()

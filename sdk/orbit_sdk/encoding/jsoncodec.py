@@ -25,7 +25,7 @@ from typing import Any, NoReturn, Self
 
 DEPTH_MAX = 64  # levels of nesting that Orbit accepts in a document
 _DIGITS_MAX = 4000  # Python refuses to convert more than 4300 digits at once (a quadratic algorithm)
-_INTEGER_BITS_MAX = 8192  # fewer digits than that
+_INTEGER_BITS_MAX = 8192  # such an integer has fewer than _DIGITS_MAX digits
 _SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 _DECIMAL_MARK = re.compile(r"E(?:-0|[+-]000\d+)$")
@@ -96,7 +96,7 @@ def _decode(text: str, numbers: Numbers, parse_int: Callable[[str], int]) -> Any
         raise JsonSyntaxError(error) from None
     except InvalidJson:
         raise
-    except ValueError:  # the only other one of the scanner: an integer with more digits than int() converts at once
+    except ValueError:  # the scanner's only other error: an integer with more digits than int() accepts
         return _decode(text, numbers, _long_integer)
 
 
@@ -108,7 +108,7 @@ def _decoder(numbers: Numbers, parse_int: Callable[[str], int]) -> json.JSONDeco
 
 
 def _long_integer(text: str) -> int:
-    """`int(text)` for any number of digits, by halves."""
+    """`int(text)` for any number of digits. Long text is split in half recursively."""
     if text.startswith("-"):
         return -_long_integer(text[1:])
     if len(text) <= _DIGITS_MAX:
@@ -223,7 +223,7 @@ def _is_plain(value: Any, level: int) -> bool:
 
 
 def _write(value: Any, level: int) -> str:
-    """The slow way, for subclasses, Decimal, Literal and huge integers. It also refuses what is not JSON."""
+    """The slow path, for subclasses, Decimal, Literal and huge integers. It also refuses what is not JSON."""
     if isinstance(value, Literal):
         return str.__str__(value)
     if value is None or isinstance(value, str | bool):
@@ -252,7 +252,7 @@ def _key(key: object) -> str:
 
 
 def place_of_fault(value: Any) -> str:
-    """The path of the first thing in `value` that `encode` refuses, such as `payload.lines[3].at`; empty for itself."""
+    """The path of the first value that `encode` rejects, such as `payload.lines[3].at`. Empty for the root."""
     place = ""
     for _ in range(DEPTH_MAX):
         if isinstance(value, dict):

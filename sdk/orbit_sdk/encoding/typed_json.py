@@ -1,9 +1,9 @@
-"""Validates decoded JSON against a type annotation and converts it: payloads of handlers, API answers, files.
+"""Validates decoded JSON against a type annotation and converts it: payloads of handlers, API responses, files.
 
 It supports dataclasses, TypedDicts, and their member types (`str int float bool None Any Literal Decimal
 datetime`, enums of strings, `list`, `tuple`, `dict`, unions, other dataclasses and TypedDicts); pydantic models where
 pydantic is installed. Nothing is converted but JSON arrays to tuples, objects to dataclasses, strings to times and
-enums, and numbers to the `float` or `Decimal` that is asked for.
+enums, and numbers to the annotated `float` or `Decimal`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Reader = Callable[[Any], Any]
 
 
 class Misfit(ValueError):
-    """A value does not have the type that is asked for."""
+    """A value does not have the expected type."""
 
     def __init__(self, reason: str, place: str = "") -> None:
         self.reason = reason
@@ -220,7 +220,7 @@ def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
 
 
 _OBJECTS: dict[Any, Reader] = {}
-_BUILDING = threading.RLock()  # no other thread uses a reader that does not know all of its members yet
+_BUILDING = threading.RLock()  # keeps other threads from using a partly built reader
 if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that another thread held during the fork
     os.register_at_fork(before=_BUILDING.acquire, after_in_parent=_BUILDING.release, after_in_child=_BUILDING.release)
 

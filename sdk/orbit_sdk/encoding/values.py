@@ -1,4 +1,4 @@
-"""Keeps the Python types of App arguments, App results and step results, which travel as plain JSON.
+"""Keeps the Python types of App arguments, App results and step results, which are sent as plain JSON.
 
 A Decimal is marked by the way its number is written. JSON has no room for a mark on a tuple or an enum member, so those
 are restored from the annotations of the receiving function.

@@ -90,7 +90,7 @@ class Call(Generic[T]):
 
     def read(self, response: Response, numbers: Numbers) -> T:
         """The value of a verified success. Raises ApiError (Orbit refused) or UnverifiableResponse."""
-        request, answer = self.request, _open_envelope(response, numbers)
+        request, answer = self.request, _parse_envelope(response, numbers)
         try:
             if answer.status not in self.statuses:
                 raise UnverifiableResponse(f"unexpected status for {request.method} {request.path}")
@@ -99,7 +99,7 @@ class Call(Generic[T]):
             raise UnverifiableResponse(error.reason, status=answer.status, request_id=answer.request_id) from None
 
 
-def _open_envelope(response: Response, numbers: Numbers) -> Answer:
+def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     """The data of a success. Raises ApiError for a failure envelope, UnverifiableResponse for anything else."""
     status = response.status
     content_type = response.headers.get("content-type", "")

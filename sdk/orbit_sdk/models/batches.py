@@ -88,7 +88,7 @@ def read_batch(
     """Verified results: count and order as requested, members that fit the status, receipts of the right queue.
 
     `queue_ids` and `keys` are those of the request's items. A bulk `replay` has no keys, and one queue id for each item
-    that may be answered.
+    that the response may contain.
     """
     items: list[_Item] = answer.member("items", list[_Item])
     if len(items) > len(queue_ids) or (len(items) < len(queue_ids) and not replay):

@@ -47,7 +47,7 @@ def submit_many(
 ) -> list[Accepted]:
     """Submit the items in order, after checking all of them. Orbit has no transaction that spans requests.
 
-    An item that a batch does not get accepted goes to `submit_one`, which returns its receipt or raises the error.
+    An item that is not accepted in its batch goes to `submit_one`, which returns its receipt or raises the error.
     If a limit refuses an item, it is retried for up to `seconds`.
     """
     for queue in {item.task.queue for item in items}:
@@ -57,7 +57,7 @@ def submit_many(
     for batch in _batches(items, sizes):
         for item, outcome in zip(batch, _try_batch(client, batch), strict=True):
             try:
-                accepted.append(outcome or _when_there_is_room(submit_one, item, seconds))
+                accepted.append(outcome or _submit_with_backoff(submit_one, item, seconds))
             except OrbitError as error:
                 name_call(error, len(accepted))
                 error.add_note("Orbit accepted every earlier call, and may have accepted some later ones.")
@@ -97,17 +97,17 @@ def _batches(items: Sequence[BatchItem], sizes: Sequence[int]) -> Iterator[list[
     """
     batch: dict[str, BatchItem] = {}
     debounce_keys: set[object] = set()
-    room = BATCH_BODY_BYTES_MAX
+    bytes_left = BATCH_BODY_BYTES_MAX
     for item, size in zip(items, sizes, strict=True):
         debounce = item.task.debounce
         repeats_key = item.key in batch or (debounce is not None and debounce.key in debounce_keys)
-        if len(batch) == BATCH_ITEMS_MAX or size + _ITEM_BYTES > room or repeats_key:
+        if len(batch) == BATCH_ITEMS_MAX or size + _ITEM_BYTES > bytes_left or repeats_key:
             yield list(batch.values())
-            batch, debounce_keys, room = {}, set(), BATCH_BODY_BYTES_MAX
+            batch, debounce_keys, bytes_left = {}, set(), BATCH_BODY_BYTES_MAX
         if debounce is not None:
             debounce_keys.add(debounce.key)
         batch[item.key] = item
-        room -= size + _ITEM_BYTES
+        bytes_left -= size + _ITEM_BYTES
     if batch:
         yield list(batch.values())
 
@@ -121,7 +121,7 @@ def _try_batch(client: OrbitClient, batch: Sequence[BatchItem]) -> list[Accepted
     return [None if item.receipt is None else Accepted(item.receipt, None, result.request_id) for item in result.items]
 
 
-def _when_there_is_room(submit_one: Callable[[BatchItem], Accepted], item: BatchItem, seconds: float) -> Accepted:
+def _submit_with_backoff(submit_one: Callable[[BatchItem], Accepted], item: BatchItem, seconds: float) -> Accepted:
     deadline, refusals = time.monotonic() + seconds, 0
     while True:
         try:

@@ -163,7 +163,7 @@ def already_signaled(name: str) -> AlreadyExists:
 
 
 def _check_signal(name: str, payload: Any) -> None:
-    """Reject at the call what Orbit would reject later, when the caller can no longer be told."""
+    """Validate the signal now, because a later rejection by Orbit cannot be raised to the caller."""
     try:
         checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
         size = len(encode_text(payload, level=2).encode())

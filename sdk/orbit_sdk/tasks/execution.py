@@ -86,7 +86,7 @@ def is_unknown(error: BaseException) -> bool:
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
-    """`Retry` and `Fail` decide for themselves. A group is retried only if each of its exceptions would be."""
+    """`Retry` and `Fail` ignore `retry_on`. A group is retried only if each of its exceptions would be."""
     if retry_on is None or isinstance(error, retry_on):
         return True
     return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in _leaves(error))
@@ -113,8 +113,8 @@ def _load(item: object, setting: str) -> Middleware:
         factory: Any = resolve_name(item) if isinstance(item, str) else item
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(f"{setting}: {item!r} cannot be imported: {error}") from error
-    if (fault := _fault_of(factory)) is not None:
-        raise ConfigError(f"{setting}: {item!r} {fault}")
+    if (problem := _validation_error(factory)) is not None:
+        raise ConfigError(f"{setting}: {item!r} {problem}")
     takes_context = _takes_context(factory)
 
     def middleware(context: Any) -> Any:
@@ -127,7 +127,7 @@ def _load(item: object, setting: str) -> Middleware:
     return middleware
 
 
-def _fault_of(factory: Any) -> str | None:
+def _validation_error(factory: Any) -> str | None:
     if not callable(factory):
         return "must be a function or a class that returns a context manager"
     function = inspect.unwrap(factory)
@@ -178,7 +178,7 @@ def register(
 
 @dataclass(frozen=True)
 class _ProcessHandler:
-    """A handler that is pickled as the way to find it, because a decorated function cannot be pickled by name."""
+    """A handler that is pickled as its loader, because a decorated function cannot be pickled by name."""
 
     function: HandlerFunction
     load: Callable[[], HandlerFunction]

@@ -278,7 +278,7 @@ def _debounce(value: object, name: str) -> Debounce:
     return value
 
 
-def _switch(value: object, name: str) -> bool:
+def _boolean(value: object, name: str) -> bool:
     if value not in (True, False):
         raise ConfigError(f"{name} must be True or False, not {value!r}")
     return bool(value)
@@ -326,8 +326,8 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "resource_key": partial(string_or_function, checked_name),
     "fairness_key": partial(string_or_function, checked_name),
     "debounce": _debounce,
-    "process": _switch,
-    "steps": _switch,
+    "process": _boolean,
+    "steps": _boolean,
     "on_settled": _task_or_name,
     "aliases": _names,
     "schedule": _schedule,

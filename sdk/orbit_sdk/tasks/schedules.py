@@ -68,7 +68,7 @@ class ScheduleSync:
         self._problem: str | None = None  # the last one that was logged
 
     def run(self, stopping: threading.Event) -> None:
-        """Sync now and then until `stopping` is set. Failures are logged and retried."""
+        """Sync periodically until `stopping` is set. Failures are logged and retried."""
         worker_id = secrets.token_hex(16)
         has_synced = False
         self._credentials = self._credentials.read_again()  # The token may have been rotated since the program started.
@@ -77,12 +77,12 @@ class ScheduleSync:
                 try:
                     result = self._sync(client, worker_id)
                 except Exception as error:  # A task's key function can raise anything.
-                    is_lasting = isinstance(error, PermissionDenied) or _is_unsupported(error)
+                    is_persistent = isinstance(error, PermissionDenied) or _is_unsupported(error)
                     if self._schedules is None or self._schedules:
                         self._report(logging.ERROR, f"cannot be synced: {_explained(error)}. The worker keeps trying")
-                    elif is_lasting and not self._may_sync():
+                    elif is_persistent and not self._may_sync():
                         return
-                    stopping.wait(SYNC_SECONDS if is_lasting else RETRY_SECONDS)
+                    stopping.wait(SYNC_SECONDS if is_persistent else RETRY_SECONDS)
                 else:
                     has_synced = True
                     self._log_result(result)

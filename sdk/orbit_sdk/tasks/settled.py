@@ -62,7 +62,7 @@ def follower_key(event: Event) -> str:
 def follower_kwargs(
     function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], settled: Task, *, takes_context: bool
 ) -> dict[str, Any]:
-    """`kwargs` with `outcome`, and with `result` if the function has such a parameter that the others leave free."""
+    """`kwargs` with `outcome`, and with `result` if the function has that parameter and no other argument binds it."""
     with_outcome = {**kwargs, "outcome": str(settled.state)}
     signature = inspect.signature(function)
     context = [None] if takes_context else []

@@ -18,7 +18,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.version import USER_AGENT
-from orbit_sdk.worker.running.forks import keep_from_forks
+from orbit_sdk.worker.running.forks import detach_on_fork
 
 SUBPROTOCOL = Subprotocol("orbit.worker.v1")
 _SUPPORTS_PROXIES = "proxy" in inspect.signature(connect.__init__).parameters  # Added in websockets 15.
@@ -50,7 +50,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
     except _UNUSABLE_PROXY as error:
         # Use only `msg`, because the full error contains the proxy's URL and password.
         raise ConfigError(f"the proxy for {credentials.url} cannot be used: {error.msg}") from None
-    keep_from_forks(websocket.transport.get_extra_info("socket"))
+    detach_on_fork(websocket.transport.get_extra_info("socket"))
     return websocket
 
 

@@ -83,9 +83,9 @@ class ChildFailed(PicklableException, Exception):
         self.outcomes = tuple(outcomes)
         failed = [outcome for outcome in self.outcomes if not outcome.succeeded]
         first = failed[0]
-        why = f": {first.error['code']}: {first.error['message']}" if first.error else ""
+        reason = f": {first.error['code']}: {first.error['message']}" if first.error else ""
         count = f"{len(failed)} of {len(self.outcomes)} children did not succeed"
-        super().__init__(f"{count}; task {first.task_id} is {first.state}{why}")
+        super().__init__(f"{count}; task {first.task_id} is {first.state}{reason}")
 
 
 class Suspended(BaseException):

@@ -51,9 +51,9 @@ class StuckHandlers:
         found = []
         for attempt, ended_at in list(self._watched.items()):
             if ended_at is None:
-                if attempt.lost or now >= attempt.ends_at_latest:
+                if attempt.lost or now >= attempt.hard_deadline:
                     self._watched[attempt] = now
-            elif now >= min(ended_at + GRACE_SECONDS, attempt.ends_at_latest + OVERDUE_SECONDS):
+            elif now >= min(ended_at + GRACE_SECONDS, attempt.hard_deadline + OVERDUE_SECONDS):
                 del self._watched[attempt]
                 self._stuck.add(attempt)
                 found.append(attempt)

@@ -258,7 +258,7 @@ class Worker:
             with suppress(RuntimeError):  # The loop has just been closed.
                 runtime.loop.call_soon_threadsafe(method, runtime, *args)
 
-    def _places_for_normal_tasks(self) -> int:
+    def _normal_reserved_capacity(self) -> int:
         """Orbit limits the urgent tasks that a worker holds. Prefetched ones would take the reserved slots too."""
         reserved = self.normal_reserved_slots
         return reserved + self.prefetch - self.concurrency if 0 < reserved < self.concurrency else reserved
@@ -279,7 +279,7 @@ class Worker:
             queue_ids=self.queue_ids,
             handlers=[(handler.name, handler.version) for handler in self.handlers],
             resource_keys=self.resource_keys,
-            normal_reserved_slots=self._places_for_normal_tasks(),
+            normal_reserved_slots=self._normal_reserved_capacity(),
             steps=any(handler.steps for handler in self.handlers),
             max_starts=None if self._recycling is None else self._recycling.max_tasks,
             keeps_reserve=self._keeps_reserve and self.prefetch == self.concurrency,
@@ -313,13 +313,13 @@ def _with_name_of(credentials: Credentials, queue: str) -> Credentials:
     with suppress(UnknownQueue):
         credentials.queue_id(queue, place="queues")
         return credentials
-    asking = with_asked_names(credentials)
+    with_lookup = with_asked_names(credentials)
     try:
-        asking.queue_id(queue, place="queues")
+        with_lookup.queue_id(queue, place="queues")
     except InvalidRequest:
         raise
     except OrbitError as error:
         raise ConfigError(
             f"queues: {queue!r} is not listed in a credentials file, and looking it up failed: {error}"
         ) from error
-    return credentials.with_queues(asking.queues)
+    return credentials.with_queues(with_lookup.queues)

@@ -41,10 +41,10 @@ class CaughtExceptions:
             raised.was_followed = True
 
     def warnings(self, uncaught: Sequence[BaseException]) -> list[str]:
-        """`uncaught` are the exceptions that end the attempt. A task may clean up before it passes one on."""
-        passed_on = {id(one) for error in uncaught for one in (error, error.__cause__)}
+        """`uncaught` are the exceptions that end the attempt. A task may clean up before it re-raises one."""
+        propagated = {id(one) for error in uncaught for one in (error, error.__cause__)}
         return [
             _WARNING.format(step=name, exception=type(raised.error).__name__)
             for name, raised in self._by_step.copy().items()
-            if raised.was_followed and id(raised.error) not in passed_on
+            if raised.was_followed and id(raised.error) not in propagated
         ]

@@ -244,13 +244,13 @@ class Context:
         return self._called[-1]
 
     async def _run_tracked(self, work: Work) -> Any:
-        over = asyncio.get_running_loop().create_future()
-        self._running.add(over)
+        finished = asyncio.get_running_loop().create_future()
+        self._running.add(finished)
         try:
             return await adrive(work, aperform)
         finally:
-            self._running.discard(over)
-            over.set_result(None)
+            self._running.discard(finished)
+            finished.set_result(None)
 
     async def _await_handler(self, handler: Awaitable[T]) -> T:
         """Await a coroutine handler and the steps that it has started. Raises Fail if it misused one."""
@@ -276,10 +276,10 @@ class Context:
         """
         while self._running:
             await asyncio.wait(self._running)
-        forgotten = [one for one in self._called if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
-        for one in forgotten:
+        never_awaited = [one for one in self._called if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
+        for one in never_awaited:
             one.close()
-        return not forgotten
+        return not never_awaited
 
     def require_no_wait(self) -> None:
         """Raise Fail if the handler returned even though it had been suspended."""

@@ -1,4 +1,4 @@
-"""The errors that `ctx.gather` raises if there is no room for its children.
+"""The errors that `ctx.gather` raises if a queue or the application is too full to accept its children.
 
 The children are sent as a batch, so each error is a `BatchItemError`. It is also the error that `ctx.publish` raises
 for one child, so that the same `except` clause handles both calls.

@@ -1,4 +1,4 @@
-"""Remembers which children a gather has submitted, while it waits for room for the others.
+"""Remembers which children a gather has submitted, while it waits for queue capacity for the others.
 
 Each wait records a *part*: the children that were accepted since the last one. Later attempts skip those children, and
 so does a replay, whose own idempotency keys would run them again.

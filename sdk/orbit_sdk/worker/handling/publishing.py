@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
-from orbit_sdk.client.repeating import Repetition
+from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import (
@@ -46,7 +46,7 @@ class ChildOutcome:
         return self.state == "SUCCEEDED"
 
 
-class NoRoom(Exception):
+class BacklogFull(Exception):
     """A queue or the application has reached `max_unfinished`. `accepted` has the ids of the other items, by index."""
 
     def __init__(self, refusal: OrbitError, accepted: dict[int, str]) -> None:
@@ -97,7 +97,7 @@ class ChildPublisher:
             return _until_known(partial(self.client.submit_task, key, plain))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
-        """Submit any number of tasks and return their ids, in order. Raises NoRoom, or the error of another refusal."""
+        """Submit any number of tasks and return their ids, in order. Raises BacklogFull, or any other rejection."""
         task_ids: dict[int, str] = {}
         try:
             for first in range(0, len(items), BATCH_ITEMS_MAX):
@@ -105,7 +105,7 @@ class ChildPublisher:
                     task_ids[first + index] = task_id
         except (ApiError, BatchItemError) as error:
             if error.code in full_errors.BY_CODE:
-                raise NoRoom(full_errors.as_api_error(error), task_ids) from error
+                raise BacklogFull(full_errors.as_api_error(error), task_ids) from error
             raise
         return list(task_ids.values())
 
@@ -128,7 +128,7 @@ class ChildPublisher:
             return None
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
-        # An item with an unknown outcome may have been accepted, so it matters even after one that found no room.
+        # An item with an unknown outcome may have been accepted, so it matters even after a capacity error.
         first_error = next((one for one in results if one.error and one.error.code not in full_errors.BY_CODE), None)
         if first_error is not None and first_error.to_repeat:
             raise OutcomeUnknown(str(first_error.error))
@@ -184,11 +184,11 @@ class ChildPublisher:
 
 def _until_known(request: Callable[[], T]) -> T:
     """Retry a request while its outcome is unknown, so that a node's restart does not fail the parent."""
-    repetition: Repetition | None = None
+    backoff: RetryBackoff | None = None
     while True:
         try:
             return request()
         except OrbitError as error:
             # The period starts at the first failure, because a request that times out could use up all of it.
-            repetition = repetition or Repetition(REPEAT_SECONDS)
-            time.sleep(repetition.delay_after(error))
+            backoff = backoff or RetryBackoff(REPEAT_SECONDS)
+            time.sleep(backoff.delay_after(error))

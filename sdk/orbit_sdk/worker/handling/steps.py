@@ -29,7 +29,7 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.handling.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.handling.fingerprints import Fingerprint, digest, positions
 from orbit_sdk.worker.handling.gather_parts import GatherParts, has_room_for, new_part, packed, unpacked
-from orbit_sdk.worker.handling.publishing import ChildOutcome, NoRoom
+from orbit_sdk.worker.handling.publishing import BacklogFull, ChildOutcome
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ _LIMIT = "STEP_LIMIT"
 SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
 LONGEST_WAIT = timedelta(days=30)  # a longer sleep takes several waits
 REPLAY_POLL = timedelta(seconds=30)  # a replay polls the children of its original: their end does not wake it
-ROOM_POLL_MAX = timedelta(seconds=60)  # between two tries to submit children to a full queue
+CAPACITY_POLL_MAX = timedelta(seconds=60)  # between two tries to submit children to a full queue
 NO_DEFAULT: Any = object()
 STEP_CHANGED = "STEP_CHANGED"
 
@@ -133,7 +133,7 @@ class Steps:
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._deadline_texts: dict[datetime, str] = {}  # a wait is reported as it was recorded
         self._named: set[str] = set()
-        self._once_over: Future[None] | None = None  # ends with the latest once step
+        self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._gathers: Counter[str | None] = Counter()  # by the step that made the call, if any
         self.caught = CaughtExceptions()
         self._lock = threading.Lock()
@@ -165,7 +165,7 @@ class Steps:
         self._named.add(name)
         self.caught.task_continues()
 
-    def _use_outside(self, name: str) -> None:
+    def _use_outside_once_step(self, name: str) -> None:
         """`use`, for operations that are not allowed inside a once step."""
         self.use(name)
         if _inside_once.get() is self:
@@ -198,14 +198,14 @@ class Steps:
 
     def _call(self, name: str, call: Call) -> Work:
         outer_step = self.current
-        outside = _current_step.set((self, name))
+        reset_token = _current_step.set((self, name))
         try:
             result = yield call
         except Exception as error:
             self.caught.step_ended(name, error, outer_step=outer_step)
             raise
         finally:
-            _current_step.reset(outside)
+            _current_step.reset(reset_token)
         self.caught.step_ended(name, None, outer_step=outer_step)
         return result
 
@@ -223,16 +223,16 @@ class Steps:
 
     def _once(self, name: str, call: Call, refused: tuple[type[BaseException], ...]) -> Work:
         """Once steps run one at a time, also from several threads: Orbit can ask an operator about only one."""
-        self._use_outside(name)
+        self._use_outside_once_step(name)
         if name in self.done:
             return self._result_of(name)
         if not callable(call.function):  # Once the step is open, any error makes the task UNKNOWN.
             raise TypeError(
                 f"step {name!r} needs a function, not {type(call.function).__name__}: do not call it yourself"
             )
-        over: Future[None] = Future()
+        finished: Future[None] = Future()
         with self._lock:
-            before, self._once_over = self._once_over, over
+            before, self._once_finished = self._once_finished, finished
         try:
             if before is not None:
                 yield before
@@ -241,7 +241,7 @@ class Steps:
             except asyncio.CancelledError:
                 yield self._report(name, "UNDONE", None)  # asked to stop before the work began
                 raise
-            outside = _inside_once.set(self)
+            reset_token = _inside_once.set(self)
             try:
                 result = yield from self._call(name, call)
             except refused:
@@ -252,7 +252,7 @@ class Steps:
             except BaseException as error:
                 raise Unknown(f"step {name!r} raised {type(error).__name__}: {error}", step=name) from error
             finally:
-                _inside_once.reset(outside)
+                _inside_once.reset(reset_token)
             try:
                 return (yield from self._record_result(name, result))
             except (InvalidJson, Fail) as error:
@@ -261,11 +261,11 @@ class Steps:
             self.open_step_error = self.open_step_error or unknown
             raise
         finally:
-            over.set_result(None)
+            finished.set_result(None)
 
     def sleep(self, name: str, seconds: float) -> Work:
         """See `Context.sleep`."""
-        self._use_outside(name)
+        self._use_outside_once_step(name)
         if name not in self.done and seconds < SHORT_SECONDS:
             yield Call(self._pause, (max(0.0, seconds),))
             return
@@ -278,16 +278,16 @@ class Steps:
     def wait_for(self, name: str, seconds: float | None, default: Any) -> Work:
         """The payload of the signal. See `Context.wait_for`."""
         checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
-        self._use_outside(name)
-        over, signal = f"{name}:over", SIGNAL_PREFIX + name
-        self.use(over)
-        if over not in self.done:
+        self._use_outside_once_step(name)
+        timeout_step, signal = f"{name}:over", SIGNAL_PREFIX + name
+        self.use(timeout_step)
+        if timeout_step not in self.done:
             if signal in self.done:
                 return self.done[signal]
             until = None if seconds is None else (yield from self._until(name, seconds, _WAIT_FOR))
             if until is None or self._woken_at < until:  # Only an attempt woken after the deadline has all signals.
                 raise self._suspended(until=until, signals=[name])
-            yield from self.record(over, None)  # Record the timeout, so later attempts ignore a late signal.
+            yield from self.record(timeout_step, None)  # Record the timeout, so later attempts ignore a late signal.
         if default is NO_DEFAULT:
             raise WaitTimeout(self._task_id, f"without the signal {name!r}", seconds or 0.0)
         return default
@@ -295,7 +295,7 @@ class Steps:
     def gather(self, gather: Gather) -> Work:
         """The outcomes of the children, in order. See `Context.gather`."""
         name = gather.name
-        self._use_outside(name)
+        self._use_outside_once_step(name)
         self.use(f"{name}:ended")
         if name not in self.done:
             yield from self._submit_children(gather)
@@ -308,7 +308,7 @@ class Steps:
         return [outcomes[position] for position in order]
 
     def _submit_children(self, gather: Gather) -> Work:
-        """Submit the children and record the gather. If a queue fills up, wait for room instead."""
+        """Submit the children and record the gather. If a queue fills up, wait for capacity instead."""
         fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
         parts = GatherParts(gather.name, self.done)
         if not parts.have_order(fingerprint.ordered):
@@ -319,25 +319,25 @@ class Steps:
             submitted = yield Call(gather.submit, (missing,), blocks=True)
         except IdempotencyConflict as conflict:  # An attempt was lost between submitting and recording.
             raise _children_changed(gather.name) from conflict
-        except NoRoom as full:
+        except BacklogFull as full:
             accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
-            yield from self._wait_for_room(gather, parts, new_part(self._task_id, fingerprint.ordered, accepted))
+            yield from self._wait_for_capacity(gather, parts, new_part(self._task_id, fingerprint.ordered, accepted))
             raise full.refusal from None
         task_ids.update(zip(missing, submitted, strict=True))
         children = packed([task_ids[position] for position in sorted(task_ids)])
         parent_id = parts.first_parent_id or self._task_id
         yield from self.record(gather.name, {"parent": f"{parent_id} {fingerprint}", "children": children})
 
-    def _wait_for_room(self, gather: Gather, parts: GatherParts, part: Mapping[str, Any]) -> Work:
+    def _wait_for_capacity(self, gather: Gather, parts: GatherParts, part: Mapping[str, Any]) -> Work:
         """Record the children that this attempt added, and suspend the task. Returns only if the task must not wait."""
         if part["ids"]:
             if has_room_for(part, self.done, len(gather.children)):
                 yield from self.record(parts.next_step_name, part)
-                raise self._suspended(until=self._now() + ROOM_POLL_MAX, children=True) from None
+                raise self._suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
         # Parents that waited before their first child could fill the queue themselves, and wait for each other.
         elif parts.has_part_of(self._task_id):
             # Other tasks fill the queue, and their end does not wake this one.
-            pause = min(timedelta(seconds=self._task.attempt), ROOM_POLL_MAX)
+            pause = min(timedelta(seconds=self._task.attempt), CAPACITY_POLL_MAX)
             raise self._suspended(until=self._now() + pause) from None
 
     def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
@@ -364,9 +364,9 @@ class Steps:
         return order
 
     def _outcomes(self, gather: Gather, task_ids: Sequence[str], *, is_replay: bool) -> Work:
-        over = f"{gather.name}:ended"
-        if over in self.done:
-            known = [ChildOutcome(**outcome) for outcome in self.done[over]]
+        outcomes_step = f"{gather.name}:ended"
+        if outcomes_step in self.done:
+            known = [ChildOutcome(**outcome) for outcome in self.done[outcomes_step]]
             if not is_replay or all(outcome.succeeded for outcome in known):
                 return known
         # A replay reads unsuccessful children again: they may have been replayed too.
@@ -374,9 +374,9 @@ class Steps:
         if found is None:
             raise self._suspended(until=self._now() + REPLAY_POLL) if is_replay else self._suspended(children=True)
         outcomes = [asdict(outcome) for outcome in found]
-        if over not in self.done:
+        if outcomes_step not in self.done:
             try:
-                yield from self.record(over, outcomes)
+                yield from self.record(outcomes_step, outcomes)
             except Fail as refusal:
                 if refusal.code != _LIMIT:  # outcomes that are too large to record are read again by later attempts
                     raise
@@ -445,13 +445,13 @@ async def aperform(action: Future[Any] | Call) -> Any:
 
 async def _acknowledged(future: Future[Any]) -> Any:
     """Wait for a report's acknowledgement even if the handler is cancelled, so that it knows what was recorded."""
-    answer = asyncio.wrap_future(future)
+    acknowledgement = asyncio.wrap_future(future)
     cancelled: asyncio.CancelledError | None = None
-    while not answer.done():
+    while not acknowledgement.done():
         try:
-            await asyncio.wait([answer])
+            await asyncio.wait([acknowledgement])
         except asyncio.CancelledError as error:
             cancelled = error
-    if cancelled is not None and answer.exception() is None:
+    if cancelled is not None and acknowledgement.exception() is None:
         raise cancelled
-    return answer.result()
+    return acknowledgement.result()

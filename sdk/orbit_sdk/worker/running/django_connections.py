@@ -18,7 +18,7 @@ from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.observers import errors_printed
 
 _known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
-_inherited: list[Any] = []  # in a forked process: collecting one would end the parent's database session
+_inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
 
 
 @contextmanager
@@ -57,7 +57,7 @@ class DatabaseThreads:
         finally:
             reset = asyncio.wrap_future(executor.submit(_reset_connections))
             while not reset.done():
-                with suppress(asyncio.CancelledError):  # the handler has ended, and its outcome stands
+                with suppress(asyncio.CancelledError):  # the handler has ended, and its outcome is final
                     await asyncio.shield(reset)
             self._idle.append(executor)
 

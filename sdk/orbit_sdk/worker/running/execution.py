@@ -57,14 +57,14 @@ def _report_of_result(result: object, context: Context) -> Report:
 
 def _report_of_error(error: BaseException, context: Context, *, with_traceback: bool) -> Report:
     context._warn_about_caught_exceptions(_leaves(error))
-    error = context._failure_of(_decisive(error))
+    error = context._failure_of(_exception_to_report(error))
     if not isinstance(error, HandlerExit | Unknown | Suspended | Died):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
     report = outcomes.report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
     return report if context._may_retry else replace(report, retryable=False)
 
 
-def _decisive(error: BaseException) -> BaseException:
+def _exception_to_report(error: BaseException) -> BaseException:
     """Choose the exception to report for a TaskGroup: any Unknown or Died, a wait if all are waits, or the group."""
     leaves = _leaves(error)
     for leaf in leaves:

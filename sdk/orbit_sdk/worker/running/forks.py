@@ -35,7 +35,7 @@ def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
             _guards.remove(in_main_thread)
 
 
-def keep_from_forks(channel: _HasDescriptor) -> None:
+def detach_on_fork(channel: _HasDescriptor) -> None:
     """Processes that handlers fork do not inherit this socket or pipe."""
     _private.difference_update([one for one in list(_private) if _descriptor(one) < 0])
     _private.add(channel)

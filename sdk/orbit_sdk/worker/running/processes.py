@@ -32,7 +32,7 @@ from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.running.django_connections import fresh_connections
 from orbit_sdk.worker.running.execution import execute
-from orbit_sdk.worker.running.forks import guarded_forks, keep_from_forks
+from orbit_sdk.worker.running.forks import detach_on_fork, guarded_forks
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, elapsed
 
@@ -61,7 +61,7 @@ def is_spawned_child() -> bool:
     return bool(getattr(multiprocessing.current_process(), "_inheriting", False))
 
 
-def _how_it_ended(exit_code: int | None) -> str:
+def _describe_exit(exit_code: int | None) -> str:
     if exit_code is not None and exit_code < 0:
         return f"was killed by signal {-exit_code}"
     return f"exited with status {exit_code}"
@@ -91,10 +91,10 @@ def _stop_signals_blocked() -> Iterator[None]:
 class _Child:
     def __init__(self, credentials: Credentials) -> None:
         context = multiprocessing.get_context("spawn")
-        self.pipe, theirs = context.Pipe()
-        keep_from_forks(self.pipe)
+        self.pipe, child_end = context.Pipe()
+        detach_on_fork(self.pipe)
         self._is_killed = False
-        self.process = context.Process(target=_serve, args=(theirs, credentials), daemon=True)
+        self.process = context.Process(target=_serve, args=(child_end, credentials), daemon=True)
         try:
             with _stop_signals_blocked():
                 self.process.start()
@@ -102,7 +102,7 @@ class _Child:
             self.pipe.close()
             raise _NotStarted(str(error)) from error
         finally:
-            theirs.close()
+            child_end.close()
 
     def wait_ready(self) -> None:
         """Wait until the child has imported the program. Raises _NotStarted."""
@@ -154,13 +154,13 @@ class ProcessHandlers:
             # It may have been cancelled while the child was starting.
             report = Report("CANCELED") if context.cancelled else self._supervise(child, job, context, attempt)
         except (EOFError, OSError):
-            self._forget(child)
+            self._discard(child)
             if not self._stopped:
-                ending = _how_it_ended(child.process.exitcode)
+                ending = _describe_exit(child.process.exitcode)
                 context.log.error("the process that ran the task %s %s", handler.name, ending)
             return None
         except BaseException:
-            self._forget(child)
+            self._discard(child)
             raise
         with self._lock:
             self._busy.discard(child)
@@ -179,7 +179,7 @@ class ProcessHandlers:
         while (child := self._take_idle()) is not None:
             if child.process.is_alive():
                 return child
-            self._forget(child)  # killed while it was idle, for instance for its memory
+            self._discard(child)  # killed while it was idle, for instance for its memory
         child = _Child(self.credentials)
         with self._lock:
             self._busy.add(child)
@@ -190,7 +190,7 @@ class ProcessHandlers:
             child.wait_ready()
         except _NotStarted:
             child.kill()
-            self._forget(child)
+            self._discard(child)
             raise
         return child
 
@@ -202,7 +202,7 @@ class ProcessHandlers:
             self._busy.add(child)
             return child
 
-    def _forget(self, child: _Child) -> None:
+    def _discard(self, child: _Child) -> None:
         with self._lock:
             self._busy.discard(child)
         child.end()
@@ -225,7 +225,7 @@ class ProcessHandlers:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
         child.pipe.send(job)
         sent: tuple[str | None, float, Credentials] = (None, job.lease_ends_at, job.credentials)
-        kill_at = attempt.ends_at_latest + OVERDUE_SECONDS
+        kill_at = attempt.hard_deadline + OVERDUE_SECONDS
         while elapsed() < kill_at:
             status = (context.cancel_reason, attempt.lease_ends_at, self.credentials)
             if status != sent:
@@ -253,7 +253,7 @@ def _serve(pipe: Connection, credentials: Credentials) -> None:
         os.set_inheritable(pipe.fileno(), False)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     multiprocessing.current_process().daemon = False  # `multiprocessing` lets no daemon start processes
-    keep_from_forks(pipe)
+    detach_on_fork(pipe)
     with guarded_forks(in_main_thread=True):
         _JobRunner(pipe, credentials).run()
 

@@ -46,7 +46,7 @@ class Attempt:
     started_at: float = 0.0
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
-    ends_at_latest: float = math.inf  # No renewal extends the lease beyond this.
+    hard_deadline: float = math.inf  # No renewal extends the lease beyond this.
     progress: tuple[int, str | None] | None = None  # The latest progress that was not sent yet.
     had_progress: bool = False  # Only the first progress is sent immediately.
     finish_awaits_progress: bool = False  # The server would reject the last progress after the `finish`.

@@ -39,13 +39,13 @@ class LeaseClock:
     def begin(self, attempt: Attempt, now: float) -> None:
         """Set the latest possible end of the attempt's leases, and the time of its first renewal."""
         if (timeout_ms := attempt.task.get("attempt_timeout_ms")) is not None:
-            attempt.ends_at_latest = now + timeout_ms / 1000 + FINISH_GRACE_SECONDS
+            attempt.hard_deadline = now + timeout_ms / 1000 + FINISH_GRACE_SECONDS
         attempt.renew_at = now + self.lease_seconds / 3
 
     def end_if_requested_at(self, attempt: Attempt, sent_at: float) -> float:
         """The end of a lease that was requested at `sent_at`."""
-        return min(sent_at + self.lease_seconds, attempt.ends_at_latest)
+        return min(sent_at + self.lease_seconds, attempt.hard_deadline)
 
     def end_if_offered(self, attempt: Attempt, lease_until: str) -> float:
         """The end of a lease that came with the offer, converted from the server's clock."""
-        return min(parse_instant(lease_until).timestamp() - self._server_offset, attempt.ends_at_latest)
+        return min(parse_instant(lease_until).timestamp() - self._server_offset, attempt.hard_deadline)

@@ -114,7 +114,7 @@ class Requests:
 
     @property
     def has_room_for_progress(self) -> bool:
-        """Progress uses only part of the room, because a server may delay its replies to frequent renewals."""
+        """Progress uses only part of the in-flight limit, because a server may delay replies to frequent renewals."""
         renewals = sum(request.kind == "renew" for request in self._in_flight.values())
         return self.has_room and renewals < _IN_FLIGHT_MAX // 3
 

@@ -1,4 +1,4 @@
-"""Takes each offer to a slot, or back to the node.
+"""Assigns each offer to a slot, or releases it to the node.
 
 An offer gets a slot in one of three ways:
 

@@ -216,8 +216,8 @@ class WorkerProtocol:
 
     def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
         """The attempt already has a lease, so it takes a free slot even during a drain."""
-        is_first_in_line = self.slots.free > 0 and self.slots.next_offer() is None
-        if is_first_in_line or self.offers.reserve is None:
+        is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
+        if is_first_in_queue or self.offers.reserve is None:
             self.slots.add(attempt)
             self._run(attempt, now)
             return
@@ -305,7 +305,7 @@ class WorkerProtocol:
             elif attempt.phase is Phase.RELEASING:
                 if self.connection.starts_next:
                     outgoing.releases.append(attempt)
-                else:  # The node cannot take it back, and the last node may have done so already.
+                else:  # This node cannot release it, and the previous node may have done so already.
                     self.slots.remove(attempt)
             else:
                 attempt.renew_at = now
@@ -380,7 +380,7 @@ class WorkerProtocol:
     def _run(self, attempt: Attempt, now: float) -> None:
         if now >= attempt.lease_ends_at:
             # This process was frozen or suspended, and another worker may be running the task by now.
-            self._forget(attempt, "left_to_its_lease")
+            self._discard(attempt, "left_to_its_lease")
             return
         attempt.started_at = now
         self.slots.handler_started(attempt)
@@ -435,11 +435,11 @@ class WorkerProtocol:
             if self.offers.reserve is not None:
                 self.offers.reserve.task_finished(now, reply_seconds=now - sent_at)
         elif status == "LOST":
-            self._forget(attempt, "result_discarded")
+            self._discard(attempt, "result_discarded")
         else:
             self._on_report_rejected(attempt, item)
         if attempt.successor is not None and attempt.attempt_id not in self.slots:
-            # The report was rejected for good, or it was resent to a node that does not support `next`.
+            # The report was rejected permanently, or it was resent to a node that does not support `next`.
             self._outgoing.starts.append(attempt.successor)
 
     def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
@@ -447,7 +447,7 @@ class WorkerProtocol:
         # The worker cancelled this handler although the server still held the lease. That is not a task failure.
         was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
         if attempt.report_rejected or was_cancelled_locally:
-            self._forget(attempt, "left_to_its_lease")
+            self._discard(attempt, "left_to_its_lease")
             return
         code, reason = item["code"], item["message"]
         self._host.log_event("report_refused", attempt_id=attempt.attempt_id, code=code, message=reason)
@@ -466,7 +466,7 @@ class WorkerProtocol:
         for attempt in self.slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
-                attempt.has_timed_out |= now >= attempt.ends_at_latest
+                attempt.has_timed_out |= now >= attempt.hard_deadline
                 self._cancel_without_lease(attempt)
 
     def _lose_lease(self, attempt: Attempt) -> None:
@@ -485,7 +485,7 @@ class WorkerProtocol:
         """Queue a handler's result. `report` is None if its process died; the lease is then left to expire."""
         self.slots.handler_ended(attempt)
         if report is None:
-            self._forget(attempt, "left_to_its_lease")
+            self._discard(attempt, "left_to_its_lease")
         elif attempt.lost:
             self.report_late(attempt, report)
         else:
@@ -501,7 +501,7 @@ class WorkerProtocol:
         """Send the outcome of a handler that ended after it had lost its lease.
 
         The task does not change, but the server keeps the outcome as evidence for an operator. A handler that
-        merely stopped as it was told has no outcome to send.
+        merely stopped on request has no outcome to send.
         """
         self._log_attempt("result_discarded", attempt)
         if report is not None and report.outcome in ("SUCCEEDED", "FAILED"):
@@ -557,7 +557,7 @@ class WorkerProtocol:
 
     # -- Logging
 
-    def _forget(self, attempt: Attempt, event: str) -> None:
+    def _discard(self, attempt: Attempt, event: str) -> None:
         self.slots.remove(attempt)
         self._log_attempt(event, attempt)
 

@@ -14,7 +14,7 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.stop_signals import STOP_SIGNALS, stop_signals
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.recycling import Recycling, resident_mib
-from orbit_sdk.worker.running.forks import keep_from_forks
+from orbit_sdk.worker.running.forks import detach_on_fork
 from orbit_sdk.worker.runtime import WorkerRefused
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 from orbit_sdk.worker.supervision.supervisor import SOCKET_VARIABLE, Notice, ProcessOptions
@@ -40,7 +40,7 @@ class SupervisedProcess:
             return None
         link = socket.socket(fileno=int(descriptor))
         link.set_inheritable(False)
-        keep_from_forks(link)
+        detach_on_fork(link)
         process = cls(link, options)
         threading.Thread(target=process._watch_supervisor, name="orbit-supervisor", daemon=True).start()
         return process

@@ -61,11 +61,11 @@ class _Child:
     """One worker process."""
 
     def __init__(self, command: Sequence[str]) -> None:
-        self.socket, theirs = socket.socketpair()
-        with theirs:
-            environ = {**os.environ, SOCKET_VARIABLE: str(theirs.fileno())}
+        self.socket, child_end = socket.socketpair()
+        with child_end:
+            environ = {**os.environ, SOCKET_VARIABLE: str(child_end.fileno())}
             try:
-                self.process = subprocess.Popen(command, env=environ, pass_fds=[theirs.fileno()])  # noqa: S603
+                self.process = subprocess.Popen(command, env=environ, pass_fds=[child_end.fileno()])  # noqa: S603
             except OSError:
                 self.socket.close()
                 raise

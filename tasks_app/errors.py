@@ -59,7 +59,7 @@ def require_range(field: str, value: int | None, lowest: int, highest: int) -> N
 
 
 def require_length(field: str, text: str | None, lowest: int, highest: int) -> None:
-    """The same for a number of characters; None stands for a text that was not given."""
+    """Raises InvalidArgument if the length of `text` is outside `lowest` to `highest`. None (omitted) passes."""
     if text is not None and not lowest <= len(text) <= highest:
         reason = f"must be {lowest} to {highest} characters"
         raise InvalidArgument.field(field, reason, minimum=lowest, maximum=highest)
@@ -94,11 +94,11 @@ class _Rows(Protocol[T]):  # a QuerySet: this module must not import Django
     def first(self) -> T | None: ...
 
 
-def first_or_not_found(rows: _Rows[T], absent: str, *, field: str | None = None) -> T:
-    """The first row. Raises NotFound with the message `absent`, and with a detail if `field` is given."""
+def first_or_not_found(rows: _Rows[T], message: str, *, field: str | None = None) -> T:
+    """The first row. Raises NotFound with `message`, and with a detail if `field` is given."""
     found = rows.first()
     if found is None:
-        raise NotFound(absent, details=[] if field is None else [{"field": field, "reason": absent}])
+        raise NotFound(message, details=[] if field is None else [{"field": field, "reason": message}])
     return found
 
 

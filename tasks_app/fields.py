@@ -37,7 +37,7 @@ class InstantField(models.DateTimeField):
 
 
 class ExactTextField(models.CharField):
-    """Text that is an identity (names, keys, handlers): any Unicode, compared byte for byte on every engine."""
+    """Text that is an identifier (names, keys, handlers): any Unicode, compared byte for byte on every engine."""
 
     def _collation(self, connection: Any) -> str:
         return connection.collation_exact
@@ -51,7 +51,7 @@ class ExactTextField(models.CharField):
 
 
 def as_ascii(text: str) -> str:
-    """What to compare an ASCII column (ids, enum words) with: the text, or something that equals none of its values.
+    """Escapes text for comparison with an ASCII column (ids, enum values), so that non-ASCII text matches no row.
 
     MySQL and MariaDB refuse to compare such a column with other characters, which anybody may type into a search.
     """
@@ -59,14 +59,14 @@ def as_ascii(text: str) -> str:
 
 
 class AsciiField(ExactTextField):
-    """Enum words, ids, prefixes: ASCII, one byte a character in every index."""
+    """Enum values, ids and prefixes: ASCII, one byte per character in every index."""
 
     def _collation(self, connection: Any) -> str:
         return "ascii_bin"
 
     def deconstruct(self) -> Any:
         name, path, args, kwargs = super().deconstruct()
-        kwargs.pop("choices", None)  # the column is the same: a new word of an enum needs no migration
+        kwargs.pop("choices", None)  # the column is the same: a new enum member needs no migration
         return name, path, args, kwargs
 
     def get_db_prep_value(self, value: Any, connection: Any, prepared: bool = False) -> Any:
@@ -102,8 +102,7 @@ _Get = TypeVar("_Get")
 
 
 class Reference(models.ForeignKey[_Set, _Get]):
-    """A row of another table, not checked by the database (docs/internals/decisions/locks.md), and indexed only if
-    asked."""
+    """A foreign key with no database constraint (docs/internals/decisions/locks.md) and, by default, no index."""
 
     def __init__(self, to: Any, *, db_index: bool = False, **kwargs: Any) -> None:
         kwargs.update(on_delete=models.DO_NOTHING, db_constraint=False)

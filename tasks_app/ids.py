@@ -14,10 +14,10 @@ def is_id(text: object) -> bool:
 
 
 def new_id(at_us: int) -> str:
-    """A new id stamped `at_us` (microseconds since the epoch); ids of one process strictly rise.
+    """A new id stamped `at_us` (microseconds since the epoch); ids of one process strictly increase.
 
     The millisecond comes from the caller (the database's clock inside a transaction), so that ids made by nodes with
-    skewed clocks still sort by the one clock that matters. The 12 bits behind it are the fraction of that millisecond.
+    skewed clocks still sort by one shared clock. The next 12 time bits are the fraction of that millisecond.
     """
     global _last
     stamp = at_us * 4096 // 1000

@@ -37,9 +37,9 @@ def duration_text(us: int) -> str:
 
 
 def parse_rfc3339(text: str) -> int:
-    """The instant that `text` names, by the rule of the API: `T`, `Z` or `±hh:mm`, at most 6 digits, no second 60.
+    """Parses a timestamp in the API's format: `T`, `Z` or `±hh:mm`, at most 6 fractional digits, no leap second.
 
-    Raises ValueError with a sentence for the caller.
+    Raises ValueError with a user-facing message.
     """
     match = _RFC3339.fullmatch(text)
     if match is None:

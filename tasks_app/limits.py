@@ -22,8 +22,8 @@ ERROR_DETAILS_BYTES_MAX = 64 * KIB
 ERROR_CODE_LENGTH_MAX = 128
 ERROR_MESSAGE_LENGTH_MAX = 4096
 PROGRESS_MESSAGE_LENGTH_MAX = 1000
-LOG_BYTES_MAX = 64 * 1024  # of an attempt; older lines make room for newer ones
-PROGRESS_EVENTS_PER_LEASE = 6  # of one attempt; two for each renewal of a worker that renews in good time
+LOG_BYTES_MAX = 64 * 1024  # per attempt; the oldest lines are dropped first
+PROGRESS_EVENTS_PER_LEASE = 6  # per attempt; two per renewal if the worker renews on schedule
 NAME_LENGTH_MAX = 128
 HORIZON_DAYS_MAX = 3_650  # how far ahead a task may be due or end
 HORIZON_MS_MAX = HORIZON_DAYS_MAX * MS_PER_DAY
@@ -41,13 +41,13 @@ RETRY_INITIAL_BACKOFF_MS_DEFAULT = 1_000
 RETRY_MAX_BACKOFF_MS_DEFAULT = 60_000
 RETRY_MULTIPLIER_MIN, RETRY_MULTIPLIER_MAX, RETRY_MULTIPLIER_DEFAULT = 1, 10, 2
 RETRY_JITTER_RATIO = 0.2
-YIELD_JITTER_RATIO = 0.2  # of the delay after which a yielded task is seen again
+YIELD_JITTER_RATIO = 0.2  # of the delay after which a yielded task becomes visible again
 
 # -- Steps
-SIGNAL_PREFIX = "signal:"  # of the names of steps that are messages to the task
+SIGNAL_PREFIX = "signal:"  # name prefix of the steps that record signals
 SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)
 SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
-WAIT_SIGNALS_MAX = 16  # that one wait may name
+WAIT_SIGNALS_MAX = 16  # signal names per wait
 STEPS_MAX = 1_000  # of a task, not counting signals
 STEP_RESULTS_BYTES_MAX = 512 * KIB  # of all steps of a task together, not counting signals
 # Beyond these a task accepts only the signals that it is waiting for.
@@ -81,10 +81,10 @@ RESOURCE_LIMIT_MAX = 10_000
 
 # -- Plans
 CRON_LENGTH_MAX = 100
-NAMESPACE_PLANS_DEFAULT = 1000  # that are not paused
+NAMESPACE_PLANS_DEFAULT = 1000  # paused plans do not count
 NAMESPACE_PLANS_MAX = 1_000_000
-PAUSED_PLANS_MAX = 10_000  # of a namespace, unless its `max_plans` allows more:
-PAUSED_PLANS_PER_PLAN = 10  # so many for each plan that it may have running
+PAUSED_PLANS_MAX = 10_000  # per namespace, unless the next limit is higher
+PAUSED_PLANS_PER_PLAN = 10  # multiplied by the namespace's `max_plans`
 PLAN_VERSIONS_MAX = 10_000  # of a plan
 PLAN_INTERVAL_MS_MIN = 1_000
 PLAN_INTERVAL_MS_MAX = 366 * MS_PER_DAY

@@ -1,6 +1,6 @@
 """States of a task, their groups, and the table of allowed transitions.
 
-Only `domain/tasks/transitions.py` changes a task's state; nobody else spells a state as a string.
+Only `domain/tasks/transitions.py` changes a task's state; other modules never use string literals for states.
 """
 
 from django.db import models
@@ -110,7 +110,7 @@ class EventType(models.TextChoices):
     WAITING = "WAITING"
 
 
-# All others raise the revision. These happen often, and must not make a cancel fail with a revision conflict.
+# All others increment the revision. These happen often, and must not make a cancel fail with a revision conflict.
 EVENTS_WITHOUT_REVISION = frozenset(
     {EventType.YIELDED, EventType.PROGRESS, EventType.SIGNALED}
     | {EventType.STEP_BEGUN, EventType.STEP_DONE, EventType.STEP_UNDONE}

@@ -47,23 +47,23 @@ class TasksCancel(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
-        wanted, is_dry_run = _filter(fields), bool(fields.boolean("dry_run"))
+        task_filter, is_dry_run = _filter(fields), bool(fields.boolean("dry_run"))
         order = CancelOrder(self.actor, reason_of(fields), children=bool(fields.boolean("children")))
-        *filters, fairness_key = astuple(wanted)
+        *filters, fairness_key = astuple(task_filter)
         if fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
             filters.append(fairness_key)
         # A dry run's cursor must not continue a real run, which would skip the tasks that were only counted.
         binding = ["cancel", self.principal.namespace_id, *filters, order.children, is_dry_run]
         cursor = fields.string("cursor")
-        created_to, after = (_end_of_selection(wanted), None) if cursor is None else unseal(cursor, binding)
-        wanted = replace(wanted, created_to=created_to)
+        created_to, after = (_end_of_selection(task_filter), None) if cursor is None else unseal(cursor, binding)
+        task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
             done = Cancellations()
-            matched, position = bulk_cancellation.count_page(self.principal, wanted, after=after)
+            matched, position = bulk_cancellation.count_page(self.principal, task_filter, after=after)
         else:
             ends_at = time.monotonic() + WORK_SECONDS
             done, position = bulk_cancellation.cancel_page(
-                self.principal, wanted, order, after=after, is_over=lambda: time.monotonic() >= ends_at
+                self.principal, task_filter, order, after=after, is_over=lambda: time.monotonic() >= ends_at
             )
             matched = len(done.outcomes)
         return self.answer(
@@ -80,17 +80,17 @@ class TasksCancel(Endpoint):
         )
 
 
-def _end_of_selection(wanted: TaskFilter) -> int:
+def _end_of_selection(task_filter: TaskFilter) -> int:
     """Excludes tasks accepted from now on, so that the run ends even while new tasks keep arriving."""
     just_after_now = database_now_us() + 1
-    return just_after_now if wanted.created_to is None else min(wanted.created_to, just_after_now)
+    return just_after_now if task_filter.created_to is None else min(task_filter.created_to, just_after_now)
 
 
 def _filter(fields: Fields) -> TaskFilter:
     states = {read_string(node) for node in fields.elements("states", at_least=1, at_most=len(_STATES)) or ()}
     if not states <= set(_STATES):
         raise InvalidArgument.field("states", f"must contain only {', '.join(_STATES)}", allowed=_STATES)
-    wanted = TaskFilter(
+    task_filter = TaskFilter(
         queue_id=fields.identity("queue_id"),
         states=tuple(map(TaskState, sorted(states))),
         handler=_name(fields, "handler"),
@@ -102,12 +102,12 @@ def _filter(fields: Fields) -> TaskFilter:
         fairness_key=_name(fields, "fairness_key", length_max=limits.NAME_LENGTH_MAX),
     )
     faults = Faults()
-    faults.range("priority", wanted.priority, limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
-    if not fields.boolean("all") and wanted == TaskFilter():
+    faults.range("priority", task_filter.priority, limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
+    if not fields.boolean("all") and task_filter == TaskFilter():
         faults.add("all", "must be true if no filter is given")
     if refusal := faults.refusal():
         raise refusal
-    return wanted
+    return task_filter
 
 
 def _name(fields: Fields, member: str, *, length_max: int = _NAME_LENGTH_MAX) -> str | None:

@@ -36,10 +36,10 @@ def continued(traceparent: str | None) -> str | None:
     match = _TRACEPARENT.fullmatch(traceparent.strip(" \t")) if traceparent else None
     if match is None:
         return None
-    version, trace_id, parent_id, flags, rest = match.groups()
+    version, trace_id, parent_id, flags, suffix = match.groups()
     if version == "ff" or trace_id == "0" * 32 or parent_id == "0" * 16:
         return None
-    if version == "00" and rest is not None:
+    if version == "00" and suffix is not None:
         return None  # only later versions allow data after the flags
     return f"00-{trace_id}-{secrets.token_hex(8)}-{flags}"
 

@@ -26,8 +26,8 @@ Document = dict[str, Any]
 
 def task_document(task: TaskView, policy: Policy, *, waiting: Waiting | None = None) -> Document:
     """Serializes a full task. Priority 0 is omitted in an AGED namespace; a STRICT one always shows the priority."""
-    why = None if waiting is None else waiting_document(waiting)
-    return _task(task, policy, payload=RawJson(task.payload or "null"), error=_raw(task.error), waiting=why)
+    wait_reason = None if waiting is None else waiting_document(waiting)
+    return _task(task, policy, payload=RawJson(task.payload or "null"), error=_raw(task.error), waiting=wait_reason)
 
 
 def task_summary(task: TaskView, policy: Policy) -> Document:
@@ -86,7 +86,7 @@ def step_document(step: Step) -> Document:
         "attempt": step.attempt,
         "decided_by": step.decided_by,
     }
-    return _present(members)
+    return _without_none(members)
 
 
 def attempt_document(attempt: Attempt) -> Document:
@@ -100,7 +100,7 @@ def attempt_document(attempt: Attempt) -> Document:
         "error": _raw(attempt.error),
         "late_report": _late_report(attempt),
     }
-    return _present(members)
+    return _without_none(members)
 
 
 def _late_report(attempt: Attempt) -> Document | None:
@@ -113,7 +113,7 @@ def _late_report(attempt: Attempt) -> Document | None:
         "result": _raw(report.get("result")),
         "error": _raw(report.get("error")),
     }
-    return _present(members)
+    return _without_none(members)
 
 
 def event_document(event: Event, cursor: str) -> Document:
@@ -193,7 +193,7 @@ def plan_document(view: PlanView) -> Document:
         document |= {"source": plan.source, "removed": plan.removed}
     if view.blocked is not None:
         task = {"task_id": view.blocked.task_id, "state": view.blocked.task_state}
-        document["blocked"] = {"reason": view.blocked.reason.value, "detail": _present(task)}
+        document["blocked"] = {"reason": view.blocked.reason.value, "detail": _without_none(task)}
     return document
 
 
@@ -213,7 +213,7 @@ def firing_document(firing: PlanFiring) -> Document:
         "task_id": firing.task_id,
         "error": _raw(firing.error),
     }
-    return _present(members)
+    return _without_none(members)
 
 
 def statistics_document(found: QueueStatistics, head: Waiting | None) -> Document:
@@ -268,7 +268,7 @@ def _task(task: TaskView, policy: Policy, *, payload: Any, error: Any, waiting: 
         "retry": _retry(task.retry),
         "waiting": waiting,
     }
-    return _present(members)
+    return _without_none(members)
 
 
 def _retry(retry: RetryPolicy) -> Document:
@@ -287,7 +287,7 @@ def _start_rate(rate: tuple[int, int] | None) -> Document | None:
     return None if rate is None else {"starts": rate[0], "per_ms": rate[1]}
 
 
-def _present(document: Document) -> Document:
+def _without_none(document: Document) -> Document:
     return {name: value for name, value in document.items() if value is not None}
 
 

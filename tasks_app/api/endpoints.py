@@ -2,7 +2,7 @@
 
     route and method → 413 → 401 → missing action 403 → 415 → 400 → (in the view) object 404/403 → 409/429
 
-`@operation` declares what a method needs. A method without it cannot be called: no default lets anything through.
+`@operation` declares what a method needs. A method without it cannot be called: access is denied by default.
 """
 
 import hashlib
@@ -107,7 +107,7 @@ class Endpoint(APIView):
     def answer(
         self, data: Mapping[str, Any], *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> HttpResponse:
-        return self._respond(self._dump(data), status, {"Cache-Control": "no-store", **(headers or {})})
+        return self._build_response(self._dump(data), status, {"Cache-Control": "no-store", **(headers or {})})
 
     def answer_page(
         self,
@@ -124,8 +124,8 @@ class Endpoint(APIView):
         next_cursor = None if last is None else seal(binding, last)
         return self.answer({"items": [document(item) for item in found], "next_cursor": next_cursor})
 
-    def answer_with_etag(self, data: Mapping[str, Any]) -> HttpResponse:
-        """Answers with a weak `ETag` over all of `data`; 304 without a body if the caller has it already."""
+    def respond_with_etag(self, data: Mapping[str, Any]) -> HttpResponse:
+        """Responds with a weak `ETag` over all of `data`; 304 without a body if the caller has it already."""
         body = self._dump(data)
         etag = f'W/"{hashlib.sha256(body).hexdigest()[:32]}"'
         headers = {"ETag": etag, "Cache-Control": "private, no-cache"}
@@ -133,12 +133,12 @@ class Endpoint(APIView):
             response = HttpResponse(status=304, headers=headers)
             del response["Content-Type"]
             return response
-        return self._respond(body, 200, headers)
+        return self._build_response(body, 200, headers)
 
     def _dump(self, data: Mapping[str, Any]) -> bytes:
         return envelope.dump(data if self.resolved is None else {**data, "resolved": self.resolved})
 
-    def _respond(self, data: bytes, status: int, headers: dict[str, str]) -> HttpResponse:
+    def _build_response(self, data: bytes, status: int, headers: dict[str, str]) -> HttpResponse:
         body = envelope.success(self.context.request_id, data)
         return HttpResponse(body, status=status, content_type=JSON, headers=headers)
 

@@ -1,6 +1,6 @@
 """The envelope of every response below `/v1`: `{"request_id", "data"}` or `{"request_id", "error"}`.
 
-Users' documents go out exactly as they were stored: `RawJson` marks text that is JSON already.
+User JSON is sent exactly as they were stored: `RawJson` marks text that is JSON already.
 """
 
 import json
@@ -12,7 +12,7 @@ from tasks_app.errors import OrbitError
 
 # No string of a response can begin with it: every parser and every database refuses lone surrogates.
 _RAW_MARK = "\udfff"
-_RAW_PLACE = re.compile(f'"{_RAW_MARK}([0-9]+)"')
+_RAW_PLACEHOLDER = re.compile(f'"{_RAW_MARK}([0-9]+)"')
 
 
 @dataclass(frozen=True)
@@ -35,13 +35,13 @@ def dump(document: Any) -> bytes:
     """Serializes the document as UTF-8 JSON, preserving key order and embedding each `RawJson` verbatim."""
     texts: list[str] = []
 
-    def place(value: Any) -> str:
+    def placeholder(value: Any) -> str:
         if not isinstance(value, RawJson):
             raise TypeError(f"{type(value).__name__} cannot be serialized in a response")
         texts.append(value.text)
         return f"{_RAW_MARK}{len(texts) - 1}"
 
-    text = json.dumps(document, ensure_ascii=False, separators=(",", ":"), allow_nan=False, default=place)
+    text = json.dumps(document, ensure_ascii=False, separators=(",", ":"), allow_nan=False, default=placeholder)
     if texts:
-        text = _RAW_PLACE.sub(lambda match: texts[int(match[1])], text)
+        text = _RAW_PLACEHOLDER.sub(lambda match: texts[int(match[1])], text)
     return text.encode("utf-8")

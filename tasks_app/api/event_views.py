@@ -26,7 +26,7 @@ class _Events(Endpoint):
         """Returns the values that the feed's cursors are bound to."""
         return ["events", self.principal.namespace_id]
 
-    def shown(self, event: Event) -> Document:
+    def serialize(self, event: Event) -> Document:
         """The event with its cursor for `GET /v1/events?after=`: its position, or its id while it has none yet."""
         return event_document(event, seal(self.feed, event.event_id if event.position is None else event.position))
 
@@ -45,7 +45,7 @@ class TaskEvents(_Events):
         return self.answer_page(
             ["task events", self.principal.namespace_id, self.kwargs["task_id"]],  # as sent: it may be a reference
             lambda limit, after: event_feed.of_task(self.principal, task_id, limit=limit, after=after),
-            self.shown,
+            self.serialize,
         )
 
 
@@ -95,7 +95,7 @@ class Feed(_Events):
         if not isinstance(after, int):  # the id of an event that had no position yet
             after = event_feed.start_after(self.principal, after)
         found = event_feed.read_feed(self.principal, limit=limit, after=after)
-        position, items = found.next_position, [self.shown(event) for event in found.events]
+        position, items = found.next_position, [self.serialize(event) for event in found.events]
         response = self.answer({"items": items, "next_cursor": seal(self.feed, position)})
         if not items:
             namespace_id = self.principal.namespace_id

@@ -44,9 +44,9 @@ class ObservationCollector(Collector):
         try:
             found, is_readable = observation.latest(), True
         except Error as error:
-            telemetry.look_unreadable(error)
+            telemetry.observation_unreadable(error)
             found, is_readable = None, False
-        yield _one(
+        yield _unlabeled_gauge(
             "orbit_observation_readable",
             "1 if the latest observation could be read from the database",
             int(is_readable),
@@ -56,12 +56,14 @@ class ObservationCollector(Collector):
 
 
 def _gauges(found: Observation) -> Iterable[Metric]:
-    yield _one("orbit_observation_timestamp_seconds", "Time of the latest observation", found.taken_at / US_PER_SECOND)
-    yield _one("orbit_observation_seconds", "Duration of the latest observation", found.seconds)
-    yield _one(
+    yield _unlabeled_gauge(
+        "orbit_observation_timestamp_seconds", "Time of the latest observation", found.taken_at / US_PER_SECOND
+    )
+    yield _unlabeled_gauge("orbit_observation_seconds", "Duration of the latest observation", found.seconds)
+    yield _unlabeled_gauge(
         "orbit_observation_queues_left_out", "Queues with unfinished tasks that the observation skipped", found.left_out
     )
-    yield _one(
+    yield _unlabeled_gauge(
         "orbit_observation_tasks_left_out", "Queued tasks in long queues that the observation did not count", found.cut
     )
     backlog = _gauge(
@@ -77,7 +79,9 @@ def _gauges(found: Observation) -> Iterable[Metric]:
         oldest.add_metric(labels, tier.oldest_seconds)
         starving.add_metric(labels, float(tier.is_starving))
     yield from (backlog, oldest, starving)
-    yield _one("orbit_starving_tiers", "Number of starving priorities across all queues", len(found.starving))
+    yield _unlabeled_gauge(
+        "orbit_starving_tiers", "Number of starving priorities across all queues", len(found.starving)
+    )
     unfinished = _gauge("orbit_queue_unfinished", "Unfinished tasks of a queue", _QUEUE)
     running = _gauge("orbit_queue_running", "Reserved or running tasks of a queue", _QUEUE)
     paused = _gauge("orbit_queue_paused", "1 if the queue is paused", _QUEUE)
@@ -92,18 +96,20 @@ def _gauges(found: Observation) -> Iterable[Metric]:
         scheduled.add_metric([*labels, "delayed"], queue.delayed)
         scheduled.add_metric([*labels, "back_off"], queue.backing_off)
     yield from (unfinished, running, paused, scheduled)
-    of_unfinished = _gauge("orbit_application_unfinished", "Unfinished tasks of an application", ("application",))
-    of_running = _gauge("orbit_application_running", "Reserved or running tasks of an application", ("application",))
+    app_unfinished = _gauge("orbit_application_unfinished", "Unfinished tasks of an application", ("application",))
+    app_running = _gauge("orbit_application_running", "Reserved or running tasks of an application", ("application",))
     for application in found.applications:
-        of_unfinished.add_metric([application.name], application.unfinished)
-        of_running.add_metric([application.name], application.running)
-    yield from (of_unfinished, of_running)
-    needs = _gauge("orbit_needs_person", "Items that need attention, by kind; capped at 1001", ("kind",))
-    since = _gauge("orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", ("kind",))
+        app_unfinished.add_metric([application.name], application.unfinished)
+        app_running.add_metric([application.name], application.running)
+    yield from (app_unfinished, app_running)
+    attention = _gauge("orbit_needs_person", "Items that need attention, by kind; capped at 1001", ("kind",))
+    attention_age = _gauge(
+        "orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", ("kind",)
+    )
     for need in found.needs:
-        needs.add_metric([need.kind], need.count)
-        since.add_metric([need.kind], need.oldest_seconds)
-    yield from (needs, since)
+        attention.add_metric([need.kind], need.count)
+        attention_age.add_metric([need.kind], need.oldest_seconds)
+    yield from (attention, attention_age)
     drift = _gauge(
         "orbit_counter_drift",
         "Counter drift: queues compared with their tasks, applications with their queues",
@@ -114,15 +120,17 @@ def _gauges(found: Observation) -> Iterable[Metric]:
         drift.add_metric([f"{prefix}running"], sum(one.running for one in drifts))
     yield drift
     if found.check_at is not None and found.check_faults is not None:
-        yield _one("orbit_check_faults", "Faults that the last orbit_check found", found.check_faults)
-        yield _one("orbit_check_timestamp_seconds", "Time of the last orbit_check run", found.check_at / US_PER_SECOND)
+        yield _unlabeled_gauge("orbit_check_faults", "Faults that the last orbit_check found", found.check_faults)
+        yield _unlabeled_gauge(
+            "orbit_check_timestamp_seconds", "Time of the last orbit_check run", found.check_at / US_PER_SECOND
+        )
 
 
 def _gauge(name: str, text: str, labels: Sequence[str]) -> GaugeMetricFamily:
     return GaugeMetricFamily(name, text, labels=labels)
 
 
-def _one(name: str, text: str, value: float) -> Metric:
+def _unlabeled_gauge(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(name, text, value=value)
 
 
@@ -134,14 +142,14 @@ for _counter, _values in (
     (telemetry.REJECTED, list(STATUS)),
     (telemetry.API_REFUSALS, list(STATUS)),
     (telemetry.DATABASE_RETRIES, [str(code) for code in sorted(ROLLED_BACK_CODES)]),
-    (telemetry.SET_ASIDE, ["task", "application", "resource_key", "plan"]),
+    (telemetry.DUE_FAILURES, ["task", "application", "resource_key", "plan"]),
     (telemetry.PLAN_FIRINGS, FiringStatus.values),
 ):
     for _value in _values:
         _counter.labels(_value)
 
 # The registry that is scraped: that of this process, or of all processes that share a metrics directory.
-SHOWN = CollectorRegistry() if settings.METRICS_ARE_SHARED else REGISTRY
+EXPORTED_REGISTRY = CollectorRegistry() if settings.METRICS_ARE_SHARED else REGISTRY
 if settings.METRICS_ARE_SHARED:
-    MultiProcessCollector(SHOWN)  # registers itself
-SHOWN.register(ObservationCollector())
+    MultiProcessCollector(EXPORTED_REGISTRY)  # registers itself
+EXPORTED_REGISTRY.register(ObservationCollector())

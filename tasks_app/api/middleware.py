@@ -23,7 +23,7 @@ class RequestContextMiddleware:
             context = context_of(request, traceparent="-".join(("00", *tracing.ids_of(span))))
             response = self._in_context(request)
             route = request.resolver_match.route if request.resolver_match else "no such path"
-            tracing.answered(
+            tracing.record_response(
                 span, route=f"{request.method} /{route}", status=response.status_code, request_id=context.request_id
             )
             return response
@@ -33,13 +33,13 @@ class RequestContextMiddleware:
         client_id = header_once(request, "x-request-id")  # logged alongside the server's id, never used in its place
         logged = log_fields(request_id=context.request_id, traceparent=context.traceparent, client_id=client_id)
         with structlog.contextvars.bound_contextvars(**logged):
-            response = self._answer(request)
+            response = self._respond(request)
         response["X-Request-Id"] = context.request_id
         if context.traceparent is not None:
             response["traceparent"] = context.traceparent
         return response
 
-    def _answer(self, request: HttpRequest) -> HttpResponse:
+    def _respond(self, request: HttpRequest) -> HttpResponse:
         if is_api(request):
             try:
                 request.get_host()

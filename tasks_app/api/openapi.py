@@ -20,7 +20,7 @@ from tasks_app.wire.json_schema import STRING, Schema, described, integer, liste
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 BEARER: Final = "bearer"
-_ALWAYS: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # the error statuses that any request can return
+_COMMON_ERROR_STATUSES: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # any request can return these
 _PATH_IDS: Final = {
     "task_id": "The task's ID, or its reference: the first 32 hex digits of the SHA-256 of its idempotency key."
 }
@@ -28,7 +28,7 @@ _RESOLVED: Final = described(
     shown(reference=ref("Id"), task_id=ref("Id")),
     "Present if the path has a task's reference in place of its ID. It names the task that was found.",
 )
-_REFUSALS: Final[Mapping[int, str]] = {
+_ERROR_DESCRIPTIONS: Final[Mapping[int, str]] = {
     400: "INVALID_ARGUMENT: `details` identifies the invalid field and the rule that it violates.",
     401: "UNAUTHENTICATED: the credential is missing, unknown, expired or revoked.",
     403: "PERMISSION_DENIED: the credential lacks the action, or the queue is outside its scope.",
@@ -117,12 +117,12 @@ class operation:
     answers: Mapping[int, Returns]
     further_actions: Sequence[Action] = ()  # required in addition to `action`
     description: str = ""
-    tag: str = ""  # by default the family of the action
+    tag: str = ""  # defaults to the action's prefix, such as "tasks"
     body: str = ""  # the name of the schema of a required body
     optional_body: str = ""
     body_bytes_max: int = limits.BODY_BYTES_MAX
     parameters: Sequence[Parameter] = ()
-    refusals: Sequence[int] = ()  # error statuses in addition to `_ALWAYS`
+    refusals: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
     reads_credential: bool = False  # the method's transaction checks the credential again, so a cached one is enough
 
     @cached_property
@@ -143,7 +143,10 @@ class operation:
         in_path = [Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, place="path") for name in ids]
         optional_members = {"resolved": _RESOLVED} if "task_id" in ids else {}
         responses = {status: returns.document(optional_members) for status, returns in self.answers.items()}
-        responses |= {status: _refusal(status) for status in (*_ALWAYS, *self.refusals, *([404] if ids else []))}
+        responses |= {
+            status: _error_response(status)
+            for status in (*_COMMON_ERROR_STATUSES, *self.refusals, *([404] if ids else []))
+        }
         required = " and ".join(f"`{action.value}`" for action in self.actions)
         noun = "actions" if self.further_actions else "action"
         document: Schema = {
@@ -167,8 +170,8 @@ def operation_of(view: type, method: str) -> operation | None:
     return getattr(getattr(view, name, None), "orbit_operation", None)
 
 
-def _refusal(status: int) -> Schema:
-    document: Schema = {"description": _REFUSALS[status], "content": _content(ref("Failure"))}
+def _error_response(status: int) -> Schema:
+    document: Schema = {"description": _ERROR_DESCRIPTIONS[status], "content": _content(ref("Failure"))}
     if status in (429, 503):
         document["headers"] = {
             "Retry-After": {"description": "The time to wait before retrying, in whole seconds.", "schema": STRING}

@@ -10,7 +10,7 @@ from tasks_app.api import visibility
 from tasks_app.api.documents import firing_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
-from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
+from tasks_app.api.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain.plans import firing, plans, sources, syncing
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.states import Action
@@ -36,9 +36,11 @@ class Plans(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         name, definition = fields.required_string("name"), read_definition(fields.required_node("definition"))
-        made = plans.create(self.principal, name, definition, actor=self.actor)
-        address = f"/v1/plans/{made.plan.plan_id}"
-        return self.answer({"plan": visibility.plan(self.principal, made)}, status=201, headers={"Location": address})
+        created = plans.create(self.principal, name, definition, actor=self.actor)
+        location = f"/v1/plans/{created.plan.plan_id}"
+        return self.answer(
+            {"plan": visibility.plan(self.principal, created)}, status=201, headers={"Location": location}
+        )
 
     @operation(
         "list_plans",
@@ -215,7 +217,7 @@ class PlanTrigger(TaskEndpoint):
         ),
         optional_body="Empty",
         parameters=[IDEMPOTENCY_KEY],
-        answers=ACCEPTED_ANSWERS,
+        answers=ACCEPTED_RESPONSES,
         refusals=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:

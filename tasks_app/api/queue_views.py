@@ -38,8 +38,8 @@ class Queues(Endpoint):
         fields = self.fields()
         settings = QueueSettings(name=fields.required_string("name"), **_settings(fields))
         queue = queues.create(self.principal, settings, actor=self.actor)
-        address = f"/v1/queues/{queue.queue_id}"
-        return self.answer({"queue": queue_document(queue)}, status=201, headers={"Location": address})
+        location = f"/v1/queues/{queue.queue_id}"
+        return self.answer({"queue": queue_document(queue)}, status=201, headers={"Location": location})
 
     @operation(
         "list_queues",

@@ -9,7 +9,7 @@ from tasks_app.api.documents import batch_document
 from tasks_app.api.endpoints import reason_of, revision_of
 from tasks_app.api.openapi import IDEMPOTENCY_KEY, Returns, operation
 from tasks_app.api.references import accepts_reference
-from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
+from tasks_app.api.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.replays import SelectionOrder
 from tasks_app.errors import InvalidArgument
@@ -34,7 +34,7 @@ class TaskReplay(TaskEndpoint):
         ),
         optional_body="ReplayRequest",
         parameters=[IDEMPOTENCY_KEY],
-        answers=ACCEPTED_ANSWERS,
+        answers=ACCEPTED_RESPONSES,
         refusals=[409],
     )
     @accepts_reference
@@ -93,7 +93,7 @@ class TaskDismiss(TaskEndpoint):
         fields = self.fields()
         revision, reason = revision_of(fields), reason_of(fields) or ""
         replays.dismiss(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
-        return self.shown(task_id)
+        return self.respond_with_task(task_id)
 
 
 def _selection(fields: Fields) -> SelectionOrder:

@@ -114,7 +114,7 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
 _PLAN_TASK: Final = {name: schema for name, schema in _TASK_REQUEST.items() if name not in TASK_MEMBERS_UNKNOWN}
 _TASK_REQUIRED: Final = ["queue_id", "handler", "handler_version", "payload_version", "payload"]
 
-_SHOWN_TASK: Final[Mapping[str, Schema]] = {
+_TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "task_id": ref("Id"),
     "queue_id": ref("Id"),
     "handler": ref("Name"),
@@ -201,7 +201,7 @@ _INTERVAL_MS: Final = integer(
 # In the order of the published document: tasks first, shared schemas last.
 COMPONENTS: Final[dict[str, Schema]] = {
     "TaskRequest": closed(_TASK_REQUIRED, **_TASK_REQUEST),
-    "Task": shown(_OPTIONAL_OF_TASK, **_SHOWN_TASK),
+    "Task": shown(_OPTIONAL_OF_TASK, **_TASK_RESPONSE),
     "Receipt": shown(
         task_id=ref("Id"),
         queue_id=ref("Id"),
@@ -244,7 +244,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "Waiting": shown(**_WAITING),
     "TaskSummary": shown(
         _OPTIONAL_OF_TASK,
-        **{name: schema for name, schema in _SHOWN_TASK.items() if name not in _NOT_IN_SUMMARY},
+        **{name: schema for name, schema in _TASK_RESPONSE.items() if name not in _NOT_IN_SUMMARY},
     ),
     "BatchRequest": closed(
         ["items"],

@@ -9,7 +9,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from tasks_app.api.errors import safe_only, unknown_path
 from tasks_app.api.local_requests import is_local
-from tasks_app.api.metrics import SHOWN
+from tasks_app.api.metrics import EXPORTED_REGISTRY
 from tasks_app.runtime import readiness
 
 
@@ -37,4 +37,4 @@ def metrics(request: HttpRequest) -> HttpResponse:
     has_token = token is not None and hmac.compare_digest(sent.encode(), f"Bearer {token}".encode())
     if not has_token and not is_local(request):
         return unknown_path(request)
-    return HttpResponse(generate_latest(SHOWN), content_type=CONTENT_TYPE_LATEST)
+    return HttpResponse(generate_latest(EXPORTED_REGISTRY), content_type=CONTENT_TYPE_LATEST)

@@ -45,7 +45,7 @@ from tasks_app.wire.strict_json import Node
 _REVISION_MAX: Final = 2**63 - 1
 _TASK: Final = shown(task=ref("Task"))
 _INSTANT: Final = {"type": "string", "format": "date-time"}
-ACCEPTED_ANSWERS: Final = {
+ACCEPTED_RESPONSES: Final = {
     201: Returns(ref("Accepted"), "The task was accepted.", {"Location": "The task."}),
     200: Returns(ref("Accepted"), "The task was already accepted with this key. `task` is null if it has been pruned."),
 }
@@ -74,12 +74,12 @@ class TaskEndpoint(Endpoint):
     def batch_budget(self) -> Iterator[Callable[[], bool]]:
         """Limits the duration of a batch. Yields a function that is true after a timeout or a client disconnect."""
         ends_at = time.monotonic() + settings.ORBIT.batch_budget_ms / 1000
-        has_left = self.http.META.get(CLIENT_GONE, lambda: False)
+        is_disconnected = self.http.META.get(CLIENT_GONE, lambda: False)
         with give_up_at(ends_at):
-            yield lambda: time.monotonic() >= ends_at or has_left()
+            yield lambda: time.monotonic() >= ends_at or is_disconnected()
 
-    def shown(self, task_id: str, **more: Any) -> HttpResponse:
-        """Answers with the task as it is after a change."""
+    def respond_with_task(self, task_id: str, **more: Any) -> HttpResponse:
+        """Responds with the task as it is after a change."""
         task = reads.find(self.principal, task_id)
         if task is None:
             raise NotFound("the task was changed, but was pruned before it could be returned")
@@ -97,7 +97,7 @@ class Tasks(TaskEndpoint):
         ),
         body="TaskRequest",
         parameters=[IDEMPOTENCY_KEY],
-        answers=ACCEPTED_ANSWERS,
+        answers=ACCEPTED_RESPONSES,
         refusals=[404, 409],
         reads_credential=True,
     )
@@ -139,17 +139,17 @@ class Tasks(TaskEndpoint):
         refusals=[404],
     )
     def get(self, request: Request) -> HttpResponse:
-        narrowed = _filter(self.query)
+        filters = _filter(self.query)
         binding = [
-            narrowed.parent_task_id or "tasks", self.principal.namespace_id, narrowed.queue_id,
-            [state.value for state in narrowed.states], narrowed.handler, narrowed.priority, narrowed.resource_key,
-            narrowed.created_from, narrowed.created_to, narrowed.dead,
+            filters.parent_task_id or "tasks", self.principal.namespace_id, filters.queue_id,
+            [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
+            filters.created_from, filters.created_to, filters.dead,
         ]  # fmt: skip
-        if narrowed.fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
-            binding.append(narrowed.fairness_key)
+        if filters.fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
+            binding.append(filters.fairness_key)
 
         def read(limit: int, before: str | None) -> tuple[Sequence[TaskView], str | None]:
-            found, last = reads.page(self.principal, narrowed, limit=limit, before=before)
+            found, last = reads.page(self.principal, filters, limit=limit, before=before)
             return visibility.tasks(self.principal, found), last
 
         return self.answer_page(binding, read, lambda task: task_summary(task, self.principal.policy))
@@ -204,11 +204,11 @@ class Task(Endpoint):
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         task = reads.get(self.principal, task_id)
         reason = wait_reasons.why(task_id) if task.state in WAITING else None
-        document = visibility.task(self.principal, task, why=reason)
+        document = visibility.task(self.principal, task, wait_reason=reason)
         if task.attempts and (progress := attempt_history.latest_progress(task_id)):
             percent, message = progress
             document["progress"] = {"percent": percent} | ({} if message is None else {"message": message})
-        response = self.answer_with_etag({"task": document})
+        response = self.respond_with_etag({"task": document})
         if seen is None:
             seen = long_polling.earlier_wait(self.http).get("baseline", task.revision)
         if task.revision <= seen:
@@ -275,9 +275,9 @@ class TaskCancel(TaskEndpoint):
         revision, reason = revision_of(fields), reason_of(fields)
         if not fields.boolean("children") and not children.is_flow(self.principal.namespace_id, task_id):
             cancellation.cancel(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
-            return self.shown(task_id)
+            return self.respond_with_task(task_id)
         canceled = children.cancel_family(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
-        return self.shown(task_id, children_canceled=canceled)
+        return self.respond_with_task(task_id, children_canceled=canceled)
 
 
 class TaskSignal(TaskEndpoint):
@@ -303,7 +303,7 @@ class TaskSignal(TaskEndpoint):
             raise InvalidArgument.field("name", reason)
         text = _bounded(fields.node_of("payload"), limits.SIGNAL_PAYLOAD_BYTES_MAX) or "null"
         signals.signal(self.principal, task_id, name, text, key=key, actor=self.actor)
-        return self.shown(task_id)
+        return self.respond_with_task(task_id)
 
 
 class TaskReconcile(TaskEndpoint):
@@ -325,7 +325,7 @@ class TaskReconcile(TaskEndpoint):
         fields = self.fields()
         verdict = _verdict(fields)
         reconciliation.reconcile(self.principal, task_id, verdict, revision=revision_of(fields), actor=self.actor)
-        return self.shown(task_id)
+        return self.respond_with_task(task_id)
 
 
 def _filter(query: Query) -> TaskFilter:
@@ -359,10 +359,10 @@ def _verdict(fields: Fields) -> reconciliation.Verdict:
     reason = reason_of(fields) or ""
     result, step = fields.node_of("result"), None
     if decision is Decision.CONTINUE:
-        happened = fields.object("step", required=("name",), optional=("result",))
-        if happened is None:
+        step_fields = fields.object("step", required=("name",), optional=("result",))
+        if step_fields is None:
             raise InvalidArgument.field("step", f"is required with the decision {decision.value}")
-        step, result = happened.required_string("name"), happened.node_of("result")
+        step, result = step_fields.required_string("name"), step_fields.node_of("result")
     elif "step" in fields:
         raise InvalidArgument.field("step", f"is allowed only with the decision {Decision.CONTINUE.value}")
     return reconciliation.Verdict(

@@ -27,13 +27,13 @@ from tasks_app.wire.strict_json import parse_document
 _LISTS_OF_TASKS = ("holders", "unknown_children")  # members of `Waiting.detail`
 
 
-def task(principal: Principal, view: TaskView, *, why: Waiting | None = None) -> Document:
+def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None) -> Document:
     """A whole task. Without `tasks:read` its `payload` is null, because the schema requires that member."""
     (view,) = tasks(principal, [view])
     if principal.may(Action.TASKS_READ):
-        return documents.task_document(view, principal.policy, waiting=waiting(principal, why))
-    bare = replace(view, payload=None, result=None, error=None)
-    return {**documents.task_document(bare, principal.policy), "contents_hidden": True}
+        return documents.task_document(view, principal.policy, waiting=waiting(principal, wait_reason))
+    redacted = replace(view, payload=None, result=None, error=None)
+    return {**documents.task_document(redacted, principal.policy), "contents_hidden": True}
 
 
 def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]:
@@ -54,17 +54,17 @@ def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]
     ]
 
 
-def waiting(principal: Principal, why: Waiting | None) -> Waiting | None:
+def waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None:
     """Removes tasks outside the scope from a wait reason. `NAME_hidden` counts those omitted from the list NAME."""
-    if why is None or principal.queue_scope is None:
-        return why
-    detail = dict(why.detail)
+    if wait_reason is None or principal.queue_scope is None:
+        return wait_reason
+    detail = dict(wait_reason.detail)
     for name in _LISTS_OF_TASKS:
         task_ids = detail.get(name, [])
         if hidden := set(task_ids) - _tasks_in_scope(principal, task_ids):
             detail[name] = [task_id for task_id in task_ids if task_id not in hidden]
             detail[f"{name}_hidden"] = len(hidden)
-    return Waiting(why.reason, detail)
+    return Waiting(wait_reason.reason, detail)
 
 
 def plan(principal: Principal, view: PlanView) -> Document:

@@ -25,11 +25,11 @@ _PERIOD: Final = re.compile(r"(?P<count>[0-9]{1,18})?(?P<unit>ms|[smhd])")
 
 
 def limit(text: str) -> int:
-    return _whole(text, 0, QUOTA_MAX)
+    return _bounded_int(text, 0, QUOTA_MAX)
 
 
 def limit_or_none(text: str) -> int | str:
-    """A quota, or the word `none`, which lifts it."""
+    """A quota, or the word `none`, which removes it."""
     return NONE if _is_none(text) else limit(text)
 
 
@@ -40,7 +40,7 @@ def start_rate(text: str) -> tuple[int, int]:
         raise argparse.ArgumentTypeError("must be STARTS/PERIOD, such as 10/s or 10/1000")
     if with_unit := _PERIOD.fullmatch(period.strip()):
         period = str(int(with_unit["count"] or 1) * _UNIT_MS[with_unit["unit"]])
-    return _whole(starts, 1, START_RATE_STARTS_MAX), _whole(period, 1, START_RATE_PER_MS_MAX)
+    return _bounded_int(starts, 1, START_RATE_STARTS_MAX), _bounded_int(period, 1, START_RATE_PER_MS_MAX)
 
 
 def start_rate_or_none(text: str) -> tuple[int, int] | str:
@@ -48,12 +48,12 @@ def start_rate_or_none(text: str) -> tuple[int, int] | str:
 
 
 def seconds(text: str) -> int:
-    return _whole(text, 1, QUOTA_MAX // 1_000_000)
+    return _bounded_int(text, 1, QUOTA_MAX // 1_000_000)
 
 
 def overlap_seconds(text: str) -> int:
-    """0 ends the old credential at once."""
-    return _whole(text, 0, QUOTA_MAX // 1_000_000)
+    """With 0, the old credential expires immediately."""
+    return _bounded_int(text, 0, QUOTA_MAX // 1_000_000)
 
 
 def actions(text: str) -> tuple[str, ...]:
@@ -94,7 +94,7 @@ def _is_none(text: str) -> bool:
     return text.strip().lower() == NONE
 
 
-def _whole(text: str, lowest: int, highest: int) -> int:
+def _bounded_int(text: str, lowest: int, highest: int) -> int:
     text = text.strip()
     if not (text.isascii() and text.isdigit()) or not lowest <= int(text) <= highest:
         raise argparse.ArgumentTypeError(f"must be a whole number from {lowest} to {highest}, not {text!r}")

@@ -10,7 +10,7 @@ ABSENT = "-"
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Columns as wide as their widest cell, two blanks between them."""
+    """Columns as wide as their widest cell, two spaces between them."""
     cells = [[ABSENT if cell is None else str(cell) for cell in row] for row in [headings, *rows]]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     return "\n".join(
@@ -18,11 +18,11 @@ def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     )
 
 
-def moment(at: datetime | None) -> str:
+def timestamp(at: datetime | None) -> str:
     """To the second, in UTC."""
     return ABSENT if at is None else format_rfc3339(at.replace(microsecond=0))
 
 
 def as_json(document: object) -> str:
-    """Moments are written as in the API."""
+    """Datetimes are formatted as in the API."""
     return json.dumps(document, ensure_ascii=False, indent=2, default=format_rfc3339)

@@ -7,7 +7,7 @@ from tasks_app.models.constraints import at_least
 
 
 class TaskLog(models.Model):
-    """The newest lines of one attempt, at most `LOG_BYTES_MAX`. Never written in a transaction that moves a task."""
+    """The newest lines of one attempt, at most `LOG_BYTES_MAX`. Never written in a state transition's transaction."""
 
     attempt_id = IdField(primary_key=True, db_comment="time-ordered, so that retention walks the primary key")
     content = LongTextField(db_comment="as the worker wrote them, each ending in a line break")

@@ -1,4 +1,4 @@
-"""Models of what is stored beside a task: idempotency records, events, audit entries."""
+"""Models of what is stored alongside a task: idempotency records, events, audit entries."""
 
 from django.db import models
 from django.db.models import Q
@@ -10,7 +10,7 @@ from tasks_app.states import EventType, TaskState
 
 
 class Operation(models.TextChoices):
-    """The spaces of idempotency keys."""
+    """The scopes of idempotency keys."""
 
     TASK_SUBMIT = "task.submit"
     TASK_REPLAY = "task.replay"

@@ -12,11 +12,11 @@ from tasks_app.states import ENDS, LEASED, AttemptState, Lane, RetryMode, Steps,
 
 _LEASED = Q(state__in=sorted(LEASED))
 _ENDED = Q(state__in=sorted(ENDS))
-_IN_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # the order in which tasks are claimed
+_CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # the order in which tasks are claimed
 
 
 class Task(models.Model):
-    """One unit of work. `domain/tasks/transitions.py` moves it; nothing else writes its state."""
+    """One unit of work. Only `domain/tasks/transitions.py` changes its state."""
 
     task_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     namespace = Reference(Namespace, db_comment="tenant")
@@ -176,17 +176,18 @@ class Task(models.Model):
         indexes = [
             # Claims: one seek per (queue, lane, handler) that gives tasks in order. See
             # docs/internals/decisions/claim-index.md.
-            models.Index(fields=["queue", "state", "lane", "handler", *_IN_ORDER], name="task_to_claim"),
+            models.Index(fields=["queue", "state", "lane", "handler", *_CLAIM_ORDER], name="task_to_claim"),
             # Sweeps: the due tasks of each application, oldest first.
             models.Index(fields=["application", "wake_at"], name="task_to_wake"),
             # Waiters of one resource key, grouped by queue and handler, in order.
             models.Index(
-                fields=["resource", "state", "lane", "queue", "handler", *_IN_ORDER], name="task_waiting_for_resource"
+                fields=["resource", "state", "lane", "queue", "handler", *_CLAIM_ORDER],
+                name="task_waiting_for_resource",
             ),
             # The slots that a fairness key holds, and its ready tasks in order. See
             # docs/internals/decisions/fairness-keys.md.
             models.Index(
-                fields=["queue", "state", "fairness_key", "lane", "handler", *_IN_ORDER], name="task_of_fairness_key"
+                fields=["queue", "state", "fairness_key", "lane", "handler", *_CLAIM_ORDER], name="task_of_fairness_key"
             ),
             # Lists: newest first in a namespace or a queue, and tasks that need attention.
             models.Index(fields=["namespace", "task_id"], name="task_in_namespace"),
@@ -258,7 +259,7 @@ class Step(models.Model):
             is_member("step_state_known", "state", StepState.values),
             exactly_when("step_done_at_iff_done", "done_at", condition=Q(state__in=[StepState.DONE, StepState.SIGNAL])),
         ]
-        # In order, and their count and size without reading the results.
+        # Lists a task's steps in order, and gives their count and size without reading the results.
         indexes = [models.Index(fields=["task", "number", "state", "size"], name="step_in_order")]
 
     def __str__(self) -> str:

@@ -14,35 +14,35 @@ NUMBER_COLUMNS: Final = (
 )
 
 
-def _number(comment: str) -> models.IntegerField:
+def _counter_field(comment: str) -> models.IntegerField:
     return models.IntegerField(default=0, db_comment=comment)
 
 
 class Throughput(models.Model):
-    """One row per span, queue and handler; all nodes add to it. In the order of `tallies.Tallies`."""
+    """One row per span, queue and handler; all nodes add to it. The counters are ordered as in `tallies.Tallies`."""
 
     pk = models.CompositePrimaryKey("span_seconds", "began_at", "queue_id", "handler_ref")
     span_seconds = models.IntegerField(db_comment="how long the span is; short ones are not kept for long")
     began_at = InstantField(db_comment="the beginning of the span, by the clocks of the nodes")
     queue_id = IdField(db_comment="of which queue")
     handler_ref = models.BigIntegerField(db_comment="of which handler")
-    accepted = _number("tasks accepted")
-    started = _number("attempts started")
-    succeeded = _number("tasks that succeeded")
-    failed = _number("tasks that failed for good")
-    retry_scheduled = _number("attempts that are followed by another one")
-    waited_30_ms = _number("starts after at most that long a wait")
-    waited_100_ms = _number("starts after at most that long a wait, and longer than the one before")
-    waited_300_ms = _number("the same")
-    waited_1000_ms = _number("the same")
-    waited_3000_ms = _number("the same")
-    waited_10000_ms = _number("the same")
-    waited_30000_ms = _number("the same")
-    waited_100000_ms = _number("the same")
-    waited_300000_ms = _number("the same")
-    waited_1000000_ms = _number("the same")
-    waited_10000000_ms = _number("the same")
-    waited_longer = _number("starts after a longer wait")
+    accepted = _counter_field("tasks accepted")
+    started = _counter_field("attempts started")
+    succeeded = _counter_field("tasks that succeeded")
+    failed = _counter_field("tasks that failed for good")
+    retry_scheduled = _counter_field("attempts that are followed by another one")
+    waited_30_ms = _counter_field("starts after at most that long a wait")
+    waited_100_ms = _counter_field("starts after at most that long a wait, and longer than the one before")
+    waited_300_ms = _counter_field("the same")
+    waited_1000_ms = _counter_field("the same")
+    waited_3000_ms = _counter_field("the same")
+    waited_10000_ms = _counter_field("the same")
+    waited_30000_ms = _counter_field("the same")
+    waited_100000_ms = _counter_field("the same")
+    waited_300000_ms = _counter_field("the same")
+    waited_1000000_ms = _counter_field("the same")
+    waited_10000000_ms = _counter_field("the same")
+    waited_longer = _counter_field("starts after a longer wait")
 
     class Meta:
         db_table = "orbit_throughput"

@@ -1,6 +1,6 @@
 """Counts in memory what happens to tasks, by minute, queue and handler; `domain/reports/throughput.py` stores it.
 
-Called after commits. What a process counted and did not store is lost with it: these numbers are for charts.
+Called after commits. Unsaved counts are lost when the process exits, which is acceptable for charts.
 """
 
 import threading
@@ -16,18 +16,18 @@ COUNTED: Final = (
     EventType.ACCEPTED, EventType.STARTED, EventType.SUCCEEDED, EventType.FAILED, EventType.RETRY_SCHEDULED,
 )  # fmt: skip
 WAITS_UP_TO_MS: Final = (30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 10_000_000)
-NUMBERS: Final = len(COUNTED) + len(WAITS_UP_TO_MS) + 1  # and the starts that waited for longer than all of them
+NUMBERS: Final = len(COUNTED) + len(WAITS_UP_TO_MS) + 1  # the last one is the overflow bucket
 
 Key = tuple[int, str, int]  # the beginning of a minute, queue_id, handler_ref
-Tallies = dict[Key, list[int]]  # a number for each of COUNTED, then for each class of waits
+Tallies = dict[Key, list[int]]  # a counter for each of COUNTED, then for each wait time bucket
 
-_PLACES: Final = {event: place for place, event in enumerate(COUNTED)}
+_EVENT_INDEXES: Final = {event: index for index, event in enumerate(COUNTED)}
 _lock = threading.Lock()
 _tallies: Tallies = {}
 
 
 def count(event: EventType, queue_id: str, handler_ref: int, *, waited_us: int | None = None) -> None:
-    """One event of a task, now. `waited_us`: how long a task that starts had waited."""
+    """Counts a task event at the current time. `waited_us` is the queue wait of a task that starts."""
     with _lock:
         count_in(_tallies, process_now_us(), event, queue_id, handler_ref, waited_us=waited_us)
 
@@ -36,22 +36,22 @@ def count_in(
     tallies: Tallies, at_us: int, event: EventType, queue_id: str, handler_ref: int, *, waited_us: int | None = None
 ) -> None:
     """Adds an event to `tallies`; others than `COUNTED` are ignored."""
-    place = _PLACES.get(event)
-    if place is None:
+    index = _EVENT_INDEXES.get(event)
+    if index is None:
         return
     key = (at_us - at_us % MINUTE_US, queue_id, handler_ref)
-    numbers = tallies.get(key)
-    if numbers is None:
+    counters = tallies.get(key)
+    if counters is None:
         if len(tallies) >= KEYS_MAX:
             return
-        numbers = tallies[key] = [0] * NUMBERS
-    numbers[place] += 1
+        counters = tallies[key] = [0] * NUMBERS
+    counters[index] += 1
     if waited_us is not None:
-        numbers[len(COUNTED) + bisect_left(WAITS_UP_TO_MS, waited_us / US_PER_MS)] += 1
+        counters[len(COUNTED) + bisect_left(WAITS_UP_TO_MS, waited_us / US_PER_MS)] += 1
 
 
 def taken() -> Tallies:
-    """What was counted since the last call."""
+    """Returns the counts since the last call, and resets them."""
     global _tallies
     with _lock:
         found, _tallies = _tallies, {}
@@ -61,6 +61,6 @@ def taken() -> Tallies:
 def give_back(tallies: Tallies) -> None:
     """Puts back counts that could not be stored, so that the next `taken` returns them."""
     with _lock:
-        for key, numbers in tallies.items():
-            now = _tallies.get(key)
-            _tallies[key] = numbers if now is None else [a + b for a, b in zip(now, numbers, strict=True)]
+        for key, counters in tallies.items():
+            current = _tallies.get(key)
+            _tallies[key] = counters if current is None else [a + b for a, b in zip(current, counters, strict=True)]

@@ -14,8 +14,8 @@ from prometheus_client import Counter, Histogram
 
 logger = logging.getLogger("orbit")
 
-SAME_FAILURE_SECONDS = 30.0
-_logged_at: dict[tuple[str, ...], float] = {}  # by place and kind of error: few of each
+LOG_THROTTLE_SECONDS = 30.0
+_logged_at: dict[tuple[str, ...], float] = {}  # keyed by operation and error type, so it stays small
 _lock = threading.Lock()
 
 ACCEPTED = Counter("orbit_tasks_accepted_total", "Tasks accepted", ["deduplicated"])
@@ -49,7 +49,7 @@ DATABASE_RETRIES = Counter(
 COMMITS_UNKNOWN = Counter("orbit_commit_outcomes_unknown_total", "Commits with an unknown outcome")
 
 PRUNED = Counter("orbit_rows_pruned_total", "Rows deleted by retention, by kind", ["kind"])
-SET_ASIDE = Counter(
+DUE_FAILURES = Counter(
     "orbit_due_failures_total", "Scheduled state changes that failed for a single row, by kind", ["kind"]
 )
 PLAN_FIRINGS = Counter("orbit_plan_firings_total", "Plan firings, by status", ["status"])
@@ -63,7 +63,7 @@ def is_news(*failure: str) -> bool:
     now = time.monotonic()
     with _lock:
         logged_at = _logged_at.get(failure)
-        if logged_at is not None and now - logged_at < SAME_FAILURE_SECONDS:
+        if logged_at is not None and now - logged_at < LOG_THROTTLE_SECONDS:
             return False
         _logged_at[failure] = now
     return True
@@ -71,12 +71,12 @@ def is_news(*failure: str) -> bool:
 
 def database_retried(code: int) -> None:
     DATABASE_RETRIES.labels(code=str(code)).inc()
-    if is_news("transaction", str(code)):  # the counter has them all
+    if is_news("transaction", str(code)):  # the metric still counts every retry
         logger.info("transaction retried", extra={"code": code})
 
 
 def database_failed(what: str, error: BaseException) -> None:
-    """Only class and number of the error: the driver's message may name hosts and users."""
+    """Logs only the error's class and code: the driver's message may name hosts and users."""
     kind = type(error).__name__
     code = error.args[0] if error.args and isinstance(error.args[0], int) else 0
     if is_news(what, kind, str(code)):
@@ -84,10 +84,12 @@ def database_failed(what: str, error: BaseException) -> None:
 
 
 def loop_failing(loop: str, error: BaseException) -> None:
-    """Once per outage, not once per try. Database errors are logged without a traceback."""
-    away = isinstance(error, Error)
+    """Logged once per outage, not once per retry. Database errors are logged without a traceback."""
+    is_database_error = isinstance(error, Error)
     extra = {"loop": loop, "error": type(error).__name__, "detail": str(error)}
-    logger.warning("maintenance loop failed and will be retried", extra=extra, exc_info=None if away else error)
+    logger.warning(
+        "maintenance loop failed and will be retried", extra=extra, exc_info=None if is_database_error else error
+    )
 
 
 def loop_recovered(loop: str) -> None:
@@ -135,36 +137,36 @@ def plan_fired(statuses: Mapping[str, int]) -> None:
         PLAN_FIRINGS.labels(status=status).inc(count)
 
 
-def counters_drifted(identity: str, *, unfinished: int, running: int) -> None:
+def counters_drifted(object_id: str, *, unfinished: int, running: int) -> None:
     """The counters of a queue or an application are wrong. Logged once, by one node."""
-    facts = {"id": identity, "unfinished_off_by": unfinished, "running_off_by": running}
-    logger.warning("counters are wrong: run manage.py orbit_check --repair", extra=facts)
+    extra = {"id": object_id, "unfinished_off_by": unfinished, "running_off_by": running}
+    logger.warning("counters are wrong: run manage.py orbit_check --repair", extra=extra)
 
 
 def set_aside(kind: str, error: BaseException, *, failures: int, pause_seconds: float, **names: Any) -> None:
     """Maintenance failed on one row and continues with the others."""
-    SET_ASIDE.labels(kind=kind).inc()
-    facts = {"kind": kind, "failures": failures, "pause_seconds": pause_seconds, **names}
-    logger.error("scheduled state change failed and will be retried", extra=facts, exc_info=error)
+    DUE_FAILURES.labels(kind=kind).inc()
+    extra = {"kind": kind, "failures": failures, "pause_seconds": pause_seconds, **names}
+    logger.error("scheduled state change failed and will be retried", extra=extra, exc_info=error)
 
 
 def lateness_began(applications: Sequence[str], count: int, oldest_seconds: float) -> None:
     """Logs that a task, lease, deadline or plan is overdue and has not been processed. Logged once, by one node."""
-    facts = {"applications": list(applications), "count": count, "oldest_seconds": oldest_seconds}
-    logger.error("scheduled state changes are overdue", extra=facts)
+    extra = {"applications": list(applications), "count": count, "oldest_seconds": oldest_seconds}
+    logger.error("scheduled state changes are overdue", extra=extra)
 
 
 def lateness_ended() -> None:
     logger.info("scheduled state changes are no longer overdue")
 
 
-def starvation(*, began: bool, **facts: Any) -> None:
+def starvation(*, began: bool, **extra: Any) -> None:
     """The oldest due task of a priority has waited longer than `ORBIT_STARVATION_ALERT_MS`, or no longer does (then
     `oldest_seconds` is what was last seen). Logged once, by one node."""
     if began:
-        logger.warning("priority is starving", extra=facts)
+        logger.warning("priority is starving", extra=extra)
     else:
-        logger.info("priority is no longer starving", extra=facts)
+        logger.info("priority is no longer starving", extra=extra)
 
 
 def more_tiers(*, began: bool, count: int) -> None:
@@ -173,6 +175,6 @@ def more_tiers(*, began: bool, count: int) -> None:
     )
 
 
-def look_unreadable(error: BaseException) -> None:
+def observation_unreadable(error: BaseException) -> None:
     """Only the class of the error: the driver's message may name hosts and users."""
     logger.warning("the last observation could not be read for /metrics", extra={"error": type(error).__name__})

@@ -32,7 +32,7 @@ def request(method: str, traceparent: str | None) -> Iterator[Any]:
         span.end()
 
 
-def answered(span: Any, *, route: str, status: int, request_id: str) -> None:
+def record_response(span: Any, *, route: str, status: int, request_id: str) -> None:
     """Records the response; `route` is the pattern of its path, without ids."""
     if span is not None:
         span.update_name(f"orbit {route}")
@@ -44,7 +44,7 @@ def answered(span: Any, *, route: str, status: int, request_id: str) -> None:
 
 
 def ids_of(span: Any) -> tuple[str, str, str]:
-    """(trace id, span id, flags) in the digits of W3C Trace Context."""
+    """(trace id, span id, flags) in the hex format of W3C Trace Context."""
     context = span.get_span_context()
     return f"{context.trace_id:032x}", f"{context.span_id:016x}", f"{int(context.trace_flags):02x}"
 

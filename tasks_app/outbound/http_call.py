@@ -40,7 +40,7 @@ class CallFault(StrEnum):
 
 @dataclass(frozen=True)
 class Answer:
-    """What came back, as far as it was read. `status` is None when no status line arrived."""
+    """The response, as far as it was read. `status` is None when no status line arrived."""
 
     status: int | None
     body: bytes
@@ -65,14 +65,14 @@ def call_once(
     more_headers: Mapping[str, str] | None = None,
     may_reach: Callable[[str], bool] = lambda address: True,
 ) -> Answer:
-    """Never raises for what the peer or the network does; never sends twice.
+    """Never raises for peer or network errors; never sends twice.
 
     `may_reach` filters the numeric addresses that the host resolves to; no other address is tried.
     """
     started = time.monotonic()
     backend = _DeadlineBackend(started + timeout_ms / 1000, may_reach)
     status: int | None = None
-    asked_delay_ms = 0
+    retry_after_ms = 0
     body = bytearray()
     fault: CallFault | None = None
     headers = [
@@ -91,9 +91,9 @@ def call_once(
             ssl_context=_ssl_context(), max_connections=1, max_keepalive_connections=0, network_backend=backend
         )
         with pool, pool.stream(method, url, headers=headers, content=content) as response:
-            status, asked_delay_ms = response.status, _retry_after_ms(response.headers)
-            for piece in response.iter_stream():
-                body += piece
+            status, retry_after_ms = response.status, _retry_after_ms(response.headers)
+            for chunk in response.iter_stream():
+                body += chunk
                 if len(body) > body_bytes_max:
                     fault = CallFault.ANSWER_TOO_LONG
                     break
@@ -104,21 +104,21 @@ def call_once(
     except httpcore2.NetworkError:
         fault = CallFault.CONNECTION_BROKEN
     except httpcore2.ProtocolError:
-        # A connection that closes in the middle of the answer is reported as a protocol error too.
+        # A connection that closes in the middle of the response is reported as a protocol error too.
         fault = CallFault.CONNECTION_BROKEN if backend.ended else CallFault.NOT_HTTP
     if fault is CallFault.TIMED_OUT and not backend.connected:
         fault = CallFault.NOT_CONNECTED
     elapsed_ms = round((time.monotonic() - started) * 1000)
-    return Answer(status, bytes(body[:body_bytes_max]), fault, elapsed_ms, asked_delay_ms)
+    return Answer(status, bytes(body[:body_bytes_max]), fault, elapsed_ms, retry_after_ms)
 
 
 def _retry_after_ms(headers: Iterable[tuple[bytes, bytes]]) -> int:
     """The delay that `Retry-After` asks for, up to `RETRY_AFTER_SECONDS_MAX`. 0 if it is missing, invalid or past."""
     values = {name.lower(): value.decode("latin-1").strip() for name, value in headers}
-    asked = values.get(b"retry-after", "")
-    if asked.isdecimal():
-        seconds = float(asked)  # unlike `int`, it accepts any number of digits
-    elif (retry_at := _timestamp(asked)) is not None:
+    retry_after = values.get(b"retry-after", "")
+    if retry_after.isdecimal():
+        seconds = float(retry_after)  # unlike `int`, it accepts any number of digits
+    elif (retry_at := _timestamp(retry_after)) is not None:
         # The peer's `Date` is on the same clock as its `Retry-After`, even if that clock is wrong.
         seconds = retry_at - (_timestamp(values.get(b"date", "")) or time.time())
     else:

@@ -18,19 +18,19 @@ _lookups = threading.BoundedSemaphore(NAME_LOOKUPS_MAX)
 def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
     """Numeric addresses, at least one, in the resolver's order; `deadline` is of the monotonic clock.
 
-    Raises TimeoutError where they are not known by then, OSError (`socket.gaierror`) where the name has none.
+    Raises TimeoutError at the deadline, and OSError (`socket.gaierror`) if the name does not resolve.
     """
     try:
-        return _ask(host, port, socket.AI_NUMERICHOST)
+        return _resolve(host, port, socket.AI_NUMERICHOST)
     except socket.gaierror:
-        pass  # a name
+        pass  # a host name, not a numeric address
     if not _lookups.acquire(timeout=max(0, deadline - time.monotonic())):
         raise TimeoutError("too many DNS lookups are pending")
     found: Future[list[str]] = Future()
 
     def look_up() -> None:
         try:
-            found.set_result(_ask(host, port))
+            found.set_result(_resolve(host, port))
         except BaseException as error:
             found.set_exception(error)  # re-raised in the waiting caller
         finally:
@@ -44,7 +44,7 @@ def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
     return found.result(timeout=max(0, deadline - time.monotonic()))
 
 
-def _ask(host: str, port: int, flags: int = 0) -> list[str]:
+def _resolve(host: str, port: int, flags: int = 0) -> list[str]:
     # As bytes: for text, the IDNA codec would refuse some names with a UnicodeError instead of an OSError.
     found = socket.getaddrinfo(host.encode("ascii"), port, type=socket.SOCK_STREAM, flags=flags)
     return [str(address[0]) for *_, address in found]

@@ -155,7 +155,7 @@ class FinishItem(Item):
     error: ErrorReport | None = None
     retryable: bool = True
     retry_after_ms: int | None = None
-    wait: Wait | None = None  # exactly with WAITING
+    wait: Wait | None = None  # set if and only if the outcome is WAITING
     next: Held | None = None  # a reservation that takes over the slot
     starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
     connection_id: str = ""  # the connection that has a free slot afterwards
@@ -181,7 +181,7 @@ class FinishItem(Item):
 
 
 def error_json(code: str, message: str, details: str | None = None, *, cause: str | None = None) -> str:
-    """The stored form of an error. `details` and `cause` (another error) are JSON text, and keep their digits."""
+    """The stored form of an error. `details` and `cause` (another error) are JSON text, embedded verbatim."""
     text = json.dumps({"code": code, "message": message}, ensure_ascii=False)
     for name, raw in (("details", details), ("cause", cause)):
         if raw is not None:
@@ -201,5 +201,5 @@ class Result:
     revision: int | None = None
     message: str | None = None  # why the item is INVALID, or why the progress of a renewal was dropped
     code: str = "INVALID_ARGUMENT"  # goes with `message`
-    steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that knows steps
+    steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
     next: "Result | None" = None  # the answer to `FinishItem.next`

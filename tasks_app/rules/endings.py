@@ -16,7 +16,7 @@ STEP_UNKNOWN = "STEP_UNKNOWN"
 
 
 class Asked(Enum):
-    """Why the attempt should stop: the rows of the table. Where several hold, the first one here decides."""
+    """Why the attempt should stop: the rows of the table. If several apply, the first takes precedence."""
 
     CANCEL = "cancel requested"
     DEADLINE = "deadline passed"

@@ -48,7 +48,7 @@ _DIGEST_FORM: Final = b"orbit submit 1\n"  # must change if the canonical form c
 class SubmitRequest:
     """A parsed task object, not yet validated. `None` means omitted; instants are microseconds, durations milliseconds.
 
-    `payload` is the JSON text exactly as sent. `path` is where the object stood in its document; `payload_digest` is
+    `payload` is the JSON text exactly as sent. `path` is the object's path in its document; `payload_digest` is
     the digest of the payload's canonical form (computed from `payload` where it was not given).
     """
 
@@ -104,16 +104,18 @@ def read_batch(document: Node) -> list[tuple[str, SubmitRequest]]:
         "items", at_least=limits.BATCH_ITEMS_MIN, at_most=limits.BATCH_ITEMS_MAX
     )
     requests: list[tuple[str, SubmitRequest]] = []
-    first_with: dict[str, int] = {}
+    index_by_key: dict[str, int] = {}
     for index, item in enumerate(items):
         fields = read_object(item, required=("idempotency_key", "task"))
         key = fields.required_string("idempotency_key")
-        place = fields.path("idempotency_key")
+        field_path = fields.path("idempotency_key")
         if _KEY.fullmatch(key) is None:
-            raise InvalidArgument.field(place, _KEY_RULE)
-        if key in first_with:
-            raise InvalidArgument.field(place, f"duplicates the key of items[{first_with[key]}]", first=first_with[key])
-        first_with[key] = index
+            raise InvalidArgument.field(field_path, _KEY_RULE)
+        if key in index_by_key:
+            raise InvalidArgument.field(
+                field_path, f"duplicates the key of items[{index_by_key[key]}]", first=index_by_key[key]
+            )
+        index_by_key[key] = index
         requests.append((key, read_task(fields.required_node("task"))))
     return requests
 
@@ -130,8 +132,11 @@ def check_idempotency_key(values: Sequence[str]) -> str:
 def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     """One error with all faults that the request has in a namespace of that policy, regardless of the time."""
     if len(request.payload.encode("utf-8")) > limits.PAYLOAD_BYTES_MAX:
-        place, rule = child_path(request.path, "payload"), f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent"
-        return PayloadTooLarge.about(place, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
+        field_path, rule = (
+            child_path(request.path, "payload"),
+            f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent",
+        )
+        return PayloadTooLarge.about(field_path, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
     faults = Faults(request.path)
     for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key"):
         value: str | None = getattr(request, name)
@@ -184,7 +189,7 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
     # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.
     if policy == Policy.AGED and request.parent_task_id is None:
         priority = priority or 0
-    normal = {
+    normalized = {
         "queue_id": request.queue_id,
         "handler": request.handler,
         "handler_version": request.handler_version,
@@ -192,7 +197,7 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
         "payload": payload_digest.hex(),
         "priority": priority,
         "available_at": request.available_at,
-        "delay_ms": request.delay_ms or None,  # 0 is what an omitted one stands for: now
+        "delay_ms": request.delay_ms or None,  # 0 is equivalent to an omitted delay
         "expires_in_ms": request.expires_in_ms,
         "attempt_timeout_ms": request.attempt_timeout_ms,
         "retry": [retry.mode, retry.max_attempts, retry.initial_backoff_ms, retry.max_backoff_ms, retry.multiplier],
@@ -201,10 +206,10 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
     }
     # Later fields count only when they are set, so that stored digests still match.
     if request.fairness_key is not None:
-        normal["fairness_key"] = request.fairness_key
+        normalized["fairness_key"] = request.fairness_key
     if request.debounce is not None:
-        normal["debounce"] = [request.debounce.key, request.debounce.wait_ms, request.debounce.max_wait_ms]
-    return hashlib.sha256(_DIGEST_FORM + json.dumps(normal, sort_keys=True).encode("ascii")).digest()
+        normalized["debounce"] = [request.debounce.key, request.debounce.wait_ms, request.debounce.max_wait_ms]
+    return hashlib.sha256(_DIGEST_FORM + json.dumps(normalized, sort_keys=True).encode("ascii")).digest()
 
 
 def priority_range(policy: Policy) -> tuple[int, int]:

@@ -12,7 +12,7 @@ def has_foreign_origin(scope: Mapping[str, Any]) -> bool:
 
 
 def bearer_token(scope: Mapping[str, Any]) -> str:
-    """Empty unless exactly one header carries one."""
+    """Returns the bearer token, or "" unless there is exactly one Authorization header and it contains one."""
     authorization = _header(scope, b"authorization")
     scheme, _, token = (authorization[0] if len(authorization) == 1 else "").partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""

@@ -16,7 +16,7 @@ from tasks_app.wire.strict_json import Node, child_path
 
 # An integer with more digits is far outside every range of Orbit: 64-bit columns end at 19 digits.
 _INTEGER_DIGITS_MAX: Final = 30
-_UNKNOWN_NAMED_MAX: Final = 20
+_UNKNOWN_FIELDS_REPORTED_MAX: Final = 20
 
 
 class Fields:
@@ -94,11 +94,11 @@ class Fields:
 
 
 def read_object(node: Node, *, required: Collection[str] = (), optional: Collection[str] = ()) -> Fields:
-    """The members of an object that may have just these. Names every unknown and missing member in one refusal."""
+    """Reads an object that may have only the given members. Reports unknown and missing members in one error."""
     _require(node, "object", "must be an object")
     keys, known = node.keys(), {*required, *optional}
     unknown = [key for key in keys if key not in known]
-    faults = [(key, _unknown(key, known)) for key in unknown[:_UNKNOWN_NAMED_MAX]]
+    faults = [(key, _unknown(key, known)) for key in unknown[:_UNKNOWN_FIELDS_REPORTED_MAX]]
     faults += [(name, "is required") for name in required if name not in keys]
     if faults:
         raise refusal([{"field": child_path(node.path, name), "reason": reason} for name, reason in faults])
@@ -140,7 +140,7 @@ def read_identity(node: Node) -> str:
 
 
 def refusal(faults: Sequence[Detail]) -> InvalidArgument:
-    """One refusal for several faults; the message is that of the first."""
+    """Combines several validation errors into one; the message is that of the first."""
     first = faults[0]
     more = f" (and {len(faults) - 1} more)" if len(faults) > 1 else ""
     return InvalidArgument(f"{first['field']}: {first['reason']}{more}", details=faults)
@@ -175,5 +175,5 @@ def _require(node: Node, kind: str, reason: str) -> None:
 
 
 def _unknown(key: str, known: Collection[str]) -> str:
-    meant = next((name for name in known if name.casefold() == key.casefold()), None)
-    return f"is not a known field; did you mean {meant}?" if meant else "is not a known field"
+    suggestion = next((name for name in known if name.casefold() == key.casefold()), None)
+    return f"is not a known field; did you mean {suggestion}?" if suggestion else "is not a known field"

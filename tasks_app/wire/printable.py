@@ -1,7 +1,7 @@
 """Checks names and keys: which characters they may contain.
 
-Letters, marks, numbers, punctuation, symbols and inner blanks; no control, format (joiners included), private or
-unassigned characters; no blank at either end. The only blank is U+0020: two names that differ in the width of a blank
+Letters, marks, numbers, punctuation, symbols and inner spaces; no control, format (joiners included), private or
+unassigned characters; no space at either end. The only space is U+0020: two names that differ in the width of a space
 would look the same to the person who has to choose between them.
 """
 

@@ -34,8 +34,8 @@ _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_]{1,64}", re.ASCII)
 _PLAIN_KEY_AND_COLON = re.compile(rf'"({_PLAIN_KEY.pattern})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
 _KEY_SHOWN_MAX = 64
-_ROOT_MEMBERS_OPENED_MAX = 64
-_PATH_LEVELS_MAX = 6  # how deep the place of a fault is looked for; deeper, its nearest ancestor is named
+_EAGER_ROOT_MEMBERS_MAX = 64
+_PATH_LEVELS_MAX = 6  # depth limit of an error's path; a deeper error is reported at its ancestor
 
 _KINDS = {'"': "string", "{": "object", "[": "array", "t": "boolean", "f": "boolean", "n": "null"}
 
@@ -50,7 +50,7 @@ def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         seen: set[str] = set()
         for key, _ in pairs:
             if key in seen:
-                raise _Fault(f"the key {_shown(key)} occurs twice in one object")
+                raise _Fault(f"the key {_quote_key(key)} occurs twice in one object")
             seen.add(key)
     return members
 
@@ -59,7 +59,7 @@ def _refuse_constant(word: str) -> NoReturn:
     raise _Fault(f"{word} is not a JSON value")
 
 
-# `scan_once` is the scanner itself: from (text, where) to (value, where it ends).
+# `scan_once` is the scanner itself: it maps (text, start offset) to (value, end offset).
 _Scanner = Callable[[str, int], tuple[Any, int]]
 _scan: _Scanner = json.JSONDecoder(
     object_pairs_hook=_object_of,
@@ -73,7 +73,7 @@ _scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstr
 
 
 class Node:
-    """One value of a document: its kind, its exact text, its place, and its members or elements on demand."""
+    """One value of a document: its kind, its exact text, its path, and its members or elements on demand."""
 
     __slots__ = ("_end", "_members", "_start", "_text", "_value", "path")
 
@@ -93,8 +93,8 @@ class Node:
 
     @property
     def plain(self) -> Any:
-        """The value as parsed, for readers of many small objects, to whom a node per member costs more than the parse.
-        A number is its text behind a mark that no string can begin with."""
+        """The parsed value, for callers that read many small objects, where a node per member costs more than parsing.
+        A number is its text prefixed with a marker that no string can begin with."""
         return self._value
 
     @property
@@ -103,7 +103,7 @@ class Node:
         return len(self._value)
 
     def keys(self) -> list[str]:
-        """The names of an object's members, without opening them."""
+        """The names of an object's members, without creating their nodes."""
         return list(self._value)
 
     @property
@@ -126,7 +126,7 @@ class Node:
         return self._members
 
     def elements(self) -> list[Node]:
-        """The elements of an array node. One node each: look at `size` first."""
+        """The elements of an array node. This creates a node per element, so check `size` first."""
         self._require("array")
         return _elements(self._text, self._start, self.path, self._value)
 
@@ -137,7 +137,7 @@ class Node:
 
 
 def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Node:
-    """The one value that `body` is, read to its end. Raises InvalidArgument; `details` name the place and the rule.
+    """Parses all of `body` as one JSON value. Raises InvalidArgument; `details` name the path and the rule.
 
     A `str` is a frame whose UTF-8 was checked by the transport.
     """
@@ -175,9 +175,9 @@ def is_plain_string(value: Any) -> bool:
 
 
 def child_path(path: str, key: str) -> str:
-    """The place of member `key` of the object at `path`: `items[3].task.priority`."""
+    """The path of member `key` of the object at `path`: `items[3].task.priority`."""
     if _PLAIN_KEY.fullmatch(key) is None:
-        return f"{path}[{_shown(key)}]"
+        return f"{path}[{_quote_key(key)}]"
     return f"{path}.{key}" if path else key
 
 
@@ -195,7 +195,7 @@ def _decode(body: bytes | str) -> tuple[str, bytes]:
 
 
 def _check_surrogates(encoded: bytes) -> None:
-    """`encoded` without its escaped backslashes: each backslash left begins an escape."""
+    """Rejects lone surrogates. `encoded` has its escaped backslashes removed, so each backslash begins an escape."""
     if b"\\ud" not in encoded and b"\\uD" not in encoded:
         return
     if _SURROGATE.search(_SURROGATE_PAIR.sub(" ", encoded.decode("utf-8"))):
@@ -203,10 +203,10 @@ def _check_surrogates(encoded: bytes) -> None:
 
 
 def _check_depth(encoded: bytes, depth_max: int) -> None:
-    """Before the scanner starts, by counting brackets outside strings.
+    """Checks the nesting depth before scanning, by counting brackets outside strings.
 
-    The scanner stops at the first fault, and up to there it cuts strings as this does; what follows a fault may be
-    counted wrongly, and then one 400 takes the place of another.
+    Up to the first syntax error, where the scanner stops, both find the same string boundaries. Brackets after that
+    may be miscounted, which only changes the message of the 400 response.
     """
     if encoded.count(b"[") + encoded.count(b"{") <= depth_max:
         return
@@ -217,10 +217,10 @@ def _check_depth(encoded: bytes, depth_max: int) -> None:
 
 
 def _read(text: str, start: int) -> Node:
-    """Reads the root. An object is opened at once, so that most requests find their members in the same pass; one with
-    more members than any message of Orbit is a user's data and is scanned as one value."""
+    """Reads the root. An object's member nodes are built eagerly, so that most requests need only one pass. An object
+    with more members than any Orbit message is user data and is scanned as one value."""
     try:
-        members = _open_root(text, start) if text[start] == "{" else None
+        members = _parse_root_members(text, start) if text[start] == "{" else None
         if members is None:
             value, end = _value_at(text, start)
             return Node(text, start, end, value, "")
@@ -236,11 +236,11 @@ def _read(text: str, start: int) -> Node:
     return node
 
 
-def _open_root(text: str, start: int) -> dict[str, Node] | None:
+def _parse_root_members(text: str, start: int) -> dict[str, Node] | None:
     pairs: list[tuple[str, Node]] = []
     for pair in _members(text, start, "", None):
         pairs.append(pair)
-        if len(pairs) > _ROOT_MEMBERS_OPENED_MAX:
+        if len(pairs) > _EAGER_ROOT_MEMBERS_MAX:
             return None
     return _object_of(pairs)
 
@@ -307,7 +307,7 @@ def _after_white_space(text: str, at: int) -> int:
     return len(text) if found is None else found.start()
 
 
-def _shown(key: str) -> str:
+def _quote_key(key: str) -> str:
     """A key as it may appear in a message: escaped and short, whatever was sent."""
     return json.dumps(key if len(key) <= _KEY_SHOWN_MAX else key[:_KEY_SHOWN_MAX] + "…")
 
@@ -330,15 +330,15 @@ def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | N
         return None
     at, index = _after_white_space(text, start + 1), 0
     while text[at] not in "]}":
-        place = f"{path}[{index}]"
+        inner_path = f"{path}[{index}]"
         if opening == "{":
             key, at = _scan_string(text, at + 1, True)
-            place = child_path(path, key)
+            inner_path = child_path(path, key)
             at = _after_white_space(text, _after_white_space(text, at) + 1)
         try:
             _, end = _value_at(text, at)
         except _Fault:
-            return at, place
+            return at, inner_path
         at = _after_white_space(text, end)
         if text[at] == ",":
             at = _after_white_space(text, at + 1)

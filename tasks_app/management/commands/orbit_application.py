@@ -17,12 +17,14 @@ class Command(BaseCommand):
     help = "Show or set the quotas of an application."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", required=True)
-        show = verbs.add_parser("show", help="show the quotas and their current usage")
-        change = verbs.add_parser("set", help="set quotas; `none` removes a quota, and omitted quotas are unchanged")
-        for verb in (show, change):
-            verb.add_argument("application", metavar="APPLICATION", help="name of the application")
-            verb.add_argument("--json", action="store_true", help="print a JSON object")
+        subparsers = parser.add_subparsers(dest="verb", required=True)
+        show = subparsers.add_parser("show", help="show the quotas and their current usage")
+        change = subparsers.add_parser(
+            "set", help="set quotas; `none` removes a quota, and omitted quotas are unchanged"
+        )
+        for subparser in (show, change):
+            subparser.add_argument("application", metavar="APPLICATION", help="name of the application")
+            subparser.add_argument("--json", action="store_true", help="print a JSON object")
         change.add_argument("--max-unfinished", type=arguments.limit_or_none, metavar="N|none")
         change.add_argument("--max-running", type=arguments.limit_or_none, metavar="N|none")
         change.add_argument("--start-rate", type=arguments.start_rate_or_none, metavar="STARTS/PERIOD|none")
@@ -46,7 +48,7 @@ class Command(BaseCommand):
         else:
             rows = [
                 ("application_id", found.application_id),
-                ("created_at", tables.moment(found.created_at)),
+                ("created_at", tables.timestamp(found.created_at)),
                 ("namespaces", ", ".join(namespaces) or None),
                 ("max_unfinished", f"{limit_text(found.max_unfinished)} ({found.unfinished} unfinished now)"),
                 ("max_running", f"{limit_text(found.max_running)} ({found.running} reserved or running now)"),

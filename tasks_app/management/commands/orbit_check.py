@@ -47,18 +47,20 @@ class Command(BaseCommand):
             findings = [one for of_check in found.values() for one in of_check]
             if options["repair"]:
                 repaired = [one for one in findings if one.drift and checks.repair(one.drift, actor=ACTOR)]
-            left = [one for one in findings if not one.is_note and one not in repaired]
+            unrepaired = [one for one in findings if not one.is_note and one not in repaired]
             notes, seconds = sum(one.is_note for one in findings), time.monotonic() - began
             if not options["only"]:
-                checks.record_run(faults=len(left), notes=notes, repaired=len(repaired), seconds=seconds, actor=ACTOR)
+                checks.record_run(
+                    faults=len(unrepaired), notes=notes, repaired=len(repaired), seconds=seconds, actor=ACTOR
+                )
         if options["json"]:
-            shown = {name: [_members(one, repaired) for one in of_check] for name, of_check in found.items()}
+            shown = {name: [_serialize(one, repaired) for one in of_check] for name, of_check in found.items()}
             self.stdout.write(json.dumps(shown, indent=2))
         else:
             for one in repaired:
                 self.stdout.write(f"repaired: {one.object_id}")
-        if left:
-            raise CommandError(f"{len(left)} faults ({', '.join(sorted({one.check for one in left}))})")
+        if unrepaired:
+            raise CommandError(f"{len(unrepaired)} faults ({', '.join(sorted({one.check for one in unrepaired}))})")
         if not options["json"]:
             self.stdout.write(f"everything holds ({seconds:.1f} s)")
 
@@ -71,6 +73,6 @@ class Command(BaseCommand):
             self.stdout.write(f"  … and {len(findings) - SHOWN_MAX} more")
 
 
-def _members(finding: Finding, repaired: list[Finding]) -> dict[str, Any]:
+def _serialize(finding: Finding, repaired: list[Finding]) -> dict[str, Any]:
     members = {name: getattr(finding, name) for name in ("check", "object_id", "text", "is_note")}
     return {**members, "repaired": finding in repaired}

@@ -1,4 +1,4 @@
-"""`manage.py orbit_credential issue|list|revoke|rotate`: each token is written once, into a file of its owner."""
+"""`manage.py orbit_credential issue|list|revoke|rotate`: each token is written once, to an owner-only file."""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -33,8 +33,8 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", required=True)
-        issue = verbs.add_parser("issue", help="issue a new credential")
+        subparsers = parser.add_subparsers(dest="verb", required=True)
+        issue = subparsers.add_parser("issue", help="issue a new credential")
         issue.add_argument("--application", required=True, metavar="A")
         issue.add_argument("--namespace", required=True, metavar="N")
         issue.add_argument(
@@ -53,16 +53,18 @@ class Command(BaseCommand):
         issue.add_argument(
             "--expires-in", type=arguments.seconds, metavar="S", help="credential lifetime (default: no expiry)"
         )
-        found = verbs.add_parser("list", help="list all credentials, without their tokens")
+        found = subparsers.add_parser("list", help="list all credentials, without their tokens")
         found.add_argument("--application", metavar="A")
         found.add_argument("--namespace", metavar="N")
         found.add_argument("--json", action="store_true", help="print a JSON array")
-        revoke = verbs.add_parser(
+        revoke = subparsers.add_parser(
             "revoke", help="revoke a credential immediately; its workers are disconnected within 5 seconds"
         )
         revoke.add_argument("credential_id", metavar="ID")
         revoke.add_argument("--reason", help="reason to record in the audit log")
-        rotate = verbs.add_parser("rotate", help="replace a credential with a new one that has the same permissions")
+        rotate = subparsers.add_parser(
+            "rotate", help="replace a credential with a new one that has the same permissions"
+        )
         rotate.add_argument("credential_id", metavar="ID")
         rotate.add_argument(
             "--overlap",
@@ -71,23 +73,23 @@ class Command(BaseCommand):
             metavar="S",
             help="how long the old credential remains valid",
         )
-        end = rotate.add_mutually_exclusive_group()
-        end.add_argument(
+        expiry = rotate.add_mutually_exclusive_group()
+        expiry.add_argument(
             "--expires-in",
             type=arguments.seconds,
             metavar="S",
             default=Expiry.KEPT,
             help="lifetime of the new credential (default: keep the original expiry time)",
         )
-        end.add_argument(
+        expiry.add_argument(
             "--never-expires",
             dest="expires_in",
             action="store_const",
             const=Expiry.NEVER,
             help="issue the new credential without an expiry time",
         )
-        for verb in (issue, rotate):
-            verb.add_argument(
+        for subcommand in (issue, rotate):
+            subcommand.add_argument(
                 "--output",
                 required=True,
                 type=arguments.path,
@@ -96,11 +98,11 @@ class Command(BaseCommand):
             )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        verb = {"issue": _issue, "list": _list, "revoke": _revoke, "rotate": _rotate}[options["verb"]]
+        subcommand = {"issue": _issue, "list": _list, "revoke": _revoke, "rotate": _rotate}[options["verb"]]
         with arguments.as_command_errors():
-            is_projects = "credential_id" in options and _is_in_use_by_project(options["credential_id"])
-            self.stdout.write(verb(options))
-        if is_projects:
+            is_used_by_project = "credential_id" in options and _is_in_use_by_project(options["credential_id"])
+            self.stdout.write(subcommand(options))
+        if is_used_by_project:
             self.stderr.write(PROJECT_WARNING)
 
 
@@ -126,25 +128,27 @@ def _list(options: dict[str, Any]) -> str:
         if options[option] is not None:
             found = found.filter(**{column: options[option]})
     with reading() as tx:
-        listed = [_members(credential, to_datetime(tx.now_us)) for credential in found.order_by("credential_id")]
+        listed = [_serialize(credential, to_datetime(tx.now_us)) for credential in found.order_by("credential_id")]
     return tables.as_json(listed) if options["json"] else tables.table(HEADINGS, [_row(one) for one in listed])
 
 
 def _revoke(options: dict[str, Any]) -> str:
-    identity = options["credential_id"]
-    done = run_transaction(lambda tx: revoke_credential(tx, identity, actor=ACTOR, reason=options["reason"]))
-    return f"credential {identity} {'is revoked' if done else 'was already revoked'}"
+    credential_id = options["credential_id"]
+    done = run_transaction(lambda tx: revoke_credential(tx, credential_id, actor=ACTOR, reason=options["reason"]))
+    return f"credential {credential_id} {'is revoked' if done else 'was already revoked'}"
 
 
 def _rotate(options: dict[str, Any]) -> str:
-    identity, overlap, expires_in = options["credential_id"], options["overlap"], options["expires_in"]
-    namespace, queues = credentials.scope_of(identity)
+    credential_id, overlap, expires_in = options["credential_id"], options["overlap"], options["expires_in"]
+    namespace, queues = credentials.scope_of(credential_id)
 
     def rotate(tx: Tx) -> dict[str, Any]:
-        issued = rotate_credential(tx, identity, overlap_seconds=overlap, expires_in_seconds=expires_in, actor=ACTOR)
+        issued = rotate_credential(
+            tx, credential_id, overlap_seconds=overlap, expires_in_seconds=expires_in, actor=ACTOR
+        )
         return credentials.file_members(namespace, queues, issued)
 
-    return f"{_write(options['output'], rotate)}\ncredential {identity} expires within {overlap} s"
+    return f"{_write(options['output'], rotate)}\ncredential {credential_id} expires within {overlap} s"
 
 
 def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:
@@ -152,7 +156,7 @@ def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:
     return f"credential {members['credential_id']} → {path} (mode 0600)"
 
 
-def _members(one: Credential, now: datetime) -> dict[str, Any]:
+def _serialize(one: Credential, now: datetime) -> dict[str, Any]:
     columns = ("created_at", "expires_at", "revoked_at", "last_used_at", "rotated_to")
     has_expired = one.expires_at is not None and one.expires_at <= now
     return {
@@ -174,8 +178,8 @@ def _row(one: dict[str, Any]) -> tuple[str, ...]:
         one["application"],
         one["namespace"],
         one["status"] + (f", rotated to {one['rotated_to']}" if one["rotated_to"] else ""),
-        tables.moment(one["expires_at"]),
-        tables.moment(one["last_used_at"]),
+        tables.timestamp(one["expires_at"]),
+        tables.timestamp(one["last_used_at"]),
         "all" if one["queues"] is None else ", ".join(one["queues"]),
         " ".join(one["actions"]),
     )

@@ -16,13 +16,13 @@ class Command(BaseCommand):
     help = "Show or set the limits of a namespace."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", required=True)
-        show = verbs.add_parser("show", help="show the priority policy and the limits")
-        change = verbs.add_parser("set", help="set limits; omitted limits are unchanged")
-        for verb in (show, change):
-            verb.add_argument("application", metavar="APPLICATION", help="name of the application")
-            verb.add_argument("namespace", metavar="NAMESPACE", help="name of the namespace")
-            verb.add_argument("--json", action="store_true", help="print a JSON object")
+        subparsers = parser.add_subparsers(dest="verb", required=True)
+        show = subparsers.add_parser("show", help="show the priority policy and the limits")
+        change = subparsers.add_parser("set", help="set limits; omitted limits are unchanged")
+        for subparser in (show, change):
+            subparser.add_argument("application", metavar="APPLICATION", help="name of the application")
+            subparser.add_argument("namespace", metavar="NAMESPACE", help="name of the namespace")
+            subparser.add_argument("--json", action="store_true", help="print a JSON object")
         change.add_argument(
             "--resource-limit",
             type=arguments.limit,

@@ -24,24 +24,28 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", required=True)
-        verbs.add_parser("list", help="list all users and the applications they are restricted to")
-        tie = verbs.add_parser("tie", help="restrict a user to these applications, replacing the previous list")
-        untie = verbs.add_parser("untie", help="remove the restriction, so that the user sees all applications")
-        give = verbs.add_parser("second-factor", help="require a one-time code at login")
-        take = verbs.add_parser(
+        subparsers = parser.add_subparsers(dest="verb", required=True)
+        subparsers.add_parser("list", help="list all users and the applications they are restricted to")
+        restrict = subparsers.add_parser(
+            "tie", help="restrict a user to these applications, replacing the previous list"
+        )
+        unrestrict = subparsers.add_parser(
+            "untie", help="remove the restriction, so that the user sees all applications"
+        )
+        enable_2fa = subparsers.add_parser("second-factor", help="require a one-time code at login")
+        disable_2fa = subparsers.add_parser(
             "no-second-factor", help="stop requiring a one-time code, for example after an authenticator is lost"
         )
-        give.add_argument(
+        enable_2fa.add_argument(
             "--output",
             required=True,
             type=arguments.path,
             metavar="FILE",
             help="file to write the secret to; must not exist",
         )
-        for verb in (tie, untie, give, take):
-            verb.add_argument("user", metavar="USER", help="name of the user")
-        tie.add_argument(
+        for subparser in (restrict, unrestrict, enable_2fa, disable_2fa):
+            subparser.add_argument("user", metavar="USER", help="name of the user")
+        restrict.add_argument(
             "--application",
             action="append",
             required=True,
@@ -54,7 +58,7 @@ class Command(BaseCommand):
 
 
 def _change(options: dict[str, Any]) -> str:
-    """Changes one user; returns what holds for them now."""
+    """Changes one user; returns a message that describes the new setting."""
     user = get_user_model().objects.filter(username=options["user"]).first()
     if user is None:
         raise CommandError(f"no such user: {options['user']}")
@@ -76,21 +80,25 @@ def _change(options: dict[str, Any]) -> str:
     return f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}"
 
 
-def _for_authenticator(url: str, spare_codes: list[str]) -> str:
-    """A QR code for the terminal, the same as text, and the spare codes."""
-    drawn = io.StringIO()
+def _for_authenticator(url: str, recovery_codes: list[str]) -> str:
+    """A QR code for the terminal, its URL as text, and the recovery codes."""
+    qr_text = io.StringIO()
     code = qrcode.QRCode()
     code.add_data(url)
-    code.print_ascii(out=drawn, invert=True)
-    spare = "\n".join(spare_codes)
-    return f"{drawn.getvalue()}\n{url}\n\nRecovery codes (each works once):\n{spare}\n"
+    code.print_ascii(out=qr_text, invert=True)
+    recovery_text = "\n".join(recovery_codes)
+    return f"{qr_text.getvalue()}\n{url}\n\nRecovery codes (each works once):\n{recovery_text}\n"
 
 
 def _table() -> str:
     names = dict(Application.objects.values_list("application_id", "name"))
     rows = []
     for user in get_user_model().objects.filter(is_staff=True).order_by("username"):
-        tied = rights.application_ids_of(user.pk)
-        shown = "every application" if tied is None else ", ".join(sorted(names.get(one, one) for one in tied))
+        allowed_ids = rights.application_ids_of(user.pk)
+        shown = (
+            "every application"
+            if allowed_ids is None
+            else ", ".join(sorted(names.get(one, one) for one in allowed_ids))
+        )
         rows.append((user.get_username(), shown))
     return tables.table(("user", "applications"), rows)

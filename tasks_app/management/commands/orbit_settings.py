@@ -1,4 +1,4 @@
-"""`manage.py orbit_settings [--json]`: every setting, its value in force and where that came from."""
+"""`manage.py orbit_settings [--json]`: every setting, its effective value and its source."""
 
 from typing import Any
 

@@ -18,7 +18,7 @@ admin.site.unregister([User, Group])
 
 
 class GlobalAdmin(admin.ModelAdmin):
-    """Closed to users who are tied to applications: they could create or take over an account that is not tied."""
+    """Denies users who are restricted to applications: they could create or take over an unrestricted account."""
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return application_ids(request) is None and super().has_view_permission(request, obj)

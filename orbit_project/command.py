@@ -12,7 +12,7 @@ def main() -> None:
     if sys.argv[1:] == ["--version"]:  # Django would print its own.
         sys.stdout.write(f"{VERSION}\n")
         return
-    if _only_explains(sys.argv[1:]):
+    if _is_help_request(sys.argv[1:]):
         # Help must work even if the settings are missing or invalid.
         for name in [name for name in os.environ if name.startswith("ORBIT_")]:
             del os.environ[name]
@@ -27,7 +27,7 @@ def main() -> None:
     execute_from_command_line(sys.argv)
 
 
-def _only_explains(arguments: list[str]) -> bool:
+def _is_help_request(arguments: list[str]) -> bool:
     """Whether the arguments only request help. Arguments after `--` belong to another program."""
     own = arguments[: arguments.index("--")] if "--" in arguments else arguments
     return not own or own[0] == "help" or not {"-h", "--help"}.isdisjoint(own)

@@ -14,7 +14,7 @@ from tasks_app.api.errors import safe_only
 from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
 
-def _served(document: Callable[[], dict[str, Any]], content_type: str) -> Callable[[HttpRequest], HttpResponse]:
+def _document_view(document: Callable[[], dict[str, Any]], content_type: str) -> Callable[[HttpRequest], HttpResponse]:
     """Returns a view that serves a document, which is built only once."""
 
     @cache
@@ -29,6 +29,8 @@ def _served(document: Callable[[], dict[str, Any]], content_type: str) -> Callab
     return view
 
 
-worker_json_schema = _served(worker_schema, "application/schema+json")  # every message, both directions
-worker_asyncapi_document = _served(worker_asyncapi, "application/json")  # the channel, and the reply to each message
-node_asyncapi_document = _served(node_asyncapi, "application/json")  # the frames of version 2, both directions
+worker_json_schema = _document_view(worker_schema, "application/schema+json")  # every message, both directions
+worker_asyncapi_document = _document_view(
+    worker_asyncapi, "application/json"
+)  # the channel, and the reply to each message
+node_asyncapi_document = _document_view(node_asyncapi, "application/json")  # the frames of version 2, both directions

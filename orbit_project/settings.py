@@ -132,7 +132,7 @@ SPECTACULAR_SETTINGS = {
 # The larger body limit. The smaller limit of most paths is enforced as the body streams in.
 DATA_UPLOAD_MAX_MEMORY_SIZE = limits.BATCH_BODY_BYTES_MAX
 
-# -- Safety of the pages
+# -- Page security
 SESSION_COOKIE_SECURE = CSRF_COOKIE_SECURE = LANGUAGE_COOKIE_SECURE = not DEBUG
 SESSION_COOKIE_HTTPONLY = CSRF_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = CSRF_COOKIE_SAMESITE = "Lax"
@@ -163,7 +163,7 @@ AXES_ENABLE_ADMIN = False  # its admin pages allow editing; Orbit's own are read
 AXES_VERBOSE = False
 OTP_TOTP_ISSUER = "Orbit"
 
-# -- Words and times
+# -- Languages and time zone
 USE_TZ = True
 TIME_ZONE = "UTC"
 USE_I18N = True
@@ -171,7 +171,7 @@ LANGUAGE_CODE = "en"
 LANGUAGES = [("en", "English"), ("zh-hans", "简体中文")]
 LOCALE_PATHS = [BASE_DIR / "locale"]
 
-# -- Static files: served as they lie in the packages, so that nothing has to be collected before pages have them
+# -- Static files: served directly from the packages
 STATIC_URL = "/static/"
 WHITENOISE_USE_FINDERS = True
 WHITENOISE_AUTOREFRESH = False

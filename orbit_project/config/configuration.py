@@ -66,7 +66,7 @@ class Variable:
         return self.default_note or ("none" if self.default is None else self.default)
 
     def problem(self, text: str, error: ValueError) -> str:
-        """What to report of a text that cannot be parsed."""
+        """The error message for a value that cannot be parsed."""
         expected = self.kind.expected + (f" ({self.unit})" if self.unit else "")
         found = f"{len(text)} characters (not shown)" if self.secret else self.kind.found(text)
         problem = _problem(self.name, expected, found)
@@ -396,9 +396,9 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
 
 
 def default_node_id(address: Address) -> str:
-    """Host name and bind address; a long host name is cut at its end so that the address stays whole."""
-    place = str(address)
-    return f"{socket.gethostname()[: NODE_ID_LENGTH_MAX - PROCESS_LENGTH - len(place) - 1]}/{place}"
+    """Host name and bind address; a long host name is truncated so that the address stays whole."""
+    host_port = str(address)
+    return f"{socket.gethostname()[: NODE_ID_LENGTH_MAX - PROCESS_LENGTH - len(host_port) - 1]}/{host_port}"
 
 
 def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:

@@ -49,9 +49,9 @@ class DatabaseUrl:
         if self.engine == "sqlite":
             return f"sqlite:///{self.name}"
         login = quote(self.user, safe="") + (":***" if self.password else "")
-        place = host_and_port(self.host, self.port)
+        host_port = host_and_port(self.host, self.port)
         query = "&".join(f"{key}={quote(value, safe='/')}" for key, value in self.options)
-        return f"mysql://{login}@{place}/{quote(self.name, safe='')}" + (f"?{query}" if query else "")
+        return f"mysql://{login}@{host_port}/{quote(self.name, safe='')}" + (f"?{query}" if query else "")
 
     def __repr__(self) -> str:
         return f"DatabaseUrl({self})"

@@ -34,7 +34,7 @@ def driver_problem(urls: Iterable[DatabaseUrl]) -> str | None:
 def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
     """The entry `default` of DATABASES. A relative SQLite path starts at `base`."""
     common = {
-        # Threads of bounded pools hold their connection; the back ends look at idle ones themselves.
+        # Pool threads keep their connections open. Orbit's database backends check idle connections themselves.
         "CONN_MAX_AGE": None,
         "CONN_HEALTH_CHECKS": False,
         "ATOMIC_REQUESTS": False,

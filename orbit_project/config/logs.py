@@ -12,7 +12,7 @@ from typing import Any
 
 import structlog
 
-# What both kinds of record pass through before they are rendered.
+# The processors that run on both structlog and standard library records before rendering.
 _SHARED: list[Any] = [
     structlog.contextvars.merge_contextvars,
     structlog.stdlib.add_log_level,
@@ -37,27 +37,27 @@ def _escape_line_breaks(logger: Any, method: str, event: dict[str, Any]) -> dict
 
 
 class DirectLogger:
-    """Writes events past `logging`, at a sixth of the cost: for what is logged with every request.
+    """Bypasses `logging` to write an event at a sixth of the cost. Use it for events that every request logs.
 
-    The line is that of every other event, and the level that is set for its name counts.
+    It uses the same line format as other events, and respects the level of the logger with its name.
     """
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._level = logging.getLogger(name)
 
-    def info(self, event: str, **facts: Any) -> None:
+    def info(self, event: str, **fields: Any) -> None:
         if self._level.isEnabledFor(logging.INFO):
             now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
-            event_dict = {**facts, "event": event, "level": "info", "logger": self._name, "timestamp": now}
+            event_dict = {**fields, "event": event, "level": "info", "logger": self._name, "timestamp": now}
             for render in _renderers:
                 event_dict = render(None, "info", event_dict)
-            with contextlib.suppress(OSError):  # a full disk, as `logging` has it: the line is lost, not the request
+            with contextlib.suppress(OSError):  # as in `logging`, a full disk drops the line but fails no request
                 sys.stderr.write(f"{event_dict}\n")
 
 
 def logging_settings(*, log_format: str, log_level: str) -> dict[str, Any]:
-    """Django's LOGGING for the settings; configures structlog, and sends warnings the same way, as side effects."""
+    """Django's LOGGING for the settings; configures structlog, and routes warnings to the log, as side effects."""
     logging.captureWarnings(True)
     structlog.configure(
         processors=[
@@ -89,10 +89,10 @@ def logging_settings(*, log_format: str, log_level: str) -> dict[str, Any]:
         "handlers": {"stderr": {"class": "logging.StreamHandler", "formatter": "line"}},
         "root": {"handlers": ["stderr"], "level": log_level},
         "loggers": {
-            # Django's own handlers would write the same lines twice, in another shape.
+            # Django's own handlers would write the same lines twice, in another format.
             "django": {"handlers": [], "level": "INFO", "propagate": True},
             "django.server": {"handlers": [], "level": "INFO", "propagate": True},
-            # One line per access with the full address, query included: ours is written with ids instead.
+            # Their access logs have the full URL, including the query string. Orbit's access log has ids instead.
             "daphne": {"level": "WARNING"},
             "django.channels": {"level": "WARNING"},
         },

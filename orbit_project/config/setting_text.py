@@ -19,7 +19,7 @@ _URL: Final = re.compile(
 
 
 class InvalidValue(ValueError):
-    """A refusal whose message tells the operator what to change. The message never contains part of the value."""
+    """An error whose message tells the operator what to change. The message never contains part of the value."""
 
 
 def trimmed(text: str) -> str:
@@ -58,5 +58,5 @@ def without_password(url: str, *, show_path: bool = True) -> str:
 
 
 def host_and_port(host: str, port: int | None) -> str:
-    """Host and port as a URL has them."""
+    """Formats a host and port for a URL."""
     return (f"[{host}]" if ":" in host else host) + ("" if port is None else f":{port}")

@@ -24,7 +24,7 @@ from orbit_project.config.setting_text import (
 )
 from tasks_app.wire.printable import printable_fault
 
-EVERY_ADDRESS: Final = "0.0.0.0"  # noqa: S104  (what an operator asks for with an empty host)
+ALL_INTERFACES: Final = "0.0.0.0"  # noqa: S104  (what an operator asks for with an empty host)
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -42,12 +42,12 @@ class Kind:
 
 
 def _kind(
-    expected: str, fits: Callable[[str], object], read: Callable[[str], Any] = str, show: Callable[[Any], str] = str
+    expected: str, is_valid: Callable[[str], object], read: Callable[[str], Any] = str, show: Callable[[Any], str] = str
 ) -> Kind:
-    """A kind whose texts are those that pass a test."""
+    """A kind that accepts the strings for which `is_valid` is true."""
 
     def parse(value: str) -> Any:
-        if not fits(value):
+        if not is_valid(value):
             raise ValueError
         return read(value)
 
@@ -57,10 +57,10 @@ def _kind(
 def integer(low: int, high: int) -> Kind:
     """A decimal integer within a range; no sign, no blanks, no underscores."""
 
-    def fits(value: str) -> bool:
+    def is_valid(value: str) -> bool:
         return bool(re.fullmatch(r"[0-9]{1,12}", value, re.ASCII)) and low <= int(value) <= high
 
-    return _kind(f"an integer from {low} to {high}", fits, int)
+    return _kind(f"an integer from {low} to {high}", is_valid, int)
 
 
 def choice(*words: str, aliases: Mapping[str, str] | None = None) -> Kind:
@@ -87,7 +87,7 @@ _TRUE_WORDS: Final = ("1", "true", "yes", "on")
 _FALSE_WORDS: Final = ("0", "false", "no", "off")
 BOOLEAN: Final = _kind(
     "0 or 1",
-    fits=lambda value: value.lower() in _TRUE_WORDS + _FALSE_WORDS,
+    is_valid=lambda value: value.lower() in _TRUE_WORDS + _FALSE_WORDS,
     read=lambda value: value.lower() in _TRUE_WORDS,
     show=lambda value: str(int(value)),
 )
@@ -120,7 +120,7 @@ def parse_address(value: str) -> Address:
         raise ValueError(f"not an address: {value!r}")
     if match[1] is not None:
         ipaddress.IPv6Address(match[1])
-    return Address(match[1] or match[2] or EVERY_ADDRESS, int(match[3]))
+    return Address(match[1] or match[2] or ALL_INTERFACES, int(match[3]))
 
 
 ADDRESS: Final = Kind("host:port", parse_address)

@@ -1,6 +1,6 @@
 """Turns on tracing when the standard `OTEL_…` variables of OpenTelemetry ask for it.
 
-OpenTelemetry's library reads them. It is imported only if one of them says where spans go.
+OpenTelemetry's library reads them. It is imported only if one of them sets an exporter endpoint.
 """
 
 from collections.abc import Mapping
@@ -11,17 +11,17 @@ from django.core.management import CommandError
 from tasks_app.observability import tracing
 from tasks_app.release import VERSION
 
-_WHERE = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+_ENDPOINT_VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 
 
 def are_wanted(environ: Mapping[str, str]) -> bool:
-    """An address is named, and neither the SDK nor the exporter of traces is switched off."""
+    """Whether an endpoint is set, and neither the SDK nor the trace exporter is disabled."""
     is_off = environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or environ.get("OTEL_TRACES_EXPORTER") == "none"
-    return not is_off and any(environ.get(name) for name in _WHERE)
+    return not is_off and any(environ.get(name) for name in _ENDPOINT_VARIABLES)
 
 
 def start_if_wanted() -> None:
-    """Raises CommandError if traces are wanted and the extra is not installed."""
+    """Raises CommandError if tracing is enabled and the extra is not installed."""
     if not settings.TRACES_WANTED:
         return
     try:

@@ -9,7 +9,7 @@ from django.urls import reverse, reverse_lazy
 from django.utils.translation import gettext_lazy as _
 
 
-def _item(title: Any, icon: str, url_name: str, right: str, *, query: str = "", **more: Any) -> dict[str, Any]:
+def _item(title: Any, icon: str, url_name: str, permission: str, *, query: str = "", **more: Any) -> dict[str, Any]:
     def link(request: HttpRequest) -> str:
         return reverse(url_name) + query
 
@@ -18,7 +18,7 @@ def _item(title: Any, icon: str, url_name: str, right: str, *, query: str = "", 
         "icon": icon,
         "link": link,
         "active": lambda request: _selected_link(request) == link(request),
-        "permission": lambda request: request.user.has_perm(right),
+        "permission": lambda request: request.user.has_perm(permission),
         **more,
     }
 

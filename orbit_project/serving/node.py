@@ -36,7 +36,7 @@ from workers_app.telemetry import measure_pools, register_pool
 
 FLUSH_SECONDS = 0.5  # time to send the last close frames and rejections
 POOL_CLOSE_SECONDS = 1.0
-DRAIN_LOOK_SECONDS = 0.05
+DRAIN_POLL_SECONDS = 0.05
 SWITCH_SECONDS = 0.0005
 COLLECTOR_THRESHOLDS = (10_000, 10, 100)
 
@@ -101,8 +101,8 @@ class Node:
         )
         self.relay.subscribe(self._long_polls.hint)
         self._server.each_tick.append(measure_pools)
-        self._stop_wanted = asyncio.Event()
-        self._must_hurry = False
+        self._stop_requested = asyncio.Event()
+        self._force_stop = False
 
     def run(self, source: socket.socket | Receiver, *, drain_seconds: float, on_ready: Callable[[], None]) -> None:
         """Serves until SIGTERM or SIGINT, then drains. An exception from starting a part propagates.
@@ -127,7 +127,7 @@ class Node:
                 self._server.listen(source)
             telemetry.node_ready(self.configuration, self.roles)
             on_ready()
-            await self._stop_wanted.wait()
+            await self._stop_requested.wait()
             throttling.cancel()  # throttled work would delay the drain
             await self._drain(drain_seconds)
         finally:
@@ -135,8 +135,8 @@ class Node:
             await self._stop(started)
 
     def _signalled(self) -> None:
-        self._must_hurry = self._stop_wanted.is_set()
-        self._stop_wanted.set()
+        self._force_stop = self._stop_requested.is_set()
+        self._stop_requested.set()
 
     async def _drain(self, seconds: float) -> None:
         telemetry.drain_begins(seconds=seconds)
@@ -158,7 +158,7 @@ class Node:
                 await part.stop()
             except Exception as error:  # the others must still be stopped
                 telemetry.role_failed(part.name, error)
-        self._server.refuse_the_unfinished()
+        self._server.close_connections()
         await self._until(lambda: not self._server.connection_count, FLUSH_SECONDS)
         for pool in (self._api_pool, self._pages_pool):
             pool.close(wait_seconds=POOL_CLOSE_SECONDS)
@@ -169,8 +169,8 @@ class Node:
         Polling is enough here: the awaited work finishes in many places, and a node shuts down only once.
         """
         end = time.monotonic() + seconds
-        while not holds() and time.monotonic() < end and not self._must_hurry:  # noqa: ASYNC110
-            await asyncio.sleep(DRAIN_LOOK_SECONDS)
+        while not holds() and time.monotonic() < end and not self._force_stop:  # noqa: ASYNC110
+            await asyncio.sleep(DRAIN_POLL_SECONDS)
 
 
 def _pool(name: str, threads: int, *, billed_as: Use | None, load: Load) -> BoundedPool:

@@ -49,7 +49,7 @@ class Bursts:
         return Choice([entry for entry in chosen if entry is not None], waiting)
 
     def followers(self, choice: Choice) -> list[Entry]:
-        """After a choice was sent, the entries that waited for it. They wait on if their burst is still undecided."""
+        """After a choice was sent, the entries that waited for it. They keep waiting if a tried entry is pending."""
         next_entries = []
         for burst in choice.waiting:
             entries = self._collapse(burst)
@@ -80,7 +80,7 @@ class Bursts:
         if len(untried) != 1:
             return None
         if any(entry.state == "REFUSED" for entry in entries):  # A cancel has yet to take its entry's key.
-            self._hold(untried, until=self._table.moment(seconds=HOLD_SECONDS))
+            self._hold(untried, until=self._table.timestamp(seconds=HOLD_SECONDS))
             return None
         sent = next((entry for entry in entries if entry.state == "SENT"), None)
         if sent is None or sent.id < untried[0].id or not self._has_yet_to_start(sent.task_id):
@@ -107,7 +107,7 @@ class Bursts:
             "error_message": SUPERSEDED_MESSAGE,
             "superseded_by": by.key_digest[:32],
             "burst": None,  # Later reads of the burst need not pass over it.
-            "updated_at": self._table.moment(),
+            "updated_at": self._table.timestamp(),
         }
         self._table.update_untried({entry.id: changes for entry in entries})
 

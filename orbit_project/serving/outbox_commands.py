@@ -43,7 +43,7 @@ class Project(Protocol):
 
     def execute(self, statement: str, *values: Any) -> list[Any]: ...
 
-    def moment(self, *, seconds: float = 0.0) -> Any: ...
+    def timestamp(self, *, seconds: float = 0.0) -> Any: ...
 
     def quoted(self, column: str) -> str: ...
 
@@ -77,7 +77,7 @@ class Commands:
             # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
             f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND {is_unsent}) IS NULL"
             f" ORDER BY c.next_attempt_at LIMIT {COMMANDS_PER_ROUND}",
-            self._project.moment(),
+            self._project.timestamp(),
         )
         for (reference,) in dict.fromkeys(due):
             self._deliver_in_order(self._principal(), reference)
@@ -104,7 +104,7 @@ class Commands:
             except OrbitError as error:
                 delay = max(min(2**command.attempts, LONGEST_DELAY_SECONDS), (error.retry_after_ms or 0) / 1000)
                 later = "attempts = %s, next_attempt_at = %s, error_code = %s, error_message = %s"
-                values = (command.attempts + 1, self._project.moment(seconds=delay), error.code, error.message)
+                values = (command.attempts + 1, self._project.timestamp(seconds=delay), error.code, error.message)
                 execute(f"UPDATE {COMMAND_TABLE} SET {later} WHERE {pending}", *values, reference)
                 return
             else:
@@ -135,13 +135,13 @@ class Commands:
             task_id = self._take_key(principal, key, request)
         except PermissionDenied as error:  # Another relay, with more permissions, may have sent the entry.
             refused = "error_code = 'CANCEL_REFUSED', error_message = %s"
-            self._project.execute(update.format(refused), error.message, self._project.moment(), command.entry_id)
+            self._project.execute(update.format(refused), error.message, self._project.timestamp(), command.entry_id)
             raise
         if task_id is None:
-            self._project.execute(update.format("error_code = 'CANCELED'"), self._project.moment(), command.entry_id)
+            self._project.execute(update.format("error_code = 'CANCELED'"), self._project.timestamp(), command.entry_id)
         else:
             sent = "state = 'SENT', task_id = %s, error_code = '', error_message = ''"
-            self._project.execute(update.format(sent), task_id, self._project.moment(), command.entry_id)
+            self._project.execute(update.format(sent), task_id, self._project.timestamp(), command.entry_id)
         return task_id
 
     def _take_key(self, principal: Principal, key: str, request: str) -> str | None:

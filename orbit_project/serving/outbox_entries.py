@@ -42,7 +42,7 @@ class Table(Protocol):
 
     def execute(self, statement: str, *values: Any) -> list[Any]: ...
 
-    def moment(self, *, seconds: float = 0.0) -> Any: ...
+    def timestamp(self, *, seconds: float = 0.0) -> Any: ...
 
     def quoted(self, column: str) -> str: ...
 
@@ -72,7 +72,7 @@ def pending_by_key(table: Table, after: int, limit: int) -> list[tuple[int, int,
         f"SELECT id, fairness_hash, next_attempt_at <= %s FROM {table.by_index(KEY_INDEX)}"
         f" WHERE state = 'PENDING' AND destination = '' AND fairness_hash > %s{must_seek}"
         f" ORDER BY fairness_hash, next_attempt_at, id LIMIT {limit:d}",
-        table.moment(),
+        table.timestamp(),
         after,
     )
 

@@ -25,10 +25,10 @@ class KeyRotation:
 
     def share(self, batch: Sequence[Entry]) -> list[Entry]:
         """Return a batch of the same size in which the next keys' entries alternate with the first ones of `batch`."""
-        places = (len(batch) + 1) // 2
-        due_by_key = self._next_keys(places)
+        slots = (len(batch) + 1) // 2
+        due_by_key = self._next_keys(slots)
         self._turns = {ids[0]: key for key, ids in due_by_key.items()}
-        in_turn = _alternating(*due_by_key.values())[:places]
+        in_turn = _alternating(*due_by_key.values())[:slots]
         entries = {entry.id: entry for entry in batch}
         chosen = _alternating(in_turn, list(entries))[: len(batch)]
         unread = [entry_id for entry_id in chosen if entry_id not in entries]

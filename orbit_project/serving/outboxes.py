@@ -88,27 +88,27 @@ class Schema(enum.IntEnum):
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
     """Return one loop per outbox, so that a project whose database is down does not delay the others."""
-    return [loop_for(place, load) for place in settings.ORBIT.outboxes]
+    return [loop_for(config, load) for config in settings.ORBIT.outboxes]
 
 
-def loop_for(place: OutboxPlace, load: Load = UNLOADED) -> Loop:
-    wake = WakeUp(address_of(place.database, base=_base_of(place)))
-    return Loop(f"outbox {place.namespace}", POLL_SECONDS, Outbox(place).send, wake=wake, load=load)
+def loop_for(config: OutboxPlace, load: Load = UNLOADED) -> Loop:
+    wake = WakeUp(address_of(config.database, base=_base_of(config)))
+    return Loop(f"outbox {config.namespace}", POLL_SECONDS, Outbox(config).send, wake=wake, load=load)
 
 
-def _base_of(place: OutboxPlace) -> Path:
+def _base_of(config: OutboxPlace) -> Path:
     """Return the directory at which a relative SQLite path starts. Earlier releases always started at BASE_DIR."""
-    base: Path = settings.BASE_DIR if (settings.BASE_DIR / place.database.name).is_file() else settings.DATA_DIR
+    base: Path = settings.BASE_DIR if (settings.BASE_DIR / config.database.name).is_file() else settings.DATA_DIR
     return base
 
 
 class Outbox:
     """The outbox of one project, for one namespace."""
 
-    def __init__(self, place: OutboxPlace) -> None:
-        self._place = place
-        database = database_settings(place.database, base=_base_of(place))
-        if place.database.engine != "sqlite":
+    def __init__(self, config: OutboxPlace) -> None:
+        self._config = config
+        database = database_settings(config.database, base=_base_of(config))
+        if config.database.engine != "sqlite":
             # Every statement commits by itself, so the level changes no result. Unlike READ COMMITTED, it also works
             # on a server with binlog_format=STATEMENT.
             database["OPTIONS"]["isolation_level"] = "repeatable read"
@@ -132,31 +132,31 @@ class Outbox:
             raise
 
     def _send(self) -> bool:
-        self._notice_migrations()
-        own = "AND destination = ''" if self._schema >= Schema.DESTINATION_COLUMNS else ""
+        self._detect_migrations()
+        destination_filter = "AND destination = ''" if self._schema >= Schema.DESTINATION_COLUMNS else ""
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
-        entries = self._due(own, order)
+        entries = self._due(destination_filter, order)
         choice = self._bursts.choose(entries)
         self._rotation.put_back(self._submit(choice.entries))
         self._submit(self._bursts.followers(choice))
         had_commands = self._schema >= Schema.COMMANDS and self._commands.deliver_due()
-        has_more_to_prune = self._prune_if_due(own)
+        has_more_to_prune = self._prune_if_due(destination_filter)
         return has_more_to_prune or had_commands or bool(entries)
 
-    def _due(self, own: str, order: str) -> list[Entry]:
+    def _due(self, destination_filter: str, order: str) -> list[Entry]:
         """Return the next batch. Its statement also reveals migration 0006, so waiting for that costs no query."""
         database, knows_keys = self._databases["default"], self._schema is Schema.KEYS
-        pending = f"WHERE state = 'PENDING' {own}"
+        pending = f"WHERE state = 'PENDING' {destination_filter}"
         last_key = f"(SELECT MAX(fairness_hash) FROM {self.by_index(KEY_INDEX)} {pending})" if knows_keys else "0"
         table = self._table_for(order)
         statement = f"SELECT *, {last_key} AS last_key FROM {table} {pending} AND next_attempt_at <= %s"
         with database.cursor() as cursor:
-            cursor.execute(f"{statement} ORDER BY {order} LIMIT {ENTRIES}", [self.moment()])
+            cursor.execute(f"{statement} ORDER BY {order} LIMIT {ENTRIES}", [self.timestamp()])
             columns = [column[0] for column in cursor.description]
             rows = [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
         if not knows_keys and "burst" in columns and self._has_index(BURST_INDEX):
             self._schema = Schema.KEYS
-            return self._due(own, order)
+            return self._due(destination_filter, order)
         names = [name for name in Entry._fields if knows_keys or name != "burst"]
         entries = [Entry(*(row[name] for name in names)) for row in rows]
         return self._rotation.share(entries) if len(rows) == ENTRIES and rows[0]["last_key"] else entries
@@ -174,7 +174,7 @@ class Outbox:
         with database.cursor() as cursor:
             return name in database.introspection.get_constraints(cursor, TABLE)
 
-    def _notice_migrations(self) -> None:
+    def _detect_migrations(self) -> None:
         """Look for the SDK's next migration, which can be applied at any moment."""
         if self._schema is Schema.FIRST and self._has_destinations():
             self._schema = Schema.DESTINATION_COLUMNS
@@ -192,13 +192,15 @@ class Outbox:
             cursor.execute(f"SELECT * FROM {TABLE} LIMIT 0")
             return {"priority", "destination"} <= {column[0] for column in cursor.description}
 
-    def _prune_if_due(self, own: str) -> bool:
+    def _prune_if_due(self, destination_filter: str) -> bool:
         """Delete some entries that were sent or superseded more than KEPT ago. Return whether there may be more."""
         if time.monotonic() < self._prune_at:
             return False
-        cutoff = self.moment(seconds=-KEPT.total_seconds())
+        cutoff = self.timestamp(seconds=-KEPT.total_seconds())
         # `next_attempt_at` is in the index, and a sent entry's is not later than its `updated_at`.
-        old = f"{own} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
+        old = (
+            f"{destination_filter} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
+        )
         table = self.by_index(DUE_INDEX)
         expired = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
         if expired and self._schema is Schema.KEYS:
@@ -257,10 +259,10 @@ class Outbox:
         return None
 
     def _principal(self) -> Principal:
-        application, _, namespace = self._place.namespace.partition("/")
+        application, _, namespace = self._config.namespace.partition("/")
         found = Namespace.objects.filter(application__name=application, name=namespace).first()
         if found is None:
-            raise NotFound(f"ORBIT_OUTBOXES: there is no namespace {self._place.namespace}")
+            raise NotFound(f"ORBIT_OUTBOXES: there is no namespace {self._config.namespace}")
         return operator_of(found.namespace_id)
 
     def _submission(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Submission:
@@ -283,18 +285,18 @@ class Outbox:
             changes: Changes = {"state": "SENT", "task_id": outcome.receipt.task_id}
             changes |= {"error_code": "", "error_message": ""}
         elif isinstance(outcome, _PERMANENT):
-            telemetry.outbox_entry("refused", entry=f"{self._place.namespace} {entry_id}", code=outcome.code)
+            telemetry.outbox_entry("refused", entry=f"{self._config.namespace} {entry_id}", code=outcome.code)
             changes = {"state": "REFUSED", "error_code": outcome.code, "error_message": outcome.message}
         else:
             telemetry.outbox_entry("later")
             if attempts + 1 >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
                 self._warn_at = time.monotonic() + WARNING_SECONDS
-                telemetry.outbox_entries_postponed(self._place.namespace, outcome.code, outcome.message)
+                telemetry.outbox_entries_postponed(self._config.namespace, outcome.code, outcome.message)
             backoff = min(2**attempts, LONGEST_DELAY_SECONDS)
-            later = self.moment(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
+            later = self.timestamp(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
             changes = {"attempts": attempts + 1, "next_attempt_at": later}
             changes |= {"error_code": outcome.code, "error_message": outcome.message}
-        return changes | {"updated_at": self.moment()}
+        return changes | {"updated_at": self.timestamp()}
 
     def update_untried(self, changes: dict[int, Changes]) -> None:
         update_pending(self._databases["default"], changes, only_untried=True)
@@ -309,9 +311,9 @@ class Outbox:
     def quoted(self, column: str) -> str:
         return self._databases["default"].ops.quote_name(column)
 
-    def moment(self, *, seconds: float = 0.0) -> Any:
-        moment = datetime.now(UTC) + timedelta(seconds=seconds)
-        return self._databases["default"].ops.adapt_datetimefield_value(moment)
+    def timestamp(self, *, seconds: float = 0.0) -> Any:
+        timestamp = datetime.now(UTC) + timedelta(seconds=seconds)
+        return self._databases["default"].ops.adapt_datetimefield_value(timestamp)
 
     def execute(self, statement: str, *values: Any) -> list[Any]:
         with self._databases["default"].cursor() as cursor:

@@ -84,9 +84,9 @@ def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
         load=load,
         count_workers=lambda: 0 if hub is None else hub.connection_count,
     )
-    figures = [counting(load), *([metrics.storing(load)] if settings.METRICS_ARE_SHARED else [])]
+    metrics_loops = [counting(load), *([metrics.storing(load)] if settings.METRICS_ARE_SHARED else [])]
     # Parts stop in reverse order, so the last stored counts include the work of all other parts.
-    parts: list[Part] = [LoopsPart("figures", figures, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
+    parts: list[Part] = [LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket
     if hub is not None:

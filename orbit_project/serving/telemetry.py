@@ -100,7 +100,7 @@ def caller_unknown(error: BaseException) -> None:
     _log.warning("the application of a token could not be looked up", error=type(error).__name__)
 
 
-def websocket_cut(address: str, reason: str) -> None:
+def websocket_aborted(address: str, reason: str) -> None:
     WEBSOCKETS_CUT.inc()
     _log.warning("websocket cut", address=address, reason=reason)
 
@@ -140,7 +140,7 @@ def drain_ended(*, attempts_running: int, requests_open: int) -> None:
     _log.info("drain ended", attempts_running=attempts_running, requests_open=requests_open)
 
 
-def long_polls_looked(error: BaseException | None) -> None:
+def change_detection_status(error: BaseException | None) -> None:
     """Logs when change detection starts failing and when it recovers. A database outage gets no traceback."""
     if error is None:
         _log.info("change detection for long polls has recovered")

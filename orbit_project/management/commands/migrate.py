@@ -28,10 +28,12 @@ class Command(DjangoMigrate):
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
         connection.close()  # the system checks opened it with a node's timeouts
-        say_waiting = partial(self.stderr.write, "another process is migrating this database; waiting for it to finish")
+        print_waiting = partial(
+            self.stderr.write, "another process is migrating this database; waiting for it to finish"
+        )
         # Taking the lock creates its table or file. Django applies `--prune` even with `--plan` or `--check`.
-        only_reports = (options["plan"] or options["check_unapplied"]) and not options["prune"]
-        lock = nullcontext() if only_reports else migration_lock(connection, waiting=say_waiting)
+        is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
+        lock = nullcontext() if is_read_only else migration_lock(connection, waiting=print_waiting)
         try:
             with long_statements(connection), lock:
                 self._convert_tables(connection, options)

@@ -81,7 +81,7 @@ class Parent:
 
     def __init__(self, pid: int) -> None:
         self.uninterrupted = threading.Lock()
-        self.has_left = False
+        self.has_disconnected = False
         self._pid = pid
         self._is_serving = False
 
@@ -95,7 +95,7 @@ class Parent:
         while os.getppid() == self._pid:
             if select.select([sys.stdin], [], [], POLL_SECONDS)[0]:
                 break
-        self.has_left = True
+        self.has_disconnected = True
         if self._is_serving:
             os.kill(os.getpid(), signal.SIGINT)
             time.sleep(DRAIN_SECONDS + EXIT_SECONDS)
@@ -112,7 +112,7 @@ class UninterruptedMigrate(Migrate):
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
         if action == "apply_start":
-            if self._parent.has_left:
+            if self._parent.has_disconnected:
                 raise SystemExit(0)
             self._parent.uninterrupted.acquire()
         elif action == "apply_success":

@@ -20,7 +20,7 @@ from orbit_project.serving.roles import ROLES, compose, parse_roles
 from tasks_app.databases.assertions import require_sound
 from tasks_app.runtime import readiness
 
-LEAVE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
+EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
 
 
 class Command(BaseCommand):
@@ -64,12 +64,12 @@ class Command(BaseCommand):
         except ValueError as error:
             raise CommandError(str(error)) from None
         if handover is not None:
-            self._move_to(address)
+            self._apply_address(address)
             self._run(Receiver(socket.socket(fileno=handover)), roles, drain_timeout)
             return
         processes = processes or self._one_process_per_core()
         listener = _bind(address)
-        self._move_to(Address(*listener.getsockname()[:2]))
+        self._apply_address(Address(*listener.getsockname()[:2]))
         self._check_database()
         if processes == 1:
             self._run(listener, roles, drain_timeout)
@@ -88,7 +88,7 @@ class Command(BaseCommand):
     def _run(self, source: socket.socket | Receiver, roles: tuple[str, ...], drain_timeout: float) -> None:
         start_if_wanted()
         node = compose(roles, is_one_of_several=isinstance(source, Receiver))
-        node.run(source, drain_seconds=drain_timeout, on_ready=self._say_ready)
+        node.run(source, drain_seconds=drain_timeout, on_ready=self._print_ready)
 
     def _supervise(self, listener: socket.socket, roles: tuple[str, ...], drain_timeout: float, processes: int) -> None:
         length_max = NODE_ID_LENGTH_MAX - PROCESS_LENGTH
@@ -96,11 +96,11 @@ class Command(BaseCommand):
             raise CommandError(f"ORBIT_NODE_ID: at most {length_max} characters with --processes")
         address = settings.ORBIT.http_addr
         arguments = [f"--bind={address}", f"--roles={','.join(roles)}", f"--drain-timeout={drain_timeout}"]
-        supervisor = Supervisor(listener, arguments=arguments, stop_seconds=drain_timeout + LEAVE_SECONDS)
+        supervisor = Supervisor(listener, arguments=arguments, stop_seconds=drain_timeout + EXIT_GRACE_SECONDS)
         if not asyncio.run(supervisor.run(processes)):
             raise CommandError("a node process failed to start; see its error above")
 
-    def _move_to(self, address: Address) -> None:
+    def _apply_address(self, address: Address) -> None:
         """Updates the settings that depend on the address to match the address that was bound."""
         if address == settings.ORBIT.http_addr:
             return
@@ -123,7 +123,7 @@ class Command(BaseCommand):
         finally:
             connection.close()
 
-    def _say_ready(self) -> None:
+    def _print_ready(self) -> None:
         self.stdout.write(f"orbit node {settings.ORBIT.node_id} ready on http://{settings.ORBIT.http_addr}")
         self.stdout.flush()
 

@@ -29,48 +29,48 @@ class Callers:
         self._pool = pool
         self._application_of = application_of
         # Maps a token's digest to its application and refresh time, least recently used first.
-        self._known: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
-        self._asked: dict[bytes, list[Callable[[str], None]]] = {}
+        self._cache: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        self._pending_lookups: dict[bytes, list[Callable[[str], None]]] = {}
 
-    def identify(self, head: Head, then: Callable[[str], None]) -> None:
-        """Calls `then` with the caller's pool key, immediately or after a thread has looked up the token.
+    def identify(self, head: Head, callback: Callable[[str], None]) -> None:
+        """Calls `callback` with the caller's pool key, immediately or after a thread has looked up the token.
 
         Raises PoolSaturated if the address has too many lookups waiting.
         """
         address = head.caller.address
         scheme, _, token = (head.header("authorization") or "").partition(" ")
         if scheme.lower() != "bearer" or not token:
-            then(address)
+            callback(address)
             return
         digest = sha256(token.encode("latin-1")).digest()
-        if digest in self._known:
-            self._known.move_to_end(digest)
-            application, stale_at = self._known[digest]
-            if stale_at <= time.monotonic() and digest not in self._asked:
+        if digest in self._cache:
+            self._cache.move_to_end(digest)
+            application, stale_at = self._cache[digest]
+            if stale_at <= time.monotonic() and digest not in self._pending_lookups:
                 # Counted as the node's own work. Otherwise the holder of a stolen token could block the refresh by
                 # keeping the share of its address full.
                 with contextlib.suppress(PoolSaturated):  # the next request tries again
                     self._look_up(token, digest, address, key=None)
-            then(application)
+            callback(application)
         else:
-            if digest not in self._asked:
+            if digest not in self._pending_lookups:
                 self._look_up(token, digest, address, key=address)
-            self._asked[digest].append(then)
+            self._pending_lookups[digest].append(callback)
 
     def _look_up(self, token: str, digest: bytes, address: str, *, key: str | None) -> None:
         future = asyncio.wrap_future(self._pool.submit(partial(self._application_of, token.strip()), key=key))
-        self._asked[digest] = []
-        future.add_done_callback(partial(self._found, digest, address))
+        self._pending_lookups[digest] = []
+        future.add_done_callback(partial(self._on_lookup_done, digest, address))
 
-    def _found(self, digest: bytes, address: str, future: asyncio.Future[str | None]) -> None:
-        application, _ = self._known.pop(digest, (None, 0))
+    def _on_lookup_done(self, digest: bytes, address: str, future: asyncio.Future[str | None]) -> None:
+        application, _ = self._cache.pop(digest, (None, 0))
         if (error := future.exception()) is None:
             application = future.result()
         else:
             telemetry.caller_unknown(error)  # the request itself will get the database error
         if application is not None:
-            self._known[digest] = application, time.monotonic() + server_limits.CALLER_KNOWN_SECONDS
-            if len(self._known) > server_limits.CALLERS_KNOWN_MAX:
-                self._known.popitem(last=False)
-        for then in self._asked.pop(digest):
-            then(application or address)
+            self._cache[digest] = application, time.monotonic() + server_limits.CALLER_KNOWN_SECONDS
+            if len(self._cache) > server_limits.CALLERS_KNOWN_MAX:
+                self._cache.popitem(last=False)
+        for callback in self._pending_lookups.pop(digest):
+            callback(application or address)

@@ -31,7 +31,7 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 LOOK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01
 VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
-LATE_AGAIN_LOOKS: Final = 5  # an occasional stall is not an overload
+LATE_WINDOW_CHECKS: Final = 5  # an occasional stall is not an overload
 AVERAGE_SECONDS: Final = 2.5
 REMEMBERED_LOOKS: Final = 200  # counted in checks, not seconds, so that a node remembers its callers after a freeze
 
@@ -66,8 +66,8 @@ class _Account:
     seconds: float = 0.0
     admitted: float = 0.0
     done: float = 0.0  # jobs in threads
-    idle_looks: int = 0
-    flooding_looks: int = 0  # it counts as flooding for this many more checks
+    idle_checks: int = 0
+    flooding_checks: int = 0  # it counts as flooding for this many more checks
     next_at: float = -math.inf
     waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)  # with their bytes; the next kind first
     timer: asyncio.TimerHandle | None = None
@@ -84,14 +84,14 @@ class _Account:
         saved = BURST_SECONDS if self.seconds < 2 * share * AVERAGE_SECONDS else 0
         self.next_at = max(self.next_at, now - saved) + min(cost / share, PAUSE_SECONDS_MAX)
         self.admitted += 1
-        self.idle_looks = 0
+        self.idle_checks = 0
 
     def take_next(self) -> Work | None:
         for kind in list(self.waiting):
-            line = self.waiting[kind] = self.waiting.pop(kind)
-            if line:
-                work = next(iter(line))
-                del line[work]
+            queue = self.waiting[kind] = self.waiting.pop(kind)
+            if queue:
+                work = next(iter(queue))
+                del queue[work]
                 return work
         return None
 
@@ -103,7 +103,7 @@ class Throttle:
         self.load = load
         self.share = math.inf
         self._accounts: dict[tuple[Hashable, Use], _Account] = {}
-        self._looks_on_time = LATE_AGAIN_LOOKS
+        self._checks_on_time = LATE_WINDOW_CHECKS
 
     def admit(
         self, caller: str, kind: Kind, work: Work, *, is_tenant: bool, body_bytes: int = 0
@@ -119,21 +119,21 @@ class Throttle:
             account.spend(self.share, now, self.load)
             work()
             return None
-        line = account.waiting.setdefault(kind, {})
+        queue = account.waiting.setdefault(kind, {})
         if kind in (Kind.REQUEST, Kind.HANDSHAKE) and (
-            len(line) >= server_limits.THROTTLED_MAX or sum(line.values()) > server_limits.THROTTLED_BYTES_MAX
+            len(queue) >= server_limits.THROTTLED_MAX or sum(queue.values()) > server_limits.THROTTLED_BYTES_MAX
         ):
             if self.load.is_heavy:
-                if not account.flooding_looks:
+                if not account.flooding_checks:
                     telemetry.flooding(caller)
-                account.flooding_looks = REMEMBERED_LOOKS
+                account.flooding_checks = REMEMBERED_LOOKS
             raise PoolSaturated("the caller is throttled")
-        line[work] = body_bytes
+        queue[work] = body_bytes
         telemetry.throttled(caller, kind.value, is_first=not account.is_reported)
         account.is_reported = True
         if account.timer is None:
             self._release_later(account)
-        return lambda: line.pop(work, None)
+        return lambda: queue.pop(work, None)
 
     def admit_claim(self, application_id: str, work: Work) -> None:
         self.admit(application_id, Kind.CLAIM, work, is_tenant=True)
@@ -162,13 +162,13 @@ class Throttle:
 
     def look(self, seconds: float, *, queued: int = 0) -> None:
         """Accounts for the `seconds` since the last check and sets the share. `queued` requests wait for a thread."""
-        self._book(decay=math.exp(-min(seconds, AVERAGE_SECONDS) / AVERAGE_SECONDS))
+        self._update_usage(decay=math.exp(-min(seconds, AVERAGE_SECONDS) / AVERAGE_SECONDS))
         is_late = seconds > LOOK_SECONDS + LATE_SECONDS
-        is_overloaded = is_late and self._looks_on_time < LATE_AGAIN_LOOKS
-        self._looks_on_time = 0 if is_late else self._looks_on_time + 1
+        is_overloaded = is_late and self._checks_on_time < LATE_WINDOW_CHECKS
+        self._checks_on_time = 0 if is_late else self._checks_on_time + 1
         tenants = {caller for (caller, _), account in self._accounts.items() if account.is_tenant}
         equal = max(SHARE_MIN, HALF / max(1, len(tenants)))
-        waiting = queued + sum(len(line) for account in self._accounts.values() for line in account.waiting.values())
+        waiting = queued + sum(len(queue) for account in self._accounts.values() for queue in account.waiting.values())
         if not is_overloaded:
             share = self.share + SHARE_REGAINED
         elif waiting >= FLOOD_WAITING:
@@ -176,25 +176,25 @@ class Throttle:
         else:
             share = min(self.share, HALF) * 0.5 ** ((seconds - LOOK_SECONDS) // VERY_LATE_SECONDS)
         busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal)}
-        is_of_use = bool(tenants - busy) and len(tenants | busy) > 1
-        self.share = max(share, equal) if is_of_use and share < 1 else math.inf
+        throttling_helps = bool(tenants - busy) and len(tenants | busy) > 1
+        self.share = max(share, equal) if throttling_helps and share < 1 else math.inf
         self._publish()
 
     def _publish(self) -> None:
         self.load.is_heavy = self.share < HALF
         accounts = [one for (_, use), one in self._accounts.items() if use is Use.REQUESTS and self.load.is_heavy]
         self.load.throttled = frozenset(account.caller for account in accounts if not account.is_within(self.share))
-        self.load.flooding = frozenset(account.caller for account in accounts if account.flooding_looks)
+        self.load.flooding = frozenset(account.caller for account in accounts if account.flooding_checks)
 
-    def _book(self, *, decay: float) -> None:
+    def _update_usage(self, *, decay: float) -> None:
         for name, account in list(self._accounts.items()):
             account.seconds *= decay
             account.admitted *= decay
             account.done *= decay
-            account.idle_looks += 1
-            account.flooding_looks = max(0, account.flooding_looks - 1)
+            account.idle_checks += 1
+            account.flooding_checks = max(0, account.flooding_checks - 1)
             account.is_reported &= self.share < math.inf
-            if account.idle_looks > REMEMBERED_LOOKS and account.timer is None:
+            if account.idle_checks > REMEMBERED_LOOKS and account.timer is None:
                 del self._accounts[name]
         while self.load.processor_times:
             caller, use, seconds = self.load.processor_times.popleft()

@@ -7,7 +7,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.domain.tasks import event_feed
 from tasks_app.models import Task
 
-IDS_PER_LOOK = 500
+IDS_PER_QUERY = 500
 
 
 def changed(waits: Sequence[Wait]) -> set[Key]:
@@ -19,8 +19,8 @@ def changed(waits: Sequence[Wait]) -> set[Key]:
         key for key, position in seen.items() if key[0] == "events" and event_feed.has_news(key[1], after=position)
     }
     task_ids = sorted(subject for kind, subject in seen if kind == "task")
-    for start in range(0, len(task_ids), IDS_PER_LOOK):
-        tasks = with_ids(Task, task_ids[start : start + IDS_PER_LOOK])
+    for start in range(0, len(task_ids), IDS_PER_QUERY):
+        tasks = with_ids(Task, task_ids[start : start + IDS_PER_QUERY])
         for task_id, revision in tasks.values_list("task_id", "revision"):
             if revision > seen["task", task_id]:
                 found.add(("task", task_id))

@@ -89,7 +89,7 @@ class LongPolls:
         except TimeoutError:
             return True
         finally:
-            self._held -= Counter([caller])  # forgets a caller that has none left
+            self._held -= Counter([caller])  # removes a caller whose count reaches zero
             del self._waiters[wait.key][woken]
             if not self._waiters[wait.key]:
                 del self._waiters[wait.key]
@@ -120,5 +120,5 @@ class LongPolls:
                 error = failure
             if self._is_failing != (error is not None):
                 self._is_failing = error is not None
-                telemetry.long_polls_looked(error)
+                telemetry.change_detection_status(error)
             await asyncio.sleep(POLL_SECONDS * (5 if self._is_failing else 1))

@@ -21,7 +21,7 @@ from typing import IO, TYPE_CHECKING, Any
 from django.core.handlers.wsgi import WSGIHandler
 
 from orbit_project.serving import server_limits
-from orbit_project.serving.http.messages import Answer, Head
+from orbit_project.serving.http.messages import Head, Response
 from tasks_app.api import long_polling
 from tasks_app.api.context import CLIENT_GONE, REPEATED_HEADERS
 
@@ -38,32 +38,32 @@ class ResponseTooLong(Exception):
         super().__init__(f"more than {server_limits.RESPONSE_BYTES_MAX} bytes")
 
 
-def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None = None) -> Answer:
+def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None = None) -> Response:
     """Returns the application's complete response. `wait` is set when a long poll is rerun (`long_polls.py`)."""
-    with _called(application, exchange, wait) as (answer, chunks):
-        answer.body, answer.file, answer.size = _collect(chunks, exchange)
-    return answer
+    with _call_application(application, exchange, wait) as (response, chunks):
+        response.body, response.file, response.size = _collect(chunks, exchange)
+    return response
 
 
-def run_or_stream_wsgi(application: WSGIHandler, exchange: OrbitRequest, in_loop: InLoop) -> Answer | None:
+def run_or_stream_wsgi(application: WSGIHandler, exchange: OrbitRequest, in_loop: InLoop) -> Response | None:
     """Like `run_wsgi`, but starts to send a response of unknown length, such as an export, while it is produced.
 
     Returns None in that case, and the caller must end the stream. A proxy would not wait minutes for the first byte.
     """
-    with _called(application, exchange, None) as (answer, chunks):
-        has_length = any(name.lower() == "content-length" for name, _ in answer.headers)
+    with _call_application(application, exchange, None) as (response, chunks):
+        has_length = any(name.lower() == "content-length" for name, _ in response.headers)
         allows_chunks = exchange.head.http_version == "1.1" and exchange.head.method != "HEAD"
-        if chunks.streaming and answer.status == HTTPStatus.OK and allows_chunks and not has_length:
-            _stream(answer, chunks, exchange, in_loop)
+        if chunks.streaming and response.status == HTTPStatus.OK and allows_chunks and not has_length:
+            _stream(response, chunks, exchange, in_loop)
             return None
-        answer.body, answer.file, answer.size = _collect(chunks, exchange)
-    return answer
+        response.body, response.file, response.size = _collect(chunks, exchange)
+    return response
 
 
 @contextmanager
-def _called(
+def _call_application(
     application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None
-) -> Iterator[tuple[Answer, Any]]:
+) -> Iterator[tuple[Response, Any]]:
     """Calls the application. Yields its response without a body, and the chunks of the body."""
     environ = _environ(exchange.head, exchange.body)
     environ[CLIENT_GONE] = lambda: exchange.gone
@@ -76,15 +76,15 @@ def _called(
     with closing(application(environ, start_response)) as chunks:
         status, headers = started
         code, _, reason = status.partition(" ")
-        yield Answer(int(code), reason, list(headers)), chunks
+        yield Response(int(code), reason, list(headers)), chunks
 
 
-def _stream(answer: Answer, chunks: Iterable[bytes], exchange: OrbitRequest, in_loop: InLoop) -> None:
+def _stream(response: Response, chunks: Iterable[bytes], exchange: OrbitRequest, in_loop: InLoop) -> None:
     """Appends the body to a file that the event loop sends as it grows, so that a slow reader never holds a thread."""
     with tempfile.NamedTemporaryFile() as file:
-        answer.file = Path(file.name).open("rb", buffering=0)  # noqa: SIM115  # closed by whoever sends it
-        answer.is_streamed = True
-        in_loop(partial(exchange.respond, answer))
+        response.file = Path(file.name).open("rb", buffering=0)  # noqa: SIM115  # closed by whoever sends it
+        response.is_streamed = True
+        in_loop(partial(exchange.respond, response))
         size, flush_at = 0, time.monotonic()
         for chunk in chunks:
             size += file.write(chunk)

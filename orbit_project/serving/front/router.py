@@ -20,7 +20,7 @@ from orbit_project.serving.admission.throttle import Kind, Throttle
 from orbit_project.serving.front.long_polls import LongPolls, parse_wait
 from orbit_project.serving.front.pooled_wsgi import run_or_stream_wsgi, run_wsgi
 from orbit_project.serving.http import refusals
-from orbit_project.serving.http.messages import Answer
+from orbit_project.serving.http.messages import Response
 from tasks_app import limits
 from tasks_app.api import long_polling
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
@@ -33,7 +33,7 @@ READY_PATH = b"/readyz"
 METRICS_PATH = b"/metrics"
 API_PREFIX = b"/v1/"
 RERUN_SECONDS_MIN = 0.1  # keeps a busy feed from rerunning the same long poll continuously
-RERUN_AGAIN_SECONDS = 0.05  # after the pool was full
+RERUN_RETRY_SECONDS = 0.05  # after the pool was full
 
 
 @dataclass(kw_only=True, eq=False)
@@ -51,13 +51,13 @@ class HttpFront:
     def __post_init__(self) -> None:
         self._django = get_wsgi_application()
         self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._delayed: dict[str, dict[OrbitRequest, Answer]] = {}
+        self._delayed: dict[str, dict[OrbitRequest, Response]] = {}
 
     def __call__(self, exchange: OrbitRequest) -> None:
         self._guarded(exchange, exchange.head.caller.address, partial(self._route, exchange))
 
     def _guarded(self, exchange: OrbitRequest, key: str, work: Callable[[], None]) -> None:
-        """Do `work`; if it raises, the client still gets an answer and the event loop continues."""
+        """Do `work`; if it raises, the client still gets a response and the event loop continues."""
         try:
             work()
         except PoolSaturated:
@@ -71,9 +71,9 @@ class HttpFront:
             self.callers.identify(head, partial(self._upgrade, exchange))
         elif path in LIVE_PATHS and head.method in ("GET", "HEAD"):
             # Liveness bypasses the pool: a node whose database hangs is slow, not dead.
-            exchange.respond(_json_answer(200, status="ok"))
+            exchange.respond(_json_response(200, status="ok"))
         elif exchange.server.is_draining and path == READY_PATH:
-            exchange.respond(_json_answer(503, status="unavailable", reasons=["draining"]))
+            exchange.respond(_json_response(503, status="unavailable", reasons=["draining"]))
         elif exchange.server.is_draining and path != METRICS_PATH:
             exchange.refuse(refusals.draining())
         elif path in self.websocket_paths:
@@ -106,16 +106,16 @@ class HttpFront:
         """Runs `work` when the throttle allows it, unless the client has disconnected by then."""
         if exchange.gone:
             return
-        exchange.belongs_to(key)
+        exchange.set_caller(key)
         is_tenant = key != exchange.head.caller.address
         admitted = partial(self._guarded, exchange, key, work)
         try:
-            take_back = self.throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))
+            cancel = self.throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))
         except PoolSaturated:
             self._refuse_as_busy(exchange, key)
         else:
-            if take_back is not None:
-                exchange.on_gone(take_back)
+            if cancel is not None:
+                exchange.on_gone(cancel)
 
     def _start(self, exchange: OrbitRequest, key: str, pool: BoundedPool) -> None:
         """Runs Django in a thread. A disconnect cancels a waiting request, but not a running one."""
@@ -132,28 +132,28 @@ class HttpFront:
 
         def done(_: object) -> None:
             if not future.cancelled():
-                in_loop(partial(self._answered, exchange, key, future))
+                in_loop(partial(self._on_wsgi_done, exchange, key, future))
 
         future.add_done_callback(done)
 
-    def _answered(self, exchange: OrbitRequest, key: str, future: Future[Answer | None]) -> None:
+    def _on_wsgi_done(self, exchange: OrbitRequest, key: str, future: Future[Response | None]) -> None:
         if (error := future.exception()) is not None:
             exchange.fail(error)
             return
-        answer = future.result()
-        if answer is None:
+        response = future.result()
+        if response is None:
             exchange.end_stream()
             return
-        header = answer.pop_header(long_polling.HEADER)
+        header = response.pop_header(long_polling.HEADER)
         if header is None or exchange.gone:
-            self._respond(exchange, key, answer)
+            self._respond(exchange, key, response)
         else:
-            exchange.on_gone(asyncio.create_task(self._long_poll(exchange, key, answer, header)).cancel)
+            exchange.on_gone(asyncio.create_task(self._long_poll(exchange, key, response, header)).cancel)
 
     # -- Long polls
 
-    async def _long_poll(self, exchange: OrbitRequest, key: str, answer: Answer, header: str | None) -> None:
-        """Holds `answer` and reruns the request after each change, for as long as its view asks to wait."""
+    async def _long_poll(self, exchange: OrbitRequest, key: str, response: Response, header: str | None) -> None:
+        """Holds `response` and reruns the request after each change, for as long as its view asks to wait."""
         seconds_min = 0.0
         try:
             while header is not None:
@@ -163,14 +163,14 @@ class HttpFront:
                 )
                 if is_final is None:
                     break
-                answer = await self._rerun(exchange, key, {**wait.document, "final": is_final})
-                header, seconds_min = answer.pop_header(long_polling.HEADER), RERUN_SECONDS_MIN
+                response = await self._rerun(exchange, key, {**wait.document, "final": is_final})
+                header, seconds_min = response.pop_header(long_polling.HEADER), RERUN_SECONDS_MIN
         except Exception as error:
             exchange.fail(error)
         else:
-            self._respond(exchange, key, answer)
+            self._respond(exchange, key, response)
 
-    async def _rerun(self, exchange: OrbitRequest, key: str, wait: dict[str, Any]) -> Answer:
+    async def _rerun(self, exchange: OrbitRequest, key: str, wait: dict[str, Any]) -> Response:
         admitted = asyncio.Event()
         self._admit(exchange, key, Kind.LONG_POLL, admitted.set)
         await admitted.wait()
@@ -181,15 +181,15 @@ class HttpFront:
                 try:
                     return await self.api_pool.run(partial(run_wsgi, self._django, exchange, wait), key=key)
                 except PoolSaturated:
-                    await asyncio.sleep(RERUN_AGAIN_SECONDS)
+                    await asyncio.sleep(RERUN_RETRY_SECONDS)
 
     # -- Floods
 
-    def _respond(self, exchange: OrbitRequest, key: str, answer: Answer) -> None:
-        if answer.status == HTTPStatus.TOO_MANY_REQUESTS and key == exchange.head.caller.address:
-            self._respond_later(exchange, key, answer)
+    def _respond(self, exchange: OrbitRequest, key: str, response: Response) -> None:
+        if response.status == HTTPStatus.TOO_MANY_REQUESTS and key == exchange.head.caller.address:
+            self._respond_later(exchange, key, response)
         else:
-            exchange.respond(answer)
+            exchange.respond(response)
 
     def _refuse_as_busy(self, exchange: OrbitRequest, key: str) -> None:
         exchange.drop_body()
@@ -197,33 +197,33 @@ class HttpFront:
         telemetry.count_refusal(busy)  # now, because the client may leave before the delayed response
         self._respond_later(exchange, key, busy)
 
-    def _respond_later(self, exchange: OrbitRequest, key: str, answer: Answer) -> None:
+    def _respond_later(self, exchange: OrbitRequest, key: str, response: Response) -> None:
         """Delays a rejection. The delay grows with the number of the caller's delayed rejections.
 
         A flooding caller retries as soon as it is rejected, so immediate rejections would monopolise the event loop.
         """
         if exchange.server.is_draining:
-            exchange.respond(answer)
+            exchange.respond(response)
             return
         delayed = self._delayed.setdefault(key, {})
-        delayed[exchange] = answer
+        delayed[exchange] = response
         seconds = max(limits.REFUSAL_SECONDS, len(delayed) / server_limits.REFUSALS_PER_SECOND)
         seconds = min(seconds, server_limits.REFUSAL_SECONDS_MAX)
         asyncio.get_running_loop().call_later(seconds, self._respond_delayed, exchange, key)
 
     def _respond_delayed(self, exchange: OrbitRequest, key: str) -> None:
-        answer = self._delayed[key].pop(exchange)
+        response = self._delayed[key].pop(exchange)
         if not self._delayed[key]:
             del self._delayed[key]
-        exchange.respond(answer)
+        exchange.respond(response)
 
     def drain(self) -> None:
         """Sends the delayed rejections now, so that they do not delay the shutdown."""
         for delayed in self._delayed.values():
-            for exchange, answer in delayed.items():
-                exchange.respond(answer)
+            for exchange, response in delayed.items():
+                exchange.respond(response)
 
 
-def _json_answer(code: int, **document: Any) -> Answer:
+def _json_response(code: int, **document: Any) -> Response:
     headers = [("Content-Type", "application/json"), ("Cache-Control", "no-store")]
-    return Answer(code, HTTPStatus(code).phrase, headers, json.dumps(document).encode())
+    return Response(code, HTTPStatus(code).phrase, headers, json.dumps(document).encode())

@@ -1,4 +1,4 @@
-"""Parses and checks the head of an HTTP/1.1 request (RFC 9112), and holds its answer."""
+"""Parses and checks the head of an HTTP/1.1 request (RFC 9112), and holds its response."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -38,7 +38,7 @@ class Head:
 
 
 @dataclass
-class Answer:
+class Response:
     """A response. Its body is in memory, or spooled to a rewound file of `size` bytes."""
 
     status: int

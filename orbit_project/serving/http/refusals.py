@@ -6,13 +6,13 @@ import secrets
 from collections.abc import Iterable
 from http import HTTPStatus
 
-from orbit_project.serving.http.messages import Answer
+from orbit_project.serving.http.messages import Response
 from tasks_app import errors
 from tasks_app.errors import InvalidArgument, OrbitError
 
 
-class Refusal(Answer):
-    """An answer whose body is `error` in the envelope."""
+class Refusal(Response):
+    """A response whose body is `error` in the envelope."""
 
     def __init__(
         self, status: int, error: OrbitError, *, headers: Iterable[tuple[str, str]] = (), close: bool = True

@@ -56,7 +56,7 @@ class Sender:
     channel: socket.socket
     held: int = 0  # connections, as last reported
     is_ready: bool = False
-    looks_in_silence: int = 0
+    checks_since_report: int = 0
     untaken: deque[socket.socket] = field(default_factory=deque)
 
     @property
@@ -83,7 +83,7 @@ class Sender:
         for held, taken in _REPORT.iter_unpack(read):
             self.held = held
             self.is_ready = True
-            self.looks_in_silence = 0
+            self.checks_since_report = 0
             for _ in range(taken):
                 self.untaken.popleft().close()
         return bool(read)

@@ -17,13 +17,13 @@ STORE_SECONDS = 2.0
 def storing(load: Load = UNLOADED) -> Loop:
     """The loop that stores this process's resource usage where `/metrics` can read it."""
     read = ProcessCollector(registry=None).collect
-    metrics = {figure.name: _shared(figure) for figure in read()}
+    metrics = {family.name: _shared(family) for family in read()}
     cpu_seconds = 0.0
 
     def store() -> None:
         nonlocal cpu_seconds
-        for figure in read():
-            metric, value = metrics[figure.name], figure.samples[0].value
+        for family in read():
+            metric, value = metrics[family.name], family.samples[0].value
             if isinstance(metric, Counter):  # continue from the count of the process that this one replaces
                 metric.inc(value - cpu_seconds)
                 cpu_seconds = value
@@ -34,9 +34,9 @@ def storing(load: Load = UNLOADED) -> Loop:
     return Loop("process figures", STORE_SECONDS, store, load=load)
 
 
-def _shared(figure: Metric) -> Counter | Gauge:
+def _shared(family: Metric) -> Counter | Gauge:
     """Creates a metric outside the registry, which already has one of this name for this process only."""
-    if figure.type == "counter":
-        return Counter(figure.name, figure.documentation, registry=None)
-    mode: Final = "livemin" if figure.name == "process_start_time_seconds" else "livesum"
-    return Gauge(figure.name, figure.documentation, registry=None, multiprocess_mode=mode)
+    if family.type == "counter":
+        return Counter(family.name, family.documentation, registry=None)
+    mode: Final = "livemin" if family.name == "process_start_time_seconds" else "livesum"
+    return Gauge(family.name, family.documentation, registry=None, multiprocess_mode=mode)

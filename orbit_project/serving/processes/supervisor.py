@@ -27,7 +27,7 @@ ACCEPTS_AT_ONCE = 64
 LOOK_SECONDS = 5.0
 # counted in checks, not seconds, so that suspending the machine does not get processes killed
 LOOKS_IN_SILENCE_MAX = 12
-CALM_SECONDS = 60.0
+STABLE_RUN_SECONDS = 60.0
 RESTART_SECONDS_MAX = 30.0
 
 
@@ -52,13 +52,13 @@ class Supervisor:
         self._listener.setblocking(False)
         with self._listener, tempfile.TemporaryDirectory(prefix="orbit-metrics-") as metrics:
             watching = asyncio.create_task(self._watch())
-            await asyncio.gather(*(self._keep(number, metrics) for number in range(1, processes + 1)))
+            await asyncio.gather(*(self._supervise(number, metrics) for number in range(1, processes + 1)))
             watching.cancel()
         return not self._has_failed
 
     # -- Processes
 
-    async def _keep(self, number: int, metrics: str) -> None:
+    async def _supervise(self, number: int, metrics: str) -> None:
         """Keeps process `number` running until the node stops."""
         clock = asyncio.get_running_loop().time
         delay = 0.0
@@ -92,7 +92,7 @@ class Supervisor:
         asyncio.get_running_loop().remove_reader(sender.channel)
         del self._children[sender]
         for connection in sender.close():
-            self._hand_out(connection)
+            self._dispatch(connection)
         mark_process_dead(number, metrics)
         return status, sender.is_ready
 
@@ -129,8 +129,8 @@ class Supervisor:
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             for sender, process in self._children.items():
-                sender.looks_in_silence += sender.is_ready
-                if sender.looks_in_silence > LOOKS_IN_SILENCE_MAX:
+                sender.checks_since_report += sender.is_ready
+                if sender.checks_since_report > LOOKS_IN_SILENCE_MAX:
                     telemetry.process_hangs(pid=process.pid)
                     _signal(process, signal.SIGKILL)
 
@@ -153,7 +153,7 @@ class Supervisor:
         asyncio.get_running_loop().add_reader(self._listener, self._accept)
         waiting, self._waiting = self._waiting, []
         for connection in waiting:
-            self._hand_out(connection)
+            self._dispatch(connection)
 
     def _accept(self) -> None:
         """Accepts connections. While no process can take them, they stay in the listen backlog until one reports."""
@@ -161,7 +161,7 @@ class Supervisor:
             try:
                 if self._waiting or not any(sender.is_ready for sender in self._children):
                     break
-                self._hand_out(self._listener.accept()[0])
+                self._dispatch(self._listener.accept()[0])
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
@@ -172,7 +172,7 @@ class Supervisor:
         self._is_accepting = False
         asyncio.get_running_loop().remove_reader(self._listener)
 
-    def _hand_out(self, connection: socket.socket) -> None:
+    def _dispatch(self, connection: socket.socket) -> None:
         ready = [sender for sender in self._children if sender.is_ready]
         if not any(sender.hand_over(connection) for sender in sorted(ready, key=lambda sender: sender.load)):
             self._waiting.append(connection)
@@ -180,7 +180,7 @@ class Supervisor:
 
 def restart_delay(previous: float, *, ran_seconds: float) -> float:
     """Returns the seconds to wait before a restart: 0 after a stable run, otherwise doubling each time."""
-    return 0.0 if ran_seconds >= CALM_SECONDS else min(max(1.0, 2 * previous), RESTART_SECONDS_MAX)
+    return 0.0 if ran_seconds >= STABLE_RUN_SECONDS else min(max(1.0, 2 * previous), RESTART_SECONDS_MAX)
 
 
 def _signal(process: Process, number: signal.Signals) -> None:

@@ -157,10 +157,10 @@ class OrbitServer(Server):
             await asyncio.sleep(0)
             reactor.stop()
 
-    def refuse_the_unfinished(self) -> None:
+    def close_connections(self) -> None:
         """Refuse requests that are still being sent, and close idle connections and WebSockets."""
         for channel in list(self.channels):
-            channel.leave(refusals.draining())
+            channel.refuse_or_close(refusals.draining())
         for websocket in list(self.websockets):
             websocket.serverClose(CLOSE_RESTART, "the node is shutting down")
 
@@ -168,8 +168,8 @@ class OrbitServer(Server):
         while True:
             await asyncio.sleep(server_limits.TICK_SECONDS)
             now = time.monotonic()
-            for look in self.each_tick:
-                look()
+            for callback in self.each_tick:
+                callback()
             for connection in self._connections():
                 connection.check(now)
 
@@ -197,7 +197,7 @@ class OrbitServer(Server):
         handshake = b"\r\n".join(lines) + b"\r\n\r\n"
         request.release_upload()
         self.exchanges.discard(request)
-        transport = channel.leave_for_websocket()
+        transport = channel.detach_transport()
         self.websockets.add(protocol)
         transport.protocol = protocol
         protocol.makeConnection(transport)
@@ -233,7 +233,7 @@ class OrbitServer(Server):
         del self._applications[protocol]
         if not task.cancelled() and (error := task.exception()) is not None:
             telemetry.websocket_failed(error)
-            if not protocol.is_over:
+            if not protocol.is_disconnected:
                 protocol.handle_exception(error)
 
 

@@ -16,10 +16,10 @@ asyncioreactor.install(LOOP)
 
 
 class PromptConnection(tcp.Server):
-    """Sends what one turn of the loop wrote at the end of that turn, or with `flush()`.
+    """Sends the data written during a loop iteration at the end of that iteration, or with `flush()`.
 
-    Twisted watches the socket for each write, sends in the next turn and stops watching: three system calls, each of
-    which gives the interpreter to another thread. Here the socket is watched only if something remains unsent.
+    Twisted watches the socket for each write, sends in the next iteration and stops watching: three system calls, each
+    of which releases the GIL to another thread. Here the socket is watched only if something remains unsent.
     """
 
     _flush_is_due = False
@@ -27,10 +27,10 @@ class PromptConnection(tcp.Server):
 
     def __init__(self, sock: Any, protocol: Any, client: Any, *more: Any) -> None:
         super().__init__(sock, protocol, client, *more)
-        self.belongs_to(client[0])
+        self.set_caller(client[0])
 
-    def belongs_to(self, caller: str) -> None:
-        """Schedules this socket in `caller`'s turns. Until then it shares the turns of its address."""
+    def set_caller(self, caller: str) -> None:
+        """Assigns this socket to `caller` for round-robin scheduling. The initial caller is the peer's address."""
         if self.connected:
             SOCKETS.callers[self.fileno()] = caller
 

@@ -14,38 +14,38 @@ Ready = tuple[selectors.SelectorKey, int]
 
 
 class FairSelector(selectors.DefaultSelector):
-    """Reports a few of the sockets that are ready; the system reports the others again in the next turn of the loop."""
+    """Reports a few of the sockets that are ready; the system reports the others again in the next loop iteration."""
 
     def __init__(self) -> None:
         super().__init__()
         self.load = UNLOADED  # the node sets its own: the event loop exists before the node does
-        self.callers: dict[int, str] = {}  # by descriptor; any other socket, such as the listener, has its own turns
-        self._turn = 0
-        self._served_in: dict[int, int] = {}  # descriptor -> the last full turn that it had
-        self._waiting: list[str | int] = []  # callers that had sockets ready in that turn, the next one first
+        self.callers: dict[int, str] = {}  # by descriptor; any other socket, such as the listener, is its own caller
+        self._iteration = 0
+        self._served_in: dict[int, int] = {}  # descriptor -> the last contended iteration that selected it
+        self._waiting: list[str | int] = []  # callers that had sockets ready in that iteration, the next one first
 
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)
-        # Short turns let responses out sooner, but with hundreds of sockets, selecting would take longer than reading.
+        # Small batches send responses sooner, but with hundreds of sockets, selecting would take longer than reading.
         count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64 if self.load.is_heavy else SOCKETS_PER_TURN
         if len(ready) > count:
             # A socket that is always ready must not starve its caller's other sockets.
             ready.sort(key=lambda one: self._served_in.get(one[0].fd, 0))
-            ready = self._in_turns(ready, count)
-            self._turn += 1
-            self._served_in.update((key.fd, self._turn) for key, _events in ready)
+            ready = self._round_robin(ready, count)
+            self._iteration += 1
+            self._served_in.update((key.fd, self._iteration) for key, _events in ready)
         return ready
 
-    def _in_turns(self, ready: list[Ready], count: int) -> list[Ready]:
-        """`count` of the sockets, one of each caller in turn. The round resumes where the last turn left it."""
-        lines: dict[str | int, deque[Ready]] = {caller: deque() for caller in self._waiting}
+    def _round_robin(self, ready: list[Ready], count: int) -> list[Ready]:
+        """Picks `count` sockets, round-robin by caller, resuming where the previous call stopped."""
+        queues: dict[str | int, deque[Ready]] = {caller: deque() for caller in self._waiting}
         for one in ready:
-            lines.setdefault(self.callers.get(one[0].fd, one[0].fd), deque()).append(one)
-        turns = deque(caller for caller, line in lines.items() if line)
+            queues.setdefault(self.callers.get(one[0].fd, one[0].fd), deque()).append(one)
+        turns = deque(caller for caller, queue in queues.items() if queue)
         chosen: list[Ready] = []
         while len(chosen) < count:
-            if line := lines[turns[0]]:
-                chosen.append(line.popleft())
+            if queue := queues[turns[0]]:
+                chosen.append(queue.popleft())
             turns.rotate(-1)
         self._waiting = list(turns)
         return chosen

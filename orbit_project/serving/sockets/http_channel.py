@@ -19,7 +19,7 @@ from twisted.web import http
 
 from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.http import refusals
-from orbit_project.serving.http.messages import Answer, Head, origin_form, read_head
+from orbit_project.serving.http.messages import Head, Response, origin_form, read_head
 from orbit_project.serving.http.refusals import Refusal
 from tasks_app import limits
 from tasks_app.errors import Internal, InvalidArgument
@@ -32,7 +32,7 @@ NO_BODY_STATUSES = frozenset({204, 304})
 
 
 class OrbitRequest(http.Request):
-    """One request and its answer. It belongs to the event loop's thread; any thread may read `gone`."""
+    """One request and its response. It belongs to the event loop's thread; any thread may read `gone`."""
 
     head: Head
     body: bytes
@@ -101,13 +101,13 @@ class OrbitRequest(http.Request):
 
     # -- The exchange
 
-    def belongs_to(self, caller: str) -> None:
-        """From now on the connection takes `caller`'s turns at the event loop."""
+    def set_caller(self, caller: str) -> None:
+        """Assigns the connection to `caller` for the event loop's round-robin scheduling."""
         if self.channel.transport is not None:
-            self.channel.transport.belongs_to(caller)
+            self.channel.transport.set_caller(caller)
 
     def on_gone(self, callback: Callable[[], object]) -> None:
-        """Call back once if the client leaves before the answer is complete."""
+        """Call back once if the client disconnects before the response is complete."""
         self._gone_callbacks.append(callback)
 
     def fail(self, error: BaseException) -> None:
@@ -124,39 +124,39 @@ class OrbitRequest(http.Request):
         telemetry.count_refusal(refusal)
         self.respond(refusal)
 
-    def respond(self, answer: Answer) -> None:
-        """Send the answer, unless the client has left or was answered already."""
+    def respond(self, response: Response) -> None:
+        """Send the response, unless the client has disconnected or was answered already."""
         if self.gone or self.finished:
-            if answer.file is not None:
-                answer.file.close()
+            if response.file is not None:
+                response.file.close()
             return
-        if answer.close or self.server.is_draining:
+        if response.close or self.server.is_draining:
             self.channel.persistent = 0
         # Write the head directly, because Twisted would inspect each of its sixty parts several times.
-        self.code, self.startedWriting = answer.status, 1
-        self.channel.write(self._head_of(answer))
-        self._response_headers = dict(answer.headers)
-        self._file = answer.file
-        self.chunked = self._is_file_growing = answer.is_streamed
-        if self.method == b"HEAD" or answer.status in NO_BODY_STATUSES:
+        self.code, self.startedWriting = response.status, 1
+        self.channel.write(self._head_of(response))
+        self._response_headers = dict(response.headers)
+        self._file = response.file
+        self.chunked = self._is_file_growing = response.is_streamed
+        if self.method == b"HEAD" or response.status in NO_BODY_STATUSES:
             self._close_file()
         else:
-            self.write(answer.body)
+            self.write(response.body)
         if self._file is None:
             self.finish()
         else:
             self.send_more()
 
-    def _head_of(self, answer: Answer) -> bytes:
+    def _head_of(self, response: Response) -> bytes:
         own = {"Date": _http_date(int(time.time()))}  # these replace what the application may have set
-        if answer.is_streamed:
+        if response.is_streamed:
             own["Transfer-Encoding"] = "chunked"
-        elif answer.status not in NO_BODY_STATUSES:
-            own["Content-Length"] = str(len(answer.body) if answer.file is None else answer.size)
+        elif response.status not in NO_BODY_STATUSES:
+            own["Content-Length"] = str(len(response.body) if response.file is None else response.size)
         if not self.channel.persistent:
             own["Connection"] = "close"
-        headers = [pair for pair in answer.headers if pair[0].title() not in own]
-        return answer.encode_head([*headers, *own.items()])
+        headers = [pair for pair in response.headers if pair[0].title() not in own]
+        return response.encode_head([*headers, *own.items()])
 
     def send_more(self) -> None:
         """Write a spooled body until the client stops reading; the channel calls again when it resumes."""
@@ -227,7 +227,7 @@ class OrbitChannel(http.HTTPChannel):
         self._paused_at = 0.0
         self._lingered_bytes = 0
 
-    # -- Life of the connection
+    # -- Connection lifecycle
 
     def connectionMade(self) -> None:
         super().connectionMade()
@@ -240,7 +240,7 @@ class OrbitChannel(http.HTTPChannel):
                 request.release_upload()
         super().connectionLost(reason)
 
-    def leave_for_websocket(self) -> Any:
+    def detach_transport(self) -> Any:
         """Detaches and returns the transport. This channel's limits no longer apply to it."""
         self.factory.server.channels.discard(self)
         transport, self.transport = self.transport, None
@@ -311,7 +311,7 @@ class OrbitChannel(http.HTTPChannel):
         self.transport.resumeProducing()
         self.transport.loseWriteConnection()
 
-    def leave(self, refusal: Refusal) -> None:
+    def refuse_or_close(self, refusal: Refusal) -> None:
         """Refuse a request that is still being sent, or close the connection if there is none."""
         if self.is_refused or self.is_processing:
             return
@@ -329,7 +329,7 @@ class OrbitChannel(http.HTTPChannel):
         if not self.is_refused:
             super()._send100Continue()
 
-    # -- Time
+    # -- Timeouts
 
     def check(self, now: float) -> None:
         """Enforce the deadlines; called by the server's tick with the monotonic clock."""
@@ -339,9 +339,9 @@ class OrbitChannel(http.HTTPChannel):
             if self.is_refused:
                 self.transport.abortConnection()
             else:
-                self.leave(refusals.too_slow(self._seconds_allowed))
+                self.refuse_or_close(refusals.too_slow(self._seconds_allowed))
 
-    # -- Writing: the transport tells when the client stops reading
+    # -- Writing: the transport calls back when the client stops reading
 
     def pauseProducing(self) -> None:
         if not self.is_write_paused:

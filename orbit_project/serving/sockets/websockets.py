@@ -2,10 +2,10 @@
 
 - A handshake is refused with a real status and the JSON envelope: a `websocket.close` before the accept carries a close
   code, which `refusals.of_handshake` maps to a status.
-- Frames beyond the limit of their path (1 MiB where nothing else is said) are answered 1009 without being read; there
+- Frames beyond the limit of their path (1 MiB by default) are answered 1009 without being read; there
   is no compression.
 - Pings, silence and slow readers are timed by the monotonic clock.
-- `send` waits while the client does not read, and a connection with 4 MiB or 5 s of unsent data is cut.
+- `send` waits while the client does not read, and a connection with 4 MiB or 5 s of unsent data is aborted.
 - Reading stops while the application has not taken the frames that arrived: 64 of them, or 2 MiB.
 """
 
@@ -52,7 +52,7 @@ class Inbox(asyncio.Queue[dict[str, Any]]):
         message: dict[str, Any] = super()._get()
         self._held_bytes -= _length_of(message)
         if not self.is_full:
-            self._protocol.read_on()
+            self._protocol.resume_reading()
         return message
 
 
@@ -68,13 +68,13 @@ class OrbitWebSocket(WebSocketProtocol):
 
     def __init__(self) -> None:
         super().__init__()
-        self.last_sign_at = self.last_ping_at = time.monotonic()
+        self.last_activity_at = self.last_ping_at = time.monotonic()
         self.is_reading_paused = False
         self._unsent_since: float | None = None
         self._unsent_bytes = 0
         self._writable = asyncio.Event()
         self._writable.set()
-        self.is_over = False
+        self.is_disconnected = False
 
     # -- Handshake
 
@@ -97,15 +97,15 @@ class OrbitWebSocket(WebSocketProtocol):
         self.sendData(refusal.encode())
         self.dropConnection(abort=False)
 
-    # -- Life
+    # -- Connection lifecycle
 
     def onOpen(self) -> None:
         super().onOpen()
-        self.last_sign_at = self.last_ping_at = time.monotonic()
+        self.last_activity_at = self.last_ping_at = time.monotonic()
         self.transport.registerProducer(self, True)
 
     def connectionLost(self, reason: Any = None) -> None:
-        self.is_over = True
+        self.is_disconnected = True
         self._writable.set()
         super().connectionLost(reason)
         self.server.websockets.discard(self)
@@ -116,12 +116,12 @@ class OrbitWebSocket(WebSocketProtocol):
             self.application_queue.put_nowait({"type": "websocket.disconnect", "code": code or CLOSE_NO_CODE})
 
     def check(self, now: float) -> None:
-        """Ping, and cut a peer that is silent or does not read. Replaces Daphne's checks by the wall clock."""
+        """Ping, and disconnect a peer that is silent or does not read. Replaces Daphne's wall-clock checks."""
         if self.state != self.STATE_OPEN:
             return
         if self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX:
-            self._cut("the peer has not read its data for too long")
-        elif not self.is_reading_paused and now - self.last_sign_at > self.server.silence_seconds:
+            self._abort("the peer has not read its data for too long")
+        elif not self.is_reading_paused and now - self.last_activity_at > self.server.silence_seconds:
             self.serverClose(CLOSE_SILENT, "the peer is not responding")
         elif now - self.last_ping_at >= limits.PING_SECONDS:
             self.last_ping_at = now
@@ -131,7 +131,7 @@ class OrbitWebSocket(WebSocketProtocol):
 
     def onFrameEnd(self) -> Any:
         # Whole frames count, pongs included; a frame that trickles in does not.
-        self.last_sign_at = time.monotonic()
+        self.last_activity_at = time.monotonic()
         return super().onFrameEnd()
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:
@@ -150,11 +150,11 @@ class OrbitWebSocket(WebSocketProtocol):
             self.is_reading_paused = True
             self.transport.pauseProducing()
 
-    def read_on(self) -> None:
+    def resume_reading(self) -> None:
         """Resumes reading after the application has consumed frames."""
-        if self.is_reading_paused and not self.is_over:
+        if self.is_reading_paused and not self.is_disconnected:
             self.is_reading_paused = False
-            self.last_sign_at = time.monotonic()
+            self.last_activity_at = time.monotonic()
             self.transport.resumeProducing()
 
     # -- Writing: this object is the transport's producer, which is how it learns that the client does not read
@@ -177,28 +177,28 @@ class OrbitWebSocket(WebSocketProtocol):
         if self._unsent_since is not None:
             self._unsent_bytes += len(data)
             if self._unsent_bytes > limits.UNSENT_BYTES_MAX:
-                self._cut("too much unsent data")
+                self._abort("too much unsent data")
                 return
         self.transport.write(data)
 
     def dataReceived(self, data: bytes) -> None:
         self._dataReceived(data)
 
-    def _cut(self, reason: str) -> None:
+    def _abort(self, reason: str) -> None:
         """Drop the connection without a closing handshake, which this client would not read."""
         self.wasClean = False
         self.wasNotCleanReason = reason
-        telemetry.websocket_cut(self.caller.address, reason)
+        telemetry.websocket_aborted(self.caller.address, reason)
         self.dropConnection(abort=True)
 
     # -- Messages of the application
 
     async def send(self, message: dict[str, Any]) -> None:
-        """The application's ASGI `send`; waits while the client does not read. What comes too late is dropped."""
+        """The application's ASGI `send`; waits while the client does not read. Drops messages after a close."""
         kind = message["type"]
         if kind == "websocket.send" and self._unsent_since is not None:
             await self._writable.wait()
-        if self.is_over:
+        if self.is_disconnected:
             return
         if kind == "websocket.close":
             self.serverClose(message.get("code"), message.get("reason"))

@@ -16,7 +16,7 @@ from orbit_sdk.states import BatchStatus, TaskState
 
 app = Typer(help="List and replay dead letters (failed tasks).", no_args_is_help=True)
 
-ROUND = 100  # tasks per request: each is a transaction of its own on the server
+REPLAY_BATCH_SIZE = 100  # tasks per request: each is a transaction of its own on the server
 
 
 @app.command("list")
@@ -73,14 +73,14 @@ def _replay_all(queue: str, options: dict[str, Any]) -> tuple[Sequence[BatchItem
     with Progress(console=session.console, transient=True, disable=hidden) as progress:
         bar = progress.add_task("replaying", total=None)
         while True:
-            result = session.client.replay_tasks(_new_key(), queue, limit=ROUND, **options)
-            # A refused task is selected again in the next round; only its last result counts.
+            result = session.client.replay_tasks(_new_key(), queue, limit=REPLAY_BATCH_SIZE, **options)
+            # A refused task is selected again in the next batch; only its last result counts.
             sources = {item.source_task_id for item in result.items}
             items = [item for item in items if item.source_task_id not in sources] + list(result.items)
             raw = [item for item in raw if item["source_task_id"] not in sources] + session.last_data["items"]
             accepted = len(result.with_status(BatchStatus.ACCEPTED))
             progress.update(bar, advance=accepted, description=f"replaying: {len(items)} seen")
-            if len(result.items) < ROUND or accepted == 0:
+            if len(result.items) < REPLAY_BATCH_SIZE or accepted == 0:
                 break
     summary = {status.lower(): sum(item.status is status for item in items) for status in BatchStatus}
     return items, {"items": raw, "summary": summary}

@@ -74,7 +74,7 @@ def _examine() -> Iterator[Finding]:
     found = list(_node(credentials))
     yield from found
     if not found[0].fix:  # the credential can be checked only if the node answers
-        yield _rights()
+        yield _permissions()
 
 
 def _credentials(credentials: Credentials) -> Finding:
@@ -90,7 +90,7 @@ def _credentials(credentials: Credentials) -> Finding:
 def _node(credentials: Credentials) -> Iterator[Finding]:
     try:
         with httpx2.Client(transport=httpx2.HTTPTransport(proxy=proxy_for(credentials.url))) as http:
-            answer = http.get(f"{credentials.url}/readyz", timeout=10.0)
+            response = http.get(f"{credentials.url}/readyz", timeout=10.0)
     except (ConfigError, httpx2.InvalidURL, ValueError):  # their messages may quote a proxy's password
         fix = f"check {URL_VARIABLE}, HTTP_PROXY, HTTPS_PROXY and ALL_PROXY for typos and carriage returns"
         yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
@@ -101,17 +101,17 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
             fix = "check the node's certificate and host name; for a private CA, set SSL_CERT_FILE to its certificate"
         yield Finding("node", f"{credentials.url}: {error}", fix)
         return
-    if answer.status_code == httpx2.codes.NOT_FOUND:
+    if response.status_code == httpx2.codes.NOT_FOUND:
         fix = f"set {URL_VARIABLE} to the node's base URL, such as http://127.0.0.1:8080"
         yield Finding("node", f"{credentials.url} is not an Orbit server", fix)
         return
-    if answer.status_code != httpx2.codes.OK:
+    if response.status_code != httpx2.codes.OK:
         fix = f"check {credentials.url}/readyz?verbose and the node's log"
-        yield Finding("node", f"{credentials.url} is not ready ({answer.status_code})", fix)
+        yield Finding("node", f"{credentials.url} is not ready ({response.status_code})", fix)
         return
     yield Finding("node", f"{credentials.url} is ready")
-    if "date" in answer.headers:
-        skew = abs((datetime.now(UTC) - parsedate_to_datetime(answer.headers["date"])).total_seconds())
+    if "date" in response.headers:
+        skew = abs((datetime.now(UTC) - parsedate_to_datetime(response.headers["date"])).total_seconds())
         fix = (
             "synchronize this machine's clock with NTP, or deadlines will appear wrong"
             if skew > SKEW_SECONDS_MAX
@@ -120,7 +120,7 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
         yield Finding("clock", f"{skew:.0f} s from the node's", fix)
 
 
-def _rights() -> Finding:
+def _permissions() -> Finding:
     try:
         queues = sum(1 for _ in session.client.list_queues(page_size=200))
     except PermissionDenied:

@@ -39,8 +39,8 @@ def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
 
 
 def _task_text(task: Task, *, with_history: bool = False) -> str:
-    """The task of the last answer as lines of `name: value`. `with_history` can make further requests."""
-    as_sent = session.last_data["task"]  # with every digit
+    """The task of the last response as lines of `name: value`. `with_history` can make further requests."""
+    as_sent = session.last_data["task"]  # numbers keep their full precision
     error = as_sent.get("error") or {}
     cause = error.get("cause") or {}
     explain_unknown = with_history and task.state is TaskState.UNKNOWN
@@ -70,7 +70,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "replayed from": task.replayed_from,
         "replayed as": task.replayed_as,
         "superseded by": task.superseded_by,
-        "waiting": task.waiting and _why_it_waits(task.waiting),
+        "waiting": task.waiting and _wait_reason(task.waiting),
         "error": task.error and f"{task.error.code}: {task.error.message}",
         "error details": _details(error),
         "cause": f"{cause['code']}: {cause['message']}" if cause else loss,
@@ -98,7 +98,7 @@ def _end_of_wait(waiting: Waiting | None) -> str | None:
     return f"after {conditions}" if conditions else None
 
 
-def _why_it_waits(waiting: Waiting) -> str:
+def _wait_reason(waiting: Waiting) -> str:
     """The reason, and what is known about it: `BEHIND_OTHERS (ahead 7, more false)`."""
     known = waiting.detail.items() if isinstance(waiting.detail, dict) else ()
     words = ", ".join(f"{name} {value if isinstance(value, str) else encode_text(value)}" for name, value in known)
@@ -204,16 +204,16 @@ def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
 def tree(task_id: TaskId) -> None:
     """Show a task and its descendants."""
 
-    def family(task: TaskSummary) -> dict[str, Any]:
+    def subtree(task: TaskSummary) -> dict[str, Any]:
         children = list(session.client.list_tasks(parent_task_id=task.task_id, page_size=200))
-        return {"task": task.raw, "children": [family(child) for child in reversed(children)]}
+        return {"task": task.raw, "children": [subtree(child) for child in reversed(children)]}
 
     def lines(one: dict[str, Any], depth: int = 0) -> list[str]:
         task = one["task"]
         line = f"{'  ' * depth}{task['task_id']} {task['handler']}@{task['handler_version']} {task['state']}"
         return [line, *(below for child in one["children"] for below in lines(child, depth + 1))]
 
-    whole = family(session.client.get_task(task_id))
+    whole = subtree(session.client.get_task(task_id))
     session.show("\n".join(lines(whole)), data=whole)
 
 

@@ -130,7 +130,7 @@ def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
                 f"MODIFY {quoted(column)} {kind} CHARACTER SET utf8mb4 {null} COMMENT '{escaped}'"
             )
     if changes:
-        statements = "; ".join(f"ALTER TABLE {quoted(table)} {', '.join(made)}" for table, made in changes.items())
+        statements = "; ".join(f"ALTER TABLE {quoted(table)} {', '.join(parts)}" for table, parts in changes.items())
         faults.append(f"some columns use a character set other than utf8mb4. Run: {statements}")
     return faults
 

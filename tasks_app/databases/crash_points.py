@@ -46,5 +46,5 @@ def _absent(name: str) -> None:
     """Does nothing. Used when no crash point is armed."""
 
 
-_order = os.environ.get("ORBIT_TEST_FAULT_POINT")
-point = _Armed(_order) if _order else _absent
+_spec = os.environ.get("ORBIT_TEST_FAULT_POINT")
+point = _Armed(_spec) if _spec else _absent

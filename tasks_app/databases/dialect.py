@@ -22,7 +22,7 @@ def for_update(connection: BaseDatabaseWrapper, *, skip_locked: bool = False) ->
 
 
 def insert_ignore(connection: BaseDatabaseWrapper) -> str:
-    """Insert unless the identity exists already."""
+    """Insert unless a row with the same unique key exists."""
     return "INSERT IGNORE INTO" if is_mysql(connection) else "INSERT OR IGNORE INTO"
 
 

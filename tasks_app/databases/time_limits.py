@@ -34,34 +34,34 @@ SESSION: Final = (
 )
 
 
-def lock_seconds(left: float, *, usual: int) -> int:
+def lock_seconds(left: float, *, default: int) -> int:
     """Returns the default lock timeout, or `left` if shorter. Rounds up to whole seconds, because 0 means no wait."""
-    return max(1, min(usual, math.ceil(left)))
+    return max(1, min(default, math.ceil(left)))
 
 
 def notice_silence(descriptor: int) -> None:
     """Makes the kernel close a TCP connection whose peer stops acknowledging, even while it is idle."""
     if sys.platform != "linux":
         return
-    line = socket.socket(fileno=descriptor)  # not a duplicate: the process may have no descriptor left
+    sock = socket.socket(fileno=descriptor)  # not a duplicate: the process may have no descriptor left
     try:
-        if line.family != socket.AF_UNIX:
-            line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PEER_SILENCE_SECONDS // 2)
-            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_SILENCE_SECONDS * 1000)
+        if sock.family != socket.AF_UNIX:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PEER_SILENCE_SECONDS // 2)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_SILENCE_SECONDS * 1000)
     finally:
-        line.detach()
+        sock.detach()
 
 
 @contextmanager
 def long_statements(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Sessions opened inside have no practical time-out for answers: for commands that change or read whole tables."""
-    usual = connection.settings_dict["OPTIONS"]
+    """Raises the read and write timeouts of sessions opened inside, for commands that change or read whole tables."""
+    default = connection.settings_dict["OPTIONS"]
     if connection.vendor == "mysql":
         limits = {"read_timeout": STATEMENT_SECONDS_MAX, "write_timeout": STATEMENT_SECONDS_MAX}
-        connection.settings_dict["OPTIONS"] = {**usual, **limits}
+        connection.settings_dict["OPTIONS"] = {**default, **limits}
     try:
         yield
     finally:
-        connection.settings_dict["OPTIONS"] = usual
+        connection.settings_dict["OPTIONS"] = default

@@ -133,13 +133,13 @@ class Tx:
         packet = "; ".join(sql for sql, _ in statements)
         try:
             self._cursor.execute(packet, [value for _, params in statements for value in params])
-            answers = [read()]
+            results = [read()]
             while self._cursor.nextset():
-                answers.append(read())
+                results.append(read())
         except Error as error:
             self._failure = error
             raise
-        return answers
+        return results
 
     def insert(self, table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         """Inserts all rows with one statement."""
@@ -153,7 +153,7 @@ class Tx:
         """Makes the transaction roll back when `fn` returns. The caller still gets the return value."""
         self._rolls_back = True
 
-    def require_sound(self) -> None:
+    def raise_if_failed(self) -> None:
         """Raises the error of a failed statement that `fn` swallowed."""
         if self._failure is not None:
             raise self._failure
@@ -216,7 +216,7 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
                 if tx._rolls_back:
                     transaction.set_rollback(True, using=DATABASE)
                     return result
-                tx.require_sound()
+                tx.raise_if_failed()
                 committing = True
         except (OperationalError, InterfaceError) as error:
             code = error_code(error)
@@ -278,7 +278,7 @@ def error_code(error: Exception) -> int:
 
 # Anchored, so that a row's value cannot pass for the name: MariaDB and MySQL quote the duplicate value before it.
 # The messages are English on every server, because each session sets lc_messages.
-_BROKEN = re.compile(
+_VIOLATED_CONSTRAINT = re.compile(
     r"for key '(?:\w+\.)?(\w+)'$"  # 1062, with the table's name on MySQL
     r"|^CONSTRAINT `(\w+)` failed"  # 4025, MariaDB
     r"|^Check constraint '(\w+)' is violated"  # 3819, MySQL
@@ -308,7 +308,7 @@ def violated(error: Exception, *constraints: str) -> bool:
     if not isinstance(error, IntegrityError):
         return False
     text = str(error.args[-1]) if error.args else ""
-    found = _BROKEN.search(text)
+    found = _VIOLATED_CONSTRAINT.search(text)
     name = found[found.lastindex or 0] if found else _unique_by_columns().get(text)
     return name is not None and (not constraints or name in constraints)
 

@@ -24,12 +24,12 @@ class Load:
     # (caller, use, seconds) of each finished job.
     processor_times: deque[tuple[Hashable, Use, float]] = field(default_factory=lambda: deque(maxlen=10_000))
 
-    # The event loop stays late although busy callers are limited: backlogs are worked off more slowly.
+    # The event loop still lags although busy callers are throttled, so backlogs are processed more slowly.
     is_heavy: bool = False
 
-    # Callers, named only in heavy overload. Each set is replaced as a whole, so that any thread may read it.
+    # Sets of callers, filled only in heavy overload. Each is replaced as a whole, so that any thread may read it.
     throttled: frozenset[Hashable] = frozenset()  # with requests beyond their share
-    flooding: frozenset[Hashable] = frozenset()  # sending more than can wait: they get the least that keeps work moving
+    flooding: frozenset[Hashable] = frozenset()  # sending more than can be queued; they get only minimal service
 
 
 # The default outside a node, as in management commands. Never pass it to a throttle.

@@ -1,4 +1,4 @@
-"""Periodic work: calls a function again and again, in a thread and with a database connection of its own.
+"""Periodic work: calls a function repeatedly, in a thread and with a database connection of its own.
 
 A failing loop logs once, retries with a growing pause, and logs when it recovers, so an outage is one line in the log.
 """
@@ -14,12 +14,12 @@ from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
 
 JITTER_RATIO = 0.2
-BATCHES_MAX = 50  # in one go; then others get their turn at the database
+BATCHES_MAX = 50  # per run, so that one loop does not monopolize the database
 PAUSE_SECONDS_MAX = 30.0
 
 # Under heavy overload, a loop with a backlog pauses after each batch, but briefly enough not to delay work that becomes
 # due for other tenants.
-REST_PER_WORK, REST_SECONDS_MAX = 5, 0.3
+OVERLOAD_PAUSE_RATIO, OVERLOAD_PAUSE_SECONDS_MAX = 5, 0.3
 
 
 class Loop:
@@ -87,7 +87,9 @@ class Loop:
                 if not self._work() or self._stopping.is_set():
                     break
                 if self._load.is_heavy:
-                    self._stopping.wait(min(REST_PER_WORK * (time.monotonic() - began), REST_SECONDS_MAX))
+                    self._stopping.wait(
+                        min(OVERLOAD_PAUSE_RATIO * (time.monotonic() - began), OVERLOAD_PAUSE_SECONDS_MAX)
+                    )
         except Exception as error:  # the loop must survive any error; the next run may succeed
             telemetry.LOOP_ERRORS.labels(loop=self.name).inc()
             if not failures:
@@ -108,7 +110,7 @@ def stop_all(loops: Sequence[Loop], *, wait_seconds: float) -> None:
 
 
 def _pause(seconds: float, failures: int) -> float:
-    """The loop's interval with jitter, so that nodes do not work in step; longer with every failure."""
+    """The loop's interval with jitter, so that nodes do not run in lockstep; longer with every failure."""
     if failures:
         seconds = min(max(seconds, 0.5) * 2**failures, PAUSE_SECONDS_MAX)
     return seconds * random.uniform(1 - JITTER_RATIO, 1 + JITTER_RATIO)  # noqa: S311 - jitter

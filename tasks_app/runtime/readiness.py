@@ -14,7 +14,7 @@ from tasks_app.databases.transactions import AWAY, DATABASE, Tx, error_code, rea
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
 
 _checks: dict[str, Check] = {}
-_sound, _migrated = threading.Event(), threading.Event()
+_server_checked, _migrated = threading.Event(), threading.Event()
 
 
 def register(name: str, check: Check) -> None:
@@ -44,7 +44,7 @@ def _database() -> str | None:
     database, and would make every node unready at once after a failover.
     """
     if connections[DATABASE].vendor == "mysql":
-        _leave_outdated_session()
+        _close_outdated_session()
         try:
             run_idempotent_transaction(_try_writing)
         except ProgrammingError as error:
@@ -57,12 +57,12 @@ def _database() -> str | None:
 
 
 def _try_writing(tx: Tx) -> None:
-    """The UPDATE matches no row, but meets every refusal that a submit would. START TRANSACTION READ WRITE does not:
+    """The UPDATE matches no row, but is refused whenever a submit would be. START TRANSACTION READ WRITE is not:
     it overrides a read-only session, and never reaches the storage engine."""
     tx.execute("UPDATE orbit_application SET running = running WHERE application_id = ''")
 
 
-def _leave_outdated_session() -> None:
+def _close_outdated_session() -> None:
     """A global `transaction_read_only` affects only new sessions, so an older one would hide it."""
     # MariaDB calls it tx_read_only before 11.1.
     sql = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('transaction_read_only', 'tx_read_only')"
@@ -73,12 +73,12 @@ def _leave_outdated_session() -> None:
 
 def _server() -> str | None:
     """Checked until it passes, since a node may start before its database. The details are not for a public page."""
-    if not _sound.is_set():
+    if not _server_checked.is_set():
         try:
             require_sound(connections[DATABASE])
         except ImproperlyConfigured:
             return "the database is misconfigured: restart the node and see its log for what to fix"
-        _sound.set()
+        _server_checked.set()
     return None
 
 

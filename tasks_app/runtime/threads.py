@@ -30,7 +30,7 @@ class PoolSaturated(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class PoolFigures:
+class PoolStats:
     """What one pool is doing. `saturation`: 0 idle, 1 every thread busy, 2 the queue full too."""
 
     name: str
@@ -130,9 +130,9 @@ class BoundedPool:
             queue = self._queues.get(key) or _KeyQueue(key)
             return queue.may_hold(queue.running, self.threads - self._running)
 
-    def figures(self) -> PoolFigures:
+    def figures(self) -> PoolStats:
         with self._lock:
-            return PoolFigures(self.name, self.threads, self._running, self._waiting, self.waiting_max)
+            return PoolStats(self.name, self.threads, self._running, self._waiting, self.waiting_max)
 
     def close(self, *, wait_seconds: float) -> bool:
         """Refuses new work and finishes the queued work. True if all threads ended within `wait_seconds`."""
@@ -150,7 +150,7 @@ class BoundedPool:
             if job in queue.waiting:
                 queue.waiting.remove(job)
                 self._waiting -= 1
-                self._forget_if_empty(queue)
+                self._remove_if_empty(queue)
 
     def _serve(self, inbox: _Inbox) -> None:
         while (taken := inbox.get()) is not None:
@@ -164,7 +164,7 @@ class BoundedPool:
             with self._lock:
                 self._running -= 1
                 queue.running -= 1
-                self._forget_if_empty(queue)
+                self._remove_if_empty(queue)
                 self._free.append(inbox)
                 self._fill_threads()
                 if self._closed:
@@ -211,7 +211,7 @@ class BoundedPool:
                     break
         return best
 
-    def _forget_if_empty(self, queue: _KeyQueue) -> None:
+    def _remove_if_empty(self, queue: _KeyQueue) -> None:
         if not queue.running and not queue.waiting and self._queues.get(queue.key) is queue:
             del self._queues[queue.key]
 

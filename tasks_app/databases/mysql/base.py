@@ -89,12 +89,12 @@ class CursorWrapper(mysql_base.CursorWrapper):
         return self._execute(query, args)
 
     def _execute(self, query: Any, args: Any) -> Any:
-        ahead = self._connection.take_preamble()
-        packet = "; ".join([*ahead, query]) if ahead else query
+        preamble = self._connection.take_preamble()
+        packet = "; ".join([*preamble, query]) if preamble else query
         if type(args) is list and packet.count("%") == packet.count("%s") == len(args):
             packet, args = _with_plain_values(packet, args)
         self._call(self.cursor.execute, packet, args)
-        for _ in ahead:
+        for _ in preamble:
             self.nextset()
         return self.cursor.rowcount
 
@@ -150,13 +150,13 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self._lock_wait = MYSQL_LOCK_SECONDS
         self.is_lost = False
-        made = super().get_new_connection(conn_params)
-        time_limits.notice_silence(made.fileno())
-        return made
+        connection = super().get_new_connection(conn_params)
+        time_limits.notice_silence(connection.fileno())
+        return connection
 
     def wait_for_locks(self, seconds: float) -> None:
         """Limits each lock wait of the next transaction to `seconds`, or to the default timeout if that is shorter."""
-        self._lock_wait_wanted = time_limits.lock_seconds(seconds, usual=MYSQL_LOCK_SECONDS)
+        self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=MYSQL_LOCK_SECONDS)
 
     def _set_autocommit(self, autocommit: bool) -> None:
         """Deferred to the next statement; see `take_preamble`."""
@@ -166,16 +166,16 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
 
     def take_preamble(self) -> list[str]:
         """Pending session settings, which the caller must send ahead of its statement."""
-        ahead = []
-        # The driver knows the server's flag from the last answer.
+        preamble = []
+        # The driver knows the server's flag from the last response.
         if bool(self.connection.get_autocommit()) != self.autocommit:
-            ahead.append(f"SET autocommit = {int(self.autocommit)}")
+            preamble.append(f"SET autocommit = {int(self.autocommit)}")
         if self._begin_pending:
             self._begin_pending = False
             if self._lock_wait != self._lock_wait_wanted:
                 self._lock_wait = self._lock_wait_wanted
-                ahead.append(f"SET innodb_lock_wait_timeout = {self._lock_wait}")
-        return ahead
+                preamble.append(f"SET innodb_lock_wait_timeout = {self._lock_wait}")
+        return preamble
 
     def create_cursor(self, name: Any = None) -> CursorWrapper:
         return CursorWrapper(self.connection.cursor(), self)

@@ -18,7 +18,7 @@ class DatabaseWrapper(sqlite_base.DatabaseWrapper):
 
     def wait_for_locks(self, seconds: float) -> None:
         """Limits the next transaction's wait for the write lock to `seconds`, or to the default if that is shorter."""
-        wanted = lock_seconds(seconds, usual=SQLITE_LOCK_SECONDS)
+        wanted = lock_seconds(seconds, default=SQLITE_LOCK_SECONDS)
         if wanted != self._lock_wait:
             self.ensure_connection()
             self.connection.execute(f"PRAGMA busy_timeout = {wanted * 1000}")

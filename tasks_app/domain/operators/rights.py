@@ -80,11 +80,11 @@ def allowed(operator: Operator, right: Right, target: Any) -> Principal:
     return credentials.operator_of(target.namespace_id)
 
 
-def require_own_namespace(operator: Operator, namespace_id: str, absent: str) -> None:
-    """Raises NotFound with the message `absent`, as if another tenant's namespace did not exist."""
+def require_own_namespace(operator: Operator, namespace_id: str, message: str) -> None:
+    """Raises NotFound with `message`, as if another tenant's namespace did not exist."""
     tenants = operator.application_ids
     if tenants is not None and not Namespace.objects.filter(pk=namespace_id, application_id__in=tenants).exists():
-        raise errors.NotFound(absent)
+        raise errors.NotFound(message)
 
 
 def given_reason(reason: str) -> str:
@@ -118,7 +118,7 @@ def tie(user_id: int, user_name: str, application_ids: frozenset[str], *, actor:
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
     """Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision.
 
-    Quotas protect tenants from each other, so an operator who is tied to applications gets PermissionDenied.
+    Quotas protect tenants from each other, so an operator who is restricted to applications gets PermissionDenied.
     """
     operator.require(Right.SET_APPLICATION_QUOTAS)
     if operator.application_ids is not None:

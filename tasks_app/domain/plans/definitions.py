@@ -77,9 +77,9 @@ def check_definition(definition: PlanDefinition, policy: Policy) -> None:
     faults = Faults(definition.path)
     _check_schedule(definition, faults.inside("schedule"))
     for name, value, known in (("misfire", definition.misfire, Misfire), ("overlap", definition.overlap, Overlap)):
-        words = [word.value for word in known]
-        if value not in words:
-            faults.add(name, f"must be one of {', '.join(words)}", allowed=words)
+        choices = [member.value for member in known]
+        if value not in choices:
+            faults.add(name, f"must be one of {', '.join(choices)}", allowed=choices)
     # This has no effect unless the plan catches up. It is still accepted, because callers often send defaults.
     faults.range("catch_up_limit", definition.catch_up_limit, 1, CATCH_UP_LIMIT_MAX)
     # All times in a plan's task are relative, so they can be validated against any instant.
@@ -89,14 +89,14 @@ def check_definition(definition: PlanDefinition, policy: Policy) -> None:
 
 def _check_schedule(definition: PlanDefinition, faults: Faults) -> None:
     # Validate the expression and the time zone separately, so that both errors are reported.
-    made: dict[str, Callable[[], Schedule]] = {
+    builders: dict[str, Callable[[], Schedule]] = {
         "cron": lambda: Cron(definition.cron or "", "UTC"),
         "timezone": lambda: Cron("* * * * *", definition.timezone or ""),
     }
     if definition.interval_ms is not None:
-        made = {"interval_ms": lambda: Interval(definition.interval_ms or 0)}
-    for name, make in made.items():
+        builders = {"interval_ms": lambda: Interval(definition.interval_ms or 0)}
+    for name, build in builders.items():
         try:
-            make()
+            build()
         except BadSchedule as error:
             faults.add(name, str(error))

@@ -77,19 +77,19 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     fired = 0
     end = time.monotonic() + TURN_SECONDS
     flooding = load.flooding
-    passed = _failing.resting()
+    excluded = _failing.resting()
     stuck: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
     while fired < limit:
-        now, rows = _next_due(passed, limit - fired, load)
+        now, rows = _next_due(excluded, limit - fired, load)
         if not rows:
             break
-        for place, application_id, plan_id, namespace_id, version, activated_at, next_fire_at, raw in rows:
-            if place > 1 and fired and time.monotonic() > end:
+        for rank, application_id, plan_id, namespace_id, version, activated_at, next_fire_at, raw in rows:
+            if rank > 1 and fired and time.monotonic() > end:
                 return fired
-            passed.add(plan_id)
+            excluded.add(plan_id)
             try:
                 is_limited = application_id in flooding and _is_frequent(raw)
-                if namespace_id in stuck or (is_limited and place > 1):
+                if namespace_id in stuck or (is_limited and rank > 1):
                     continue
                 plan = _DuePlan(plan_id, namespace_id, version, activated_at, next_fire_at, stored_definition(raw), now)
                 with short_lock_timeout():
@@ -132,21 +132,21 @@ def _is_frequent(definition: str) -> bool:
     return bool(interval_ms) and int(interval_ms) < 60_000
 
 
-def _next_due(passed: Collection[str], limit: int, load: Load) -> tuple[int, Sequence[tuple[Any, ...]]]:
-    """Returns (now, rows) for due plans not in `passed`: the first of each application, then the second, and so on."""
-    beside = f" AND p.plan_id NOT IN ({dialect.placeholders(passed)})" if passed else ""
+def _next_due(excluded: Collection[str], limit: int, load: Load) -> tuple[int, Sequence[tuple[Any, ...]]]:
+    """Returns (now, rows) for due plans not in `excluded`: each application's first, then its second, and so on."""
+    exclusion = f" AND p.plan_id NOT IN ({dialect.placeholders(excluded)})" if excluded else ""
     with reading() as tx:
         now = tx.now_us
         rows = tx.rows(
             "SELECT place, application_id, p.plan_id, p.namespace_id, p.active_version, p.activated_at, p.next_fire_at,"
             " v.definition FROM (SELECT * FROM (SELECT n.application_id, p.plan_id, p.next_fire_at, ROW_NUMBER() OVER"
             " (PARTITION BY n.application_id ORDER BY p.next_fire_at, p.plan_id) AS place FROM orbit_plan p"
-            f" JOIN orbit_namespace n ON n.namespace_id = p.namespace_id WHERE p.next_fire_at <= %s{beside}) due"
+            f" JOIN orbit_namespace n ON n.namespace_id = p.namespace_id WHERE p.next_fire_at <= %s{exclusion}) due"
             f" ORDER BY place, next_fire_at, plan_id LIMIT {limit}) chosen"
             " JOIN orbit_plan p ON p.plan_id = chosen.plan_id"
             " JOIN orbit_plan_version v ON v.plan_id = p.plan_id AND v.version = p.active_version"
             " WHERE p.next_fire_at IS NOT NULL ORDER BY chosen.place, p.next_fire_at, p.plan_id",
-            [now, *sorted(passed)],
+            [now, *sorted(excluded)],
         )
     # Nodes that took the applications in the same order would wait for each other at every plan.
     return now, sorted(rows, key=lambda row: (row[0], row[1] in load.flooding, random.random()))  # noqa: S311
@@ -169,13 +169,13 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     timing = plan.definition.timing()
     found = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
-    may_wait = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
+    deferrable = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
     end = time.monotonic() + seconds
     is_only_one = len(found.fire) == 1 and not found.missed  # the usual case, for which one commit is enough
     not_fired: list[_NotFired] = []
     try:
         for number, at in enumerate(found.fire):
-            if 0 < number >= len(found.fire) - may_wait and time.monotonic() > end:
+            if 0 < number >= len(found.fire) - deferrable and time.monotonic() > end:
                 found = replace(found, next_fire_at=at)  # the rest waits until other plans have had their turn
                 break
             result = _fire_one(principal, plan, at, then=found if is_only_one else None)
@@ -209,7 +209,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
     except _Overlapping:
         return _NotFired(at, FiringStatus.SKIPPED)
     except Unavailable:
-        raise  # nothing is recorded: the next pass asks again with the same identity
+        raise  # nothing is recorded: the next pass retries with the same identity
     except IdempotencyConflict:
         return None  # fired under another version, a moment before that one was replaced
     except IntegrityError as error:

@@ -93,8 +93,8 @@ def insert(
     source: str | None = None,
 ) -> Plan:
     """Inserts a plan with a valid definition and a free name. The namespace must be locked."""
-    require_room(caller.namespace_id, max_plans)
-    _require_few_paused(caller.namespace_id, max_plans)
+    require_below_plan_limit(caller.namespace_id, max_plans)
+    _require_below_paused_limit(caller.namespace_id, max_plans)
     plan = Plan.objects.create(
         plan_id=ids.new_id(tx.now_us),
         namespace_id=caller.namespace_id,
@@ -128,9 +128,9 @@ def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, 
 
 def next_version(plan: Plan) -> int:
     """The number of the plan's next version. Raises FailedPrecondition at the limit."""
-    if plan.versions >= (most := limits.PLAN_VERSIONS_MAX):
-        message = f"the plan has {plan.versions} versions and the limit is {most}; pause it and create a new plan"
-        raise limit_reached("versions", message, maximum=most, current=plan.versions)
+    if plan.versions >= (maximum := limits.PLAN_VERSIONS_MAX):
+        message = f"the plan has {plan.versions} versions and the limit is {maximum}; pause it and create a new plan"
+        raise limit_reached("versions", message, maximum=maximum, current=plan.versions)
     return plan.versions + 1
 
 
@@ -210,7 +210,7 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
         if plan.paused != paused:
             changes = {"paused": paused, "note": note, "next_fire_at": None}
             if not paused and not plan.removed:
-                require_room(plan.namespace_id, max_plans)
+                require_below_plan_limit(plan.namespace_id, max_plans)
                 # Intervals keep their original alignment. Fire times during the pause count as neither fired nor
                 # missed.
                 anchor = from_datetime(plan.activated_at)
@@ -236,7 +236,7 @@ def lock_max_plans(namespace_id: str) -> int | None:
     return Namespace.objects.select_for_update().get(namespace_id=namespace_id).max_plans
 
 
-def require_room(namespace_id: str, max_plans: int | None) -> None:
+def require_below_plan_limit(namespace_id: str, max_plans: int | None) -> None:
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False, removed=False).count()
     if max_plans is not None and count >= max_plans:
         message = (
@@ -246,18 +246,18 @@ def require_room(namespace_id: str, max_plans: int | None) -> None:
         raise limit_reached("max_plans", message, maximum=max_plans, current=count)
 
 
-def _require_few_paused(namespace_id: str, max_plans: int | None) -> None:
+def _require_below_paused_limit(namespace_id: str, max_plans: int | None) -> None:
     """Paused and removed plans are limited when a plan is created, because pausing one must always be possible."""
     if max_plans is None:
         return
-    most = max(limits.PAUSED_PLANS_MAX, limits.PAUSED_PLANS_PER_PLAN * max_plans)
+    maximum = max(limits.PAUSED_PLANS_MAX, limits.PAUSED_PLANS_PER_PLAN * max_plans)
     count = Plan.objects.filter(Q(paused=True) | Q(removed=True), namespace_id=namespace_id).count()
-    if count >= most:
+    if count >= maximum:
         message = (
-            f"the namespace has {count} paused plans and the limit is {most}; reuse one by adding a version, or have"
+            f"the namespace has {count} paused plans and the limit is {maximum}; reuse one by adding a version, or have"
             " the operator raise max_plans"
         )
-        raise limit_reached("paused_plans", message, maximum=most, current=count)
+        raise limit_reached("paused_plans", message, maximum=maximum, current=count)
 
 
 def next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datetime | None:
@@ -368,7 +368,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
 
 
 def _page(
-    every: QuerySet[Any], column: str, read: Callable[[Any], _View | None], *, limit: int, after: _Position
+    queryset: QuerySet[Any], column: str, read: Callable[[Any], _View | None], *, limit: int, after: _Position
 ) -> tuple[list[_View], _Position | None]:
     """Returns up to `limit` rows that `read` accepts, ordered by `column`, and the next position (None at the end).
 
@@ -377,14 +377,14 @@ def _page(
     even if it is empty.
     """
     found: list[_View] = []
-    size = looked_at = 0
+    size = scanned = 0
     last = after
     while True:
-        rows = every.filter(**{f"{column}__gt": last}).order_by(column)[:_ROWS_PER_QUERY]
+        rows = queryset.filter(**{f"{column}__gt": last}).order_by(column)[:_ROWS_PER_QUERY]
         for row in rows:
-            if len(found) == limit or size >= limits.PLAN_PAGE_BYTES_MAX or looked_at == limits.PLAN_PAGE_ROWS_MAX:
+            if len(found) == limit or size >= limits.PLAN_PAGE_BYTES_MAX or scanned == limits.PLAN_PAGE_ROWS_MAX:
                 return found, last
-            last, looked_at, size = getattr(row, column), looked_at + 1, size + len(row.definition)
+            last, scanned, size = getattr(row, column), scanned + 1, size + len(row.definition)
             if (view := read(row)) is not None:
                 found.append(view)
         if len(rows) < _ROWS_PER_QUERY:

@@ -176,8 +176,8 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
     misfires = [at for at in times if at < now_us - limits.MISFIRE_AFTER_MS * US_PER_MS]
     on_time = times[len(misfires) :]
     kept = {Misfire.SKIP: 0, Misfire.FIRE_ONCE: 1, Misfire.CATCH_UP: timing.catch_up_limit}[timing.misfire]
-    given_up = max(0, len(misfires) - kept)
-    missed, fire = tuple(misfires[:given_up]), (*misfires[given_up:], *on_time)
+    missed_count = max(0, len(misfires) - kept)
+    missed, fire = tuple(misfires[:missed_count]), (*misfires[missed_count:], *on_time)
     if following is not None and following <= now_us:
         # More fire times have passed than one call processes. There are enough newer ones, so the oldest are missed
         # under every rule. The call that reaches the present handles the rest.

@@ -34,7 +34,7 @@ def declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str)
         _make_room(tx, namespace_id)
         PlanSetWorker.objects.create(namespace_id=namespace_id, worker_id=worker_id, **current)
     if is_new:
-        _forget_unused_sets(namespace_id)
+        _prune_unused_sets(namespace_id)
     running = workers.filter(plan_set__source=source, expires_at__gt=to_datetime(tx.now_us))
     return not running.filter(plan_set_id__gt=plan_set.pk).exists()
 
@@ -55,7 +55,7 @@ def _make_room(tx: Tx, namespace_id: str) -> None:
         raise limit_reached("worker_id", message, maximum=WORKERS_MAX, current=count)
 
 
-def _forget_unused_sets(namespace_id: str) -> None:
+def _prune_unused_sets(namespace_id: str) -> None:
     used = PlanSetWorker.objects.filter(namespace_id=namespace_id).values("plan_set_id")
     unused = PlanSet.objects.filter(namespace_id=namespace_id).exclude(pk__in=used).order_by("-pk")
     PlanSet.objects.filter(pk__in=list(unused.values_list("pk", flat=True)[UNUSED_SETS_KEPT:])).delete()

@@ -127,7 +127,7 @@ def _apply(
         if name in locked:
             plan, before = locked[name]
             if plan.removed and not plan.paused:
-                plans.require_room(caller.namespace_id, max_plans)
+                plans.require_below_plan_limit(caller.namespace_id, max_plans)
             _update(tx, actor, source, plan, before, wanted[name])
             result.updated.append(name)
         elif name not in conflicts:

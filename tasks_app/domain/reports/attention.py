@@ -95,7 +95,7 @@ def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
 
 
 def count_needing(kind: str, tenants: Tenants = None) -> Need:
-    """Like `tasks_needing`, but only counts. It reads no task row, and the number of queries is constant."""
+    """Like `tasks_needing`, but only counts. It reads no task row and runs a fixed number of queries."""
     namespaces = only_of(Namespace.objects.all(), "application_id", tenants).values_list("namespace_id", flat=True)
     needing = Task.objects.filter(namespace_id__in=list(namespaces), attention=kind)
     return Need(using_index(needing, "task_needing_attention").order_by()[: COUNTED_MAX + 1].count(), None)
@@ -108,11 +108,11 @@ dead_letters = partial(tasks_needing, "DEAD")
 def full_queues(tenants: Tenants = None) -> Need:
     """Returns the queues that are at their limit of unfinished or running tasks. The start time is not recorded."""
     full = only_of(Queue.objects.filter(QUEUE_IS_FULL), "application_id", tenants)
-    return replace(_need(full, "updated_at"), oldest_at=None)
+    return replace(_summarize(full, "updated_at"), oldest_at=None)
 
 
 def paused_queues(tenants: Tenants = None) -> Need:
-    return _need(only_of(Queue.objects.filter(paused=True), "application_id", tenants), "updated_at")
+    return _summarize(only_of(Queue.objects.filter(paused=True), "application_id", tenants), "updated_at")
 
 
 def late(tenants: Tenants = None) -> Need:
@@ -131,17 +131,17 @@ def late(tenants: Tenants = None) -> Need:
 def failing_webhooks(tenants: Tenants = None) -> Need:
     """Webhooks that have failed for `FAILING_WEBHOOK_SECONDS`, including those that were paused for it."""
     failing = Webhook.objects.filter(failing_since__lt=seconds_ago(FAILING_WEBHOOK_SECONDS))
-    return _need(only_of(failing, "namespace__application_id", tenants), "failing_since")
+    return _summarize(only_of(failing, "namespace__application_id", tenants), "failing_since")
 
 
 def silent_nodes(tenants: Tenants = None) -> Need:
     """Nodes that have not stopped and sent no heartbeat for `SILENT_NODE_SECONDS`. They serve every tenant."""
     silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
-    return _need(silent, "heartbeat_at", names=("node_id",))
+    return _summarize(silent, "heartbeat_at", names=("node_id",))
 
 
-def _need(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> Need:
-    """Builds a `Need`. `since` is the column with the start time; the oldest items are listed first."""
+def _summarize(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> Need:
+    """Summarizes the rows. `since` is the column with the start time; the oldest items are listed first."""
     found = rows.order_by(since).values_list(since, *names)[: COUNTED_MAX + 1]
     oldest_at = from_datetime(found[0][0]) if found else None
     return Need(len(found), oldest_at, tuple(" / ".join(names) for _since, *names in found))
@@ -247,7 +247,7 @@ class DeadGroup:
 def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
     """The oldest `GROUPED_MAX` dead letters of each namespace, grouped, most first; and whether there are more."""
     groups: list[DeadGroup] = []
-    is_cut = False
+    is_truncated = False
     namespaces = only_of(Namespace.objects.all(), "application_id", tenants)
     with reading() as tx:
         for namespace_id, application, namespace in namespaces.values_list("namespace_id", "application__name", "name"):
@@ -260,9 +260,9 @@ def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
                 " GROUP BY t.queue_id, q.name, h.handler, t.error_code",
                 [namespace_id],
             )
-            is_cut = is_cut or sum(int(row[4]) for row in rows) == GROUPED_MAX
+            is_truncated = is_truncated or sum(int(row[4]) for row in rows) == GROUPED_MAX
             groups += [
                 DeadGroup(queue_id, f"{application} / {namespace} / {queue}", handler, code or "", *figures)
                 for queue_id, queue, handler, code, *figures in rows
             ]
-    return sorted(groups, key=lambda group: (-group.count, group.queue, group.handler)), is_cut
+    return sorted(groups, key=lambda group: (-group.count, group.queue, group.handler)), is_truncated

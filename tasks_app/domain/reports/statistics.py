@@ -74,11 +74,11 @@ _long_queues: dict[tuple[str, frozenset[str]], _Count] = {}
 
 
 def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count:
-    known, began_at = _long_queues.get((queue_id, states)), time.monotonic()
-    if known is not None:
-        if began_at < known.valid_until:
-            return known
-        known.valid_until = began_at + REST * known.seconds  # others use the old count while this call counts
+    cached, began_at = _long_queues.get((queue_id, states)), time.monotonic()
+    if cached is not None:
+        if began_at < cached.valid_until:
+            return cached
+        cached.valid_until = began_at + REST * cached.seconds  # others use the old count while this call counts
     index = dialect.force_index(tx.connection, "task_to_claim")
     others = states - {TaskState.READY}  # READY tasks are counted with the backlog, so that they are read only once.
     sql = (
@@ -128,15 +128,15 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
     advantage of the priority, `tier` is minus the priority in a STRICT namespace), so that no row of a long backlog is
     read.
     """
-    in_line, to_wake = (dialect.force_index(tx.connection, name) for name in ("task_to_claim", "task_to_wake"))
+    to_claim, to_wake = (dialect.force_index(tx.connection, name) for name in ("task_to_claim", "task_to_wake"))
     # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
-    line = f"orbit_task{in_line} WHERE queue_id = %s AND state = 'READY'"
+    ready_tasks = f"orbit_task{to_claim} WHERE queue_id = %s AND state = 'READY'"
     if rows_max is not None:
-        line = f"(SELECT tier, available_at, dispatch_at FROM {line} LIMIT {rows_max}) line"
+        ready_tasks = f"(SELECT tier, available_at, dispatch_at FROM {ready_tasks} LIMIT {rows_max}) line"
     rows = tx.rows(
         "SELECT tier, advantage, SUM(waiting), MIN(oldest), SUM(is_ready * waiting) FROM ("
         "SELECT tier, available_at - dispatch_at AS advantage, COUNT(*) AS waiting, MIN(available_at) AS oldest,"
-        f" 1 AS is_ready FROM {line} GROUP BY tier, available_at - dispatch_at"
+        f" 1 AS is_ready FROM {ready_tasks} GROUP BY tier, available_at - dispatch_at"
         " UNION ALL "
         "SELECT tier, available_at - dispatch_at, COUNT(*), MIN(available_at), 0"
         f" FROM orbit_task{to_wake}"

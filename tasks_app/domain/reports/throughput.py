@@ -23,7 +23,7 @@ from tasks_app.observability.tallies import COUNTED, WAITS_UP_TO_MS, Tallies
 from tasks_app.states import EventType
 
 STORE_SECONDS: Final = 20.0
-ROWS_PER_UNIT: Final = 300
+BATCH_ROWS: Final = 300
 WEEK_SECONDS: Final = 7 * 24 * 3600
 KEPT_DAYS: Final = 14
 _KEY: Final = ("span_seconds", "began_at", "queue_id", "handler_ref")
@@ -50,13 +50,13 @@ _GROUPS: Final = {  # identity, name, and the join that gives them
 def store() -> None:
     """Adds this process's counts to the table. Called periodically."""
     counted = iter(tallies.taken().items())
-    while some := dict(islice(counted, ROWS_PER_UNIT)):
+    while batch := dict(islice(counted, BATCH_ROWS)):
         try:
-            run_transaction(partial(add, counted=some))
+            run_transaction(partial(add, counted=batch))
         except CommitOutcomeUnknown:
             continue  # better to lose these counts than to add them twice
         except BaseException:
-            tallies.give_back(some | dict(counted))
+            tallies.give_back(batch | dict(counted))
             raise
 
 
@@ -70,13 +70,13 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
             if began_at < now - kept * US_PER_SECOND:
                 continue
             sums = rows.setdefault((span, began_at, queue_id, handler_ref), [0] * len(numbers))
-            for place, number in enumerate(numbers):
-                sums[place] += number
+            for index, number in enumerate(numbers):
+                sums[index] += number
     # Rows are written in key order, so that nodes that update the same rows cannot deadlock.
     values = [(*key, *rows[key]) for key in sorted(rows)]
-    for start in range(0, len(values), ROWS_PER_UNIT):
-        some = values[start : start + ROWS_PER_UNIT]
-        tx.execute(*dialect.insert_or_add(tx.connection, "orbit_throughput", _KEY, NUMBER_COLUMNS, some))
+    for start in range(0, len(values), BATCH_ROWS):
+        batch = values[start : start + BATCH_ROWS]
+        tx.execute(*dialect.insert_or_add(tx.connection, "orbit_throughput", _KEY, NUMBER_COLUMNS, batch))
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,12 +99,12 @@ class Figures:
 
     def waited_ms(self, percent: int) -> int | None:
         """A percentile of the waits, interpolated in their histogram; None: nothing started."""
-        classes = self.numbers[len(COUNTED) :]
-        rank = sum(classes) * percent / 100
+        buckets = self.numbers[len(COUNTED) :]
+        rank = sum(buckets) * percent / 100
         if not rank:
             return None
         lower = 0
-        for upper, count in zip(WAITS_UP_TO_MS, classes, strict=False):
+        for upper, count in zip(WAITS_UP_TO_MS, buckets, strict=False):
             if count and rank <= count:
                 return round(lower + (upper - lower) * rank / count)
             rank -= count

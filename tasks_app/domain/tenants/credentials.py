@@ -73,7 +73,7 @@ _PRINCIPAL = (
     " c.expires_at, c.revoked_at, c.last_used_at, {now}"
     " FROM orbit_credential c JOIN orbit_namespace n ON n.namespace_id = c.namespace_id WHERE {which} = %s"
 )
-_LAST_USED_AT: Final = 9  # its place among these columns
+_LAST_USED_AT: Final = 9  # its index among these columns
 
 
 def authenticate(token: str) -> Principal:

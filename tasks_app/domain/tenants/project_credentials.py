@@ -33,7 +33,7 @@ def set_up_project(*, application: str, namespace: str, policy: str, tokens: Seq
     """
 
     def run(tx: Tx) -> None:
-        # This locks the application's row, so the nodes take turns.
+        # This locks the application's row, which serializes the nodes.
         application_id, _ = applications.ensure_application(tx, application, actor=actor)
         settings = NamespaceSettings(environment="production", policy=Policy(policy))
         namespace_id = applications.ensure_namespace(tx, application_id, namespace, settings, actor=actor)
@@ -78,7 +78,7 @@ def _credential(tx: Tx, namespace_id: str, token: str, actor: Actor) -> Credenti
 
 
 def _older_than(current: Credential) -> QuerySet[Credential]:
-    """The valid credentials of earlier keys. A node of the previous deploy must not end those of the next one."""
+    """The valid credentials of earlier keys. A node of the previous deploy must not expire those of the next one."""
     derived = Credential.objects.filter(namespace_id=current.namespace_id, name=CREDENTIAL_NAME)
     # A credential that an operator made by rotation has the same name, but belongs to that operator.
     successors = list(derived.exclude(rotated_to=None).values_list("rotated_to", flat=True))

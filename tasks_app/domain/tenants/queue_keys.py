@@ -53,9 +53,9 @@ def amend(
         after = before._replace(**changes)
         if after == before:
             return
-        if row is None and count >= (most := limits.QUEUE_KEY_EXCEPTIONS_MAX):
-            message = f"the queue has {count} keys with exceptions and the limit is {most}; reset other keys first"
-            raise limit_reached("keys", message, maximum=most, current=count)
+        if row is None and count >= (maximum := limits.QUEUE_KEY_EXCEPTIONS_MAX):
+            message = f"the queue has {count} keys with exceptions and the limit is {maximum}; reset other keys first"
+            raise limit_reached("keys", message, maximum=maximum, current=count)
         key_settings.store(tx, queue_id, key, after)
         data = {"key": key, "before": before._asdict(), "after": after._asdict()}
         audit.write(

@@ -64,12 +64,12 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
             raise PermissionDenied("a credential that is restricted to specific queues cannot create a queue")
         # The lock keeps concurrent calls from passing the limit together.
         namespace = Namespace.objects.select_for_update().get(namespace_id=principal.namespace_id)
-        count, most = Queue.objects.filter(namespace=namespace).count(), limits.NAMESPACE_QUEUES_MAX
+        count, maximum = Queue.objects.filter(namespace=namespace).count(), limits.NAMESPACE_QUEUES_MAX
         # A name that is taken is reported before the limit: clients find their queues that way.
         queue = create_in(tx, principal.namespace_id, settings, actor=actor)
-        if count >= most:
-            message = f"the namespace has {count} queues and the limit is {most}; use an existing queue"
-            raise limit_reached("queues", message, maximum=most, current=count)
+        if count >= maximum:
+            message = f"the namespace has {count} queues and the limit is {maximum}; use an existing queue"
+            raise limit_reached("queues", message, maximum=maximum, current=count)
         return queue
 
     return run_insert_transaction(run, unique="queue_name_unique")

@@ -45,8 +45,8 @@ class KeyUpkeep:
         expired = _expired_keys()
         has_more = sum(map(len, expired.values())) == EXPIRED_BATCH
         with_keys = self._next_queues()
-        resting = self._failing_queues.resting()
-        for queue_id in sorted({*expired, *with_keys} - resting):
+        skipped = self._failing_queues.resting()
+        for queue_id in sorted({*expired, *with_keys} - skipped):
             try:
                 with short_lock_timeout():
                     if queue_id in expired:

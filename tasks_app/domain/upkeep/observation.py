@@ -27,7 +27,7 @@ from tasks_app.observability import telemetry
 
 INTERVAL_SECONDS: Final = 15
 REST_FACTOR: Final = 20
-HELD_SECONDS: Final = 120  # after that, another node may take over an observation that was begun
+LEASE_SECONDS: Final = 120  # after that, another node may take over an observation that was begun
 QUEUES_MAX: Final = 1000
 QUEUES_NAMED: Final = 100  # the others are summed under `OTHER`
 APPLICATIONS_NAMED: Final = 100
@@ -51,9 +51,9 @@ NEEDS: dict[str, Callable[[], Need]] = {
 }
 
 
-def register_need(kind: str, look: Callable[[], Need]) -> None:
+def register_need(kind: str, find: Callable[[], Need]) -> None:
     """Registers another app's kind of item that needs attention."""
-    NEEDS[kind] = look
+    NEEDS[kind] = find
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +73,8 @@ class Drift:
 
 
 @dataclass(frozen=True, slots=True)
-class Waits:
-    """A `Need` as it is stored."""
+class StoredSummary:
+    """The stored form of `Need`."""
 
     kind: str
     count: int
@@ -92,7 +92,7 @@ class Observation:
     tiers: tuple[Tier, ...]
     starving: tuple[Tier, ...]
     applications: tuple[ApplicationLoad, ...]
-    needs: tuple[Waits, ...]
+    needs: tuple[StoredSummary, ...]
     drifts: tuple[Drift, ...]
     drift_after: str  # the last queue that was compared
     left_out: int  # queues with work beyond `QUEUES_MAX`
@@ -107,11 +107,11 @@ _PARTS: Final[dict[str, Any]] = {
     "tiers": Tier,
     "starving": Tier,
     "applications": ApplicationLoad,
-    "needs": Waits,
+    "needs": StoredSummary,
     "drifts": Drift,
     "application_drifts": Drift,
 }
-_NOTHING: Final = Observation(0, 0.0, (), (), (), (), (), (), "", 0, 0, None, None)
+_EMPTY: Final = Observation(0, 0.0, (), (), (), (), (), (), "", 0, 0, None, None)
 
 
 def latest() -> Observation | None:
@@ -138,16 +138,16 @@ def observe_if_due() -> bool:
     def begin(tx: Tx) -> tuple[datetime | None, str | None]:
         row, _ = models.Observation.objects.get_or_create(pk=_ROW, defaults={"due_at": to_datetime(0)})
         is_due = from_datetime(row.due_at) <= tx.now_us
-        return reschedule(tx, row.due_at, HELD_SECONDS) if is_due else None, row.data
+        return reschedule(tx, row.due_at, LEASE_SECONDS) if is_due else None, row.data
 
-    held_until, stored = run_transaction(begin)
-    if held_until is None:
+    lease_until, stored = run_transaction(begin)
+    if lease_until is None:
         return False
-    before = _NOTHING if stored is None else _parsed(stored)
+    before = _EMPTY if stored is None else _parsed(stored)
     found = _observe(before)
-    rest = max(INTERVAL_SECONDS, REST_FACTOR * found.seconds)
+    pause = max(INTERVAL_SECONDS, REST_FACTOR * found.seconds)
     data = json.dumps(asdict(found), separators=(",", ":"))
-    if run_transaction(lambda tx: reschedule(tx, held_until, rest, data=data)) is None:
+    if run_transaction(lambda tx: reschedule(tx, lease_until, pause, data=data)) is None:
         return False
     _log_starvation(_not_among(found.starving, before.starving), began=True)
     _log_starvation(_not_among(before.starving, found.starving), began=False)
@@ -199,7 +199,7 @@ def _observe(before: Observation) -> Observation:
         tiers=_named_tiers(tiers, {queue.queue_id for queue in queues}),
         starving=(*(tier for tier in tiers if tier.is_starving), *unreached),
         applications=_applications(),
-        needs=tuple(_waits(kind, look(), now_us) for kind, look in NEEDS.items()),
+        needs=tuple(_stored_summary(kind, find(), now_us) for kind, find in NEEDS.items()),
         drifts=drifts,
         drift_after=drift_after,
         application_drifts=_application_drifts(),
@@ -213,21 +213,21 @@ def _observe(before: Observation) -> Observation:
 
 def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
     """The queues to inspect, longest first, and the ids of those that get series of their own."""
-    named = attention.loads_of(_in_turns(Queue.objects.all())[: min(QUEUES_NAMED, QUEUES_MAX)])
+    named = attention.loads_of(_round_robin(Queue.objects.all())[: min(QUEUES_NAMED, QUEUES_MAX)])
     named_ids = {one.queue_id for one in named}
     others = Queue.objects.exclude(queue_id__in=named_ids)
     chosen = {one.queue_id: one for one in named}
     for queues in (others.filter(unfinished__gt=0), others.filter(unfinished=0)):
-        chosen |= {one.queue_id: one for one in attention.loads_of(_in_turns(queues)[: QUEUES_MAX - len(chosen)])}
+        chosen |= {one.queue_id: one for one in attention.loads_of(_round_robin(queues)[: QUEUES_MAX - len(chosen)])}
     return sorted(chosen.values(), key=lambda one: (-one.unfinished, one.queue_id)), named_ids
 
 
-def _in_turns(queues: QuerySet[Queue]) -> QuerySet[Queue]:
+def _round_robin(queues: QuerySet[Queue]) -> QuerySet[Queue]:
     """The longest queue of every application, then the second longest of each, and so on: however many queues an
     application has, it cannot displace those of one that has fewer."""
     longest_first = ("-unfinished", "queue_id")
-    turn = Window(RowNumber(), partition_by="application_id", order_by=longest_first)
-    return queues.order_by(turn, *longest_first)
+    rank = Window(RowNumber(), partition_by="application_id", order_by=longest_first)
+    return queues.order_by(rank, *longest_first)
 
 
 def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
@@ -261,7 +261,7 @@ def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
 
 
 def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> list[QueueLoad]:
-    """A queue that is itself named `OTHER` goes into the sum too: no series may be there twice."""
+    """A queue that is itself named `OTHER` goes into the sum too: a metric series must be unique."""
     named = [
         one for one in queues if one.queue_id in named_ids and {one.application, one.namespace, one.queue} != {OTHER}
     ]
@@ -295,7 +295,7 @@ def _applications() -> tuple[ApplicationLoad, ...]:
 
 
 def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
-    """Compares the next few queues. A drift is kept until its queue's next turn."""
+    """Compares the next few queues. A drift is kept until its queue is compared again."""
     queues = Queue.objects.filter(queue_id__gt=before.drift_after, unfinished__lte=DRIFT_ROWS).order_by("queue_id")
     queue_ids = list(queues.values_list("queue_id", flat=True)[:DRIFT_QUEUES])
     drifts = [drift for drift in before.drifts if drift.queue_id not in queue_ids]
@@ -315,6 +315,6 @@ def _application_drifts() -> tuple[Drift, ...]:
     return tuple(Drift(pk, abs(unfinished), abs(running)) for pk, unfinished, running in rows if unfinished or running)
 
 
-def _waits(kind: str, need: Need, now_us: int) -> Waits:
-    oldest = 0.0 if need.oldest_at is None else max(0, now_us - need.oldest_at) / US_PER_SECOND
-    return Waits(kind, need.count, oldest, need.names[:NAMES_KEPT])
+def _stored_summary(kind: str, summary: Need, now_us: int) -> StoredSummary:
+    oldest = 0.0 if summary.oldest_at is None else max(0, now_us - summary.oldest_at) / US_PER_SECOND
+    return StoredSummary(kind, summary.count, oldest, summary.names[:NAMES_KEPT])

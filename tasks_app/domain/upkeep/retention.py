@@ -1,8 +1,8 @@
-"""Deletes rows that are older than their retention period, in small batches, while everything runs.
+"""Deletes rows that are older than their retention period, in small batches, while Orbit is running.
 
     kind       kept for                     from                  never before
     tasks      ORBIT_RETAIN_TASKS           the end of the task   (with their attempts)
-      dead     ORBIT_RETAIN_DEAD_LETTERS    the end of the task   (if that is longer; an audit entry says how many went)
+      dead     ORBIT_RETAIN_DEAD_LETTERS    the end of the task   (if that is longer; an audit entry records the count)
     events     ORBIT_RETAIN_EVENTS          the event             the end of the task
     task logs  ORBIT_RETAIN_TASK_LOGS       the start of the attempt
     receipts   ORBIT_RETAIN_RECEIPTS        acceptance            the end of the task
@@ -18,7 +18,7 @@ no index on time is needed, and nothing has to be remembered between runs.
 A batch is one transaction that deletes by primary key, a few rows a statement at first and at most 500. It commits once
 it has held its locks for `BATCH_SECONDS_MAX`, however many rows are left. The time is checked inside the transaction
 because what takes long is reading pages from disk, which no earlier batch can predict. A slow batch makes the next one
-smaller, and between two batches retention rests several times as long as it worked.
+smaller, and between two batches retention pauses several times as long as it worked.
 """
 
 import time
@@ -50,8 +50,8 @@ FIRST_BATCH_ROWS: Final = 100
 BEHIND_BATCH_ROWS: Final = (ROWS_MIN, *[ROWS_MAX] * 10)  # of each read of `is_behind`
 FIRST_STATEMENT_ROWS: Final = 5  # the speed of this batch's statements is not known yet
 BATCH_SECONDS_MAX: Final = 0.025  # no statement of a batch starts after this time; a batch may hold its locks for 0.1 s
-REST_RATIO: Final = 4  # ratio of pause time to working time
-REST_SECONDS_MIN, REST_SECONDS_MAX = 0.01, 2.0
+PAUSE_RATIO: Final = 4  # ratio of pause time to working time
+PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.01, 2.0
 US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
 
 Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to continue after (None at the end)
@@ -89,7 +89,7 @@ def aged(name: str, table: str, key: str, days: Callable[[], int], *, where: str
 
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
         rows, last = _oldest(tx, table, key, f"CASE WHEN {where} THEN 1 ELSE 0 END", after, cutoff, size)
-        return [identity for identity, may_go in rows if may_go], last
+        return [identity for identity, is_deletable in rows if is_deletable], last
 
     return Kind(name, days, find, lambda tx, keys, cutoff: _delete(tx, table, key, keys, where))
 
@@ -243,7 +243,7 @@ class Batch:
 
 
 def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
-    """Yields each batch of a kind once it is committed. The caller rests between two, and may stop at any time."""
+    """Yields each batch of a kind once it is committed. The caller pauses between them, and may stop at any time."""
     cutoff, size, after = cutoff_of(kind.days()), FIRST_BATCH_ROWS, kind.start
     while after is not None:
         began = time.monotonic()
@@ -251,7 +251,7 @@ def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
             expired, after = kind.find(tx, after, cutoff, size)
         deleted, locked_seconds = len(expired), 0.0
         if expired and not dry_run:
-            delete = partial(_delete_while_quick, kind=kind, keys=expired, cutoff=cutoff)
+            delete = partial(_delete_within_time_limit, kind=kind, keys=expired, cutoff=cutoff)
             deleted, reached, locked_seconds = run_transaction(delete)
             if reached < len(expired):
                 after = expired[reached - 1]  # the next batch finds the rest again
@@ -262,19 +262,19 @@ def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
         yield Batch(deleted, seconds, locked_seconds, is_last=after is None)
 
 
-def _delete_while_quick(tx: Tx, *, kind: Kind, keys: Sequence[Any], cutoff: int) -> tuple[int, int, float]:
+def _delete_within_time_limit(tx: Tx, *, kind: Kind, keys: Sequence[Any], cutoff: int) -> tuple[int, int, float]:
     """Deletes until all keys are done or `BATCH_SECONDS_MAX` are over; returns (rows deleted, keys done, seconds)."""
     began = at = time.monotonic()
     rows = done = 0
     size = FIRST_STATEMENT_ROWS
     while True:
-        some = keys[done : done + size]
-        rows += kind.delete(tx, some, cutoff)
-        done += len(some)
+        chunk = keys[done : done + size]
+        rows += kind.delete(tx, chunk, cutoff)
+        done += len(chunk)
         ended = time.monotonic()
         if done == len(keys) or ended - began >= BATCH_SECONDS_MAX:
             return rows, done, ended - began
-        size = next_size(len(some), took=ended - at, left=BATCH_SECONDS_MAX - (ended - began))
+        size = next_size(len(chunk), took=ended - at, left=BATCH_SECONDS_MAX - (ended - began))
         at = ended
 
 
@@ -293,14 +293,14 @@ def next_batch_size(rows: int, *, took: float) -> int:
 
 def rest_seconds(worked_seconds: float) -> float:
     """How long to pause after a batch. Unless batches are very slow, retention takes a fifth of one connection."""
-    return min(REST_SECONDS_MAX, max(REST_SECONDS_MIN, worked_seconds * REST_RATIO))
+    return min(PAUSE_SECONDS_MAX, max(PAUSE_SECONDS_MIN, worked_seconds * PAUSE_RATIO))
 
 
 class Retention:
     """Runs retention one batch at a time, for a maintenance loop."""
 
     def __init__(self, rest: Callable[[float], object] = time.sleep) -> None:
-        self._rest = rest
+        self._sleep = rest
         self._batches: Iterator[Batch] | None = None
 
     def step(self) -> bool:
@@ -311,5 +311,5 @@ class Retention:
         if batch is None:
             return False
         self._batches = batches
-        self._rest(rest_seconds(batch.seconds))
+        self._sleep(rest_seconds(batch.seconds))
         return True

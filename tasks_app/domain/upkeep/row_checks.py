@@ -22,20 +22,20 @@ def attempts() -> Iterator[Finding]:
         " a.fencing_token, a.state FROM orbit_task t LEFT JOIN orbit_attempt a ON a.task_id = t.task_id"
         " WHERE t.task_id > %s AND t.task_id <= %s ORDER BY t.task_id, a.number"
     )
-    for task_id, mine in groupby(rows, key=itemgetter(0)):
-        yield from (Finding("attempts", f"task {task_id}", text) for text in _attempt_faults(list(mine)))
+    for task_id, task_rows in groupby(rows, key=itemgetter(0)):
+        yield from (Finding("attempts", f"task {task_id}", text) for text in _attempt_faults(list(task_rows)))
 
 
 def _attempt_faults(rows: list[Row]) -> Iterator[str]:
     _, state, starts, token, attempt_id, *_ = rows[0]
-    made = [row[5:] for row in rows if row[5] is not None]
-    numbers = [number for _, number, _, _ in made]
+    attempt_rows = [row[5:] for row in rows if row[5] is not None]
+    numbers = [number for _, number, _, _ in attempt_rows]
     if numbers != list(range(1, starts + 1)):
         yield f"was started {starts} times, but its attempt numbers are {numbers}"
-    tokens = [one for _, _, one, _ in made]
+    tokens = [one for _, _, one, _ in attempt_rows]
     if tokens != sorted(set(tokens)) or any(one > token for one in tokens):
         yield f"has the fencing token {token}, but its attempts have {tokens}"
-    live = [one for one, _, _, attempt_state in made if attempt_state == AttemptState.RUNNING]
+    live = [one for one, _, _, attempt_state in attempt_rows if attempt_state == AttemptState.RUNNING]
     if live != ([attempt_id] if state == TaskState.RUNNING else []):
         yield f"is {state} with attempt {attempt_id}, but its live attempts are {live}"
 

@@ -42,7 +42,7 @@ SENT_STATES: Final = (*sorted(ENDS), TaskState.UNKNOWN)
 _SENT_TYPES: Final = {*(state.value for state in SENT_STATES), EventType.RECONCILED.value}
 TIMEOUT_MS: Final = 15_000
 HELD_SECONDS: Final = 30
-TURN_SECONDS: Final = 5.0  # then others get the thread
+TURN_SECONDS: Final = 5.0  # after this time, the thread is released for other webhooks
 THREADS: Final = 8
 PAGE_EVENTS: Final = 500
 RETRY: Final = RetryPolicy.safe(initial_backoff_ms=1_000, max_backoff_ms=300_000, multiplier=2)
@@ -119,7 +119,7 @@ class Due:
 
 
 def due() -> list[Due]:
-    """Webhooks whose time has come and whose feed has new events, with or without a position yet."""
+    """Webhooks that are due and whose feed has new events, with or without a position yet."""
     with reading() as tx:
         index = dialect.force_unique_index(tx.connection, "event_position_unique")
         rows = tx.rows(
@@ -134,10 +134,10 @@ def due() -> list[Due]:
 
 
 def deliver(one: Due) -> None:
-    """Sends what is new, in order, until there is no more, a request fails or the turn is over."""
-    held = _store(one.webhook_id, one.next_at)
+    """Sends new events in order, until none is left, a request fails or `TURN_SECONDS` have passed."""
+    lease_until = _store(one.webhook_id, one.next_at)
     hook = Webhook.objects.select_related("namespace__application").filter(webhook_id=one.webhook_id).first()
-    if held is None or hook is None:
+    if lease_until is None or hook is None:
         return
     ends_at = time.monotonic() + TURN_SECONDS
     for position, event, data in _undelivered(hook):
@@ -148,12 +148,12 @@ def deliver(one: Due) -> None:
             columns |= _columns_after(hook, delivery, position)
         if time.monotonic() > ends_at:
             columns.setdefault("wait_ms", 0)
-        held = _store(one.webhook_id, held, **columns)
-        if held is None or "wait_ms" in columns:
+        lease_until = _store(one.webhook_id, lease_until, **columns)
+        if lease_until is None or "wait_ms" in columns:
             return
         for name, value in columns.items():
             setattr(hook, name, value)
-    _store(one.webhook_id, held, wait_ms=0)
+    _store(one.webhook_id, lease_until, wait_ms=0)
 
 
 def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
@@ -165,7 +165,7 @@ def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str
         return {"position": position, "recent": recent, "failures": 0, "failing_since": None}
     failures = hook.failures + 1
     since = delivery.at if hook.failing_since is None else instants.from_datetime(hook.failing_since)
-    is_hopeless = delivery.answer == _GONE or delivery.at - since > PAUSED_AFTER_SECONDS * US_PER_SECOND
+    should_pause = delivery.answer == _GONE or delivery.at - since > PAUSED_AFTER_SECONDS * US_PER_SECOND
     backoff = backoff_ms(RETRY, failures, random.random())  # noqa: S311 - jitter
     return {
         "position": position - 1,
@@ -173,11 +173,11 @@ def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str
         "failures": failures,
         "failing_since": since,
         "wait_ms": max(backoff, delivery.retry_after_ms),
-        "paused_at": delivery.at if is_hopeless else None,
+        "paused_at": delivery.at if should_pause else None,
     }
 
 
-def _store(webhook_id: str, held: int, *, wait_ms: int = HELD_SECONDS * 1000, **columns: Any) -> int | None:
+def _store(webhook_id: str, lease_until: int, *, wait_ms: int = HELD_SECONDS * 1000, **columns: Any) -> int | None:
     """Records progress and holds the webhook for `wait_ms`; returns the new `next_at`.
 
     Writes nothing and returns None if another node has taken the webhook, or it was paused or removed.
@@ -185,8 +185,10 @@ def _store(webhook_id: str, held: int, *, wait_ms: int = HELD_SECONDS * 1000, **
 
     def run(tx: Tx) -> int | None:
         next_at = tx.now_us + wait_ms * US_PER_MS
-        mine = Webhook.objects.filter(webhook_id=webhook_id, next_at=instants.to_datetime(held), paused_at=None)
-        return next_at if mine.update(next_at=next_at, **columns) else None
+        leased = Webhook.objects.filter(
+            webhook_id=webhook_id, next_at=instants.to_datetime(lease_until), paused_at=None
+        )
+        return next_at if leased.update(next_at=next_at, **columns) else None
 
     return run_transaction(run)
 
@@ -232,7 +234,7 @@ def _is_wanted(hook: Webhook, event: Event) -> bool:
 
 
 class Deliveries:
-    """Delivers in a thread pool shared fairly by applications, so that a silent receiver delays no other tenant."""
+    """Delivers in a thread pool shared fairly by applications, so that a hanging receiver delays no other tenant."""
 
     def __init__(self) -> None:
         self._pool = BoundedPool("orbit-webhooks", threads=THREADS, waiting_max=0)

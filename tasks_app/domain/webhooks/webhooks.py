@@ -1,4 +1,4 @@
-"""Creates, changes, pauses and removes webhooks for operators, checking their right each time."""
+"""Creates, changes, pauses and removes webhooks for operators, checking their permission each time."""
 
 import base64
 import secrets
@@ -118,7 +118,7 @@ def remove(operator: Operator, hook: Webhook, *, reason: str) -> None:
 
 
 def send_test(operator: Operator, hook: Webhook) -> Delivery:
-    """Sends one message of the type `orbit.test` now, and waits for the answer."""
+    """Sends one message of the type `orbit.test` now, and waits for the response."""
     _change(operator, hook, "webhook.test", {})
     now = instants.process_now_us()
     return send(hook, ids.new_id(now), "orbit.test", owner_names(hook), at=now)

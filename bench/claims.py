@@ -16,7 +16,7 @@ def main(application_id: str, namespace_id: str, queue_id: str, handler_ref: str
     django.setup()
     from tasks_app import ids
     from tasks_app.domain.tasks import attempts, claims
-    from tasks_app.rules.attempt_items import Claimant, Held
+    from tasks_app.rules.attempt_items import AttemptRef, Claimant
     from tasks_app.states import Policy
 
     claimant = Claimant(
@@ -36,7 +36,9 @@ def main(application_id: str, namespace_id: str, queue_id: str, handler_ref: str
         times.append((time.perf_counter() - begin) * 1000)
         tasks = [offer.task for offer in outcome.offers]
         assert len(tasks) == request.limit, len(tasks)
-        attempts.release([Held(task.task_id, str(task.attempt_id), task.fencing_token, namespace_id) for task in tasks])
+        attempts.release(
+            [AttemptRef(task.task_id, str(task.attempt_id), task.fencing_token, namespace_id) for task in tasks]
+        )
     print(statistics.median(times))
 
 

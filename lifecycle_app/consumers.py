@@ -10,7 +10,7 @@ from lifecycle_app.node_gateway.connection import NodeConnection
 from lifecycle_app.node_gateway.gateway import TOO_MANY, NodeGateway
 from lifecycle_app.node_protocol.session import CloseReason
 from tasks_app import limits
-from tasks_app.databases.transactions import AWAY
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import PermissionDenied, Unauthenticated
 from tasks_app.runtime.threads import PoolSaturated
@@ -92,5 +92,5 @@ async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
         raise _Refused(CloseReason.UNAUTHENTICATED) from None
     except PermissionDenied:
         raise _Refused(CloseReason.FORBIDDEN, "the credential lacks the action nodes:connect") from None
-    except (*AWAY, PoolSaturated):
+    except (*UNAVAILABLE_ERRORS, PoolSaturated):
         raise _Refused(CloseReason.TRY_LATER) from None

@@ -20,7 +20,7 @@ FRAME_BYTES_MAX = 1024 * KIB  # the JSON of one frame, without its header
 NODE_MESSAGE_BYTES_MAX = FRAME_HEADER_BYTES + FRAME_BYTES_MAX  # of a WebSocket: one frame of the greatest length fits
 UNAUTHENTICATED_FRAME_BYTES_MAX = 4 * KIB  # an Identity frame is small, and an unauthenticated peer needs no more
 PAUSED_BYTES_MAX = 2 * (FRAME_HEADER_BYTES + FRAME_BYTES_MAX)  # buffered while the database authenticates a node
-HALF_FRAMES_BYTES_MAX = 64 * KIB * KIB  # in incomplete frames, across all connections of a process
+PARTIAL_FRAMES_BYTES_MAX = 64 * KIB * KIB  # in incomplete frames, across all connections of a process
 FRAME_JSON_DEPTH_MAX = 8  # no message is nested deeper than 3 levels
 NODE_CONNECTIONS_MAX = 1024  # of one process, over TCP and WebSocket together
 CLOSING_CONNECTIONS_MAX = 32  # in addition, connections that are being closed
@@ -65,7 +65,7 @@ NOTIFY_BATCH = 50
 NOTIFY_TIMEOUT_MS = 5_000
 NOTIFY_BACKOFF_MS_MIN, NOTIFY_BACKOFF_MS_MAX = 1_000, 300_000
 
-assert HALF_FRAMES_BYTES_MAX > PAUSED_BYTES_MAX, "a single connection must not be able to exceed the limit"
+assert PARTIAL_FRAMES_BYTES_MAX > PAUSED_BYTES_MAX, "a single connection must not be able to exceed the limit"
 assert UNAUTHENTICATED_FRAME_BYTES_MAX < FRAME_BYTES_MAX < PAUSED_BYTES_MAX
 assert DELIVERY_SCAN_SECONDS * 2 < 2, "a command must be sent within 2 s"
 assert HEARTBEAT_SECONDS * 3 <= OWNER_SILENCE_SECONDS_MAX, (

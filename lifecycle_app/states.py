@@ -20,7 +20,7 @@ class IntentState(models.TextChoices):
 
 S = IntentState
 
-MOVES: dict[IntentState, frozenset[IntentState]] = {
+TRANSITIONS: dict[IntentState, frozenset[IntentState]] = {
     S.RESERVED: frozenset({S.SUBMITTING}),
     S.SUBMITTING: frozenset({S.SUBMITTED, S.UNKNOWN}),
     S.SUBMITTED: frozenset({S.DELETE_PENDING}),

@@ -40,4 +40,4 @@ class NodeStatus(IntEnum):
     COMPLETE = 4
 
 
-SHOWN: Final = {status: DisplayStatus[status.name] for status in NodeStatus}
+DISPLAY_STATUSES: Final = {status: DisplayStatus[status.name] for status in NodeStatus}

@@ -6,8 +6,8 @@ from prometheus_client import Counter, Gauge
 
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.states import StorageProtocol
-from tasks_app.databases.transactions import is_away
-from tasks_app.observability.telemetry import is_news
+from tasks_app.databases.transactions import is_database_unavailable
+from tasks_app.observability.telemetry import should_log
 
 logger = logging.getLogger("orbit.lifecycle")
 
@@ -54,15 +54,15 @@ def intents_recovered(*, unknown: int, released: int) -> None:
 
 
 def recovery_failed(error: str) -> None:
-    if is_news("lifecycle recovery"):
+    if should_log("lifecycle recovery"):
         logger.error("recovery failed: nothing is sent to storage nodes until it succeeds", extra={"error": error})
 
 
 def loop_failed(name: str, error: Exception) -> None:
     """Logs an error in a background loop, which then continues. A database outage gets no traceback."""
-    if not is_news(name, type(error).__name__):
+    if not should_log(name, type(error).__name__):
         return
-    if is_away(error):
+    if is_database_unavailable(error):
         logger.error("a lifecycle loop is waiting for the database", extra={"loop": name, "error": str(error)})
     else:
         logger.error("a lifecycle loop failed", extra={"loop": name}, exc_info=error)

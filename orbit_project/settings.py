@@ -8,7 +8,7 @@ from pathlib import Path
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.databases import database_settings, driver_problem
 from orbit_project.config.logs import logging_settings
-from orbit_project.config.traces import are_wanted
+from orbit_project.config.traces import is_tracing_enabled
 from orbit_project.operators_site.layout import UNFOLD as UNFOLD
 from tasks_app import limits
 
@@ -185,6 +185,6 @@ STORAGES = {
     },
 }
 
-TRACES_WANTED = are_wanted(os.environ)
+TRACES_WANTED = is_tracing_enabled(os.environ)
 METRICS_ARE_SHARED = "PROMETHEUS_MULTIPROC_DIR" in os.environ  # the variable of prometheus_client
 LOGGING = logging_settings(log_format=ORBIT.log_format, log_level=ORBIT.log_level)

@@ -61,7 +61,7 @@ REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX = 1, 500
 # -- Reads
 PAGE_LIMIT_MIN, PAGE_LIMIT_MAX, PAGE_LIMIT_DEFAULT = 1, 200, 50
 LIST_SECONDS_MAX = 1.0  # after this time, a task list returns what it has found and a cursor
-LIST_STRETCH_ROWS = 5_000  # rows scanned by one statement of a task list
+LIST_SCAN_ROWS = 5_000  # rows scanned by one statement of a task list
 CHILD_RESULTS_BYTES_MAX = 2048 * KIB  # per page of children with results; the last child may exceed it
 WAIT_MS_MAX = 30_000
 REASON_LENGTH_MAX = 1000

@@ -21,15 +21,15 @@ class TaskState(models.TextChoices):
 
 
 S = TaskState
-ENDS = frozenset({S.SUCCEEDED, S.FAILED, S.CANCELED, S.EXPIRED})
-UNFINISHED = frozenset(set(S) - ENDS)
+FINAL_STATES = frozenset({S.SUCCEEDED, S.FAILED, S.CANCELED, S.EXPIRED})
+UNFINISHED = frozenset(set(S) - FINAL_STATES)
 WAITING = frozenset({S.SCHEDULED, S.READY})
 NOT_STARTED = frozenset({S.SCHEDULED, S.READY, S.RESERVED})
 LEASED = frozenset({S.RESERVED, S.RUNNING})  # hold a lease and the running permits
 HOLDS_RESOURCE_KEY = frozenset({S.RESERVED, S.RUNNING, S.UNKNOWN})
 REPLAYABLE = frozenset({S.FAILED, S.EXPIRED, S.CANCELED})
 
-MOVES: dict[TaskState, frozenset[TaskState]] = {
+TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     S.SCHEDULED: frozenset({S.READY, S.CANCELED, S.EXPIRED}),
     S.READY: frozenset({S.RESERVED, S.RUNNING, S.CANCELED, S.EXPIRED}),
     S.RESERVED: frozenset({S.READY, S.RUNNING, S.CANCELED, S.EXPIRED}),
@@ -40,8 +40,8 @@ MOVES: dict[TaskState, frozenset[TaskState]] = {
     S.CANCELED: frozenset(),
     S.EXPIRED: frozenset(),
 }
-assert set(MOVES) == set(S)
-assert all(not MOVES[end] for end in ENDS)
+assert set(TRANSITIONS) == set(S)
+assert all(not TRANSITIONS[end] for end in FINAL_STATES)
 
 
 class Lane(models.IntegerChoices):

@@ -170,7 +170,7 @@ def test_names_and_labels_keep_to_their_rules(exposed: Series, families: list[Me
         if family.type == "histogram":
             assert family.name.endswith("_seconds"), family.name
     kinds = {labels["kind"] for labels in exposed["orbit_needs_person"]}
-    assert kinds == set(observation.NEEDS)
+    assert kinds == set(observation.ATTENTION_KINDS)
 
 
 def test_every_alert_has_words_a_severity_and_its_section_of_the_runbook():

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orbit_project.config.traces import are_wanted, start_if_wanted
+from orbit_project.config.traces import is_tracing_enabled, start_tracing_if_enabled
 from tasks_app.observability import tracing
 from tasks_app.release import VERSION
 from tests.support.api import Api, task_request
@@ -135,7 +135,7 @@ def test_spans_name_the_service_unless_the_standard_variables_do(receiver, setti
     settings.TRACES_WANTED = True
     tracers: list[Any] = []
     monkeypatch.setattr(tracing, "start", tracers.append)
-    start_if_wanted()
+    start_tracing_if_enabled()
     tracers[0].start_span("example").end()
     tracers[0].span_processor.shutdown()  # exports the span
     (resource,) = receiver.resources
@@ -158,7 +158,7 @@ def attributes(span: Any) -> dict[str, Any]:
     ],
 )
 def test_the_standard_variables_turn_traces_on_and_off(environ: dict[str, str], wanted: bool):
-    assert are_wanted(environ) is wanted
+    assert is_tracing_enabled(environ) is wanted
 
 
 def test_without_the_variables_nothing_of_opentelemetry_is_imported():
@@ -166,7 +166,7 @@ def test_without_the_variables_nothing_of_opentelemetry_is_imported():
         "import sys, os; os.environ['DJANGO_SETTINGS_MODULE'] = 'orbit_project.settings';"
         "import django; django.setup();"
         "import orbit_project.urls, orbit_project.serving.roles, orbit_sdk.worker.runtime;"
-        "from orbit_project.config.traces import start_if_wanted; start_if_wanted();"
+        "from orbit_project.config.traces import start_tracing_if_enabled; start_tracing_if_enabled();"
         "sys.exit(any(name.split('.')[0] == 'opentelemetry' for name in sys.modules))"
     )
     assert run_python("-c", program, env={"ORBIT_DEBUG": "1"}, cwd=ROOT, timeout=60).returncode == 0

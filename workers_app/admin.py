@@ -20,7 +20,7 @@ from tasks_app.admin import columns, filters
 from tasks_app.admin.actions import AdminAction, Outcome
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard.index import add_tile
-from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import credentials
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
@@ -60,7 +60,7 @@ def _sessions_of(worker_name: str, namespace_ids: list[str]) -> list[str]:
     return list(found.values_list("session_id", flat=True))
 
 
-filters.know_sessions_by(_sessions_of)
+filters.register_session_lookup(_sessions_of)
 
 
 def _workers_with(credential_id: str) -> list[str]:
@@ -68,7 +68,7 @@ def _workers_with(credential_id: str) -> list[str]:
     return list(found.order_by("worker_name").values_list("worker_name", flat=True))
 
 
-credentials.know_users_by(_workers_with)
+credentials.register_connection_lookup(_workers_with)
 
 
 class Versions(NamedTuple):
@@ -94,7 +94,7 @@ class VersionFilter(DropdownFilter):
     part: str  # a field of `Versions`
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        connected = only_own(request, WorkerSession.objects.filter(disconnected_at=None), "namespace_id")
+        connected = filter_by_tenant(request, WorkerSession.objects.filter(disconnected_at=None), "namespace_id")
         workers: Counter[str] = Counter()
         for reported, count in connected.values_list("sdk").annotate(Count("pk")):
             workers[getattr(Versions.parse(reported), self.part)] += count
@@ -149,7 +149,7 @@ class HandlerVersionFilter(filters.NameFilter):
         return _contains("handlers", f", {json.dumps(name, ensure_ascii=False)}]")
 
 
-class SilentSessionFilter(filters.SilentFilter):
+class SilentSessionFilter(filters.UnresponsiveFilter):
     title = _("unresponsive")
     heartbeat = "seen_at"
     condition = Q(connection_id__isnull=False)
@@ -184,7 +184,7 @@ DRAIN = AdminAction(
     ),
     right=Right.DRAIN,
     run=_drain,
-    fits=lambda session: session.connection_id is not None and session.drain_requested_at is None,
+    applies_to=lambda session: session.connection_id is not None and session.drain_requested_at is None,
     # A drain that was meant for an earlier connection must not reach a later one.
     seen=lambda session: f"{session.node_id} · {session.connected_at:%Y-%m-%d %H:%M:%S}",
 )
@@ -222,7 +222,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         css = {"all": ("orbit/workers.css",)}
 
     def get_queryset(self, request: Any) -> Any:
-        return filters.looked_at(super().get_queryset(request))
+        return filters.annotate_now(super().get_queryset(request))
 
     def complete(self, rows: list[Any]) -> None:
         lost = lost_leases([session.pk for session in rows])
@@ -235,7 +235,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Status"))
     def status(self, session: Any) -> str:
-        heartbeat_age_us = session.looked_at_us - from_datetime(session.seen_at)
+        heartbeat_age_us = session.now_us - from_datetime(session.seen_at)
         if session.connection_id is None:
             tone, label = "neutral", _("Disconnected")
         elif heartbeat_age_us > SILENT_NODE_SECONDS * US_PER_SECOND:
@@ -274,7 +274,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Last heartbeat"))
     def last_sign(self, session: Any) -> str:
-        return filters.last_sign(session.seen_at, session.looked_at_us, is_expected=session.connection_id is not None)
+        return filters.heartbeat_age(session.seen_at, session.now_us, is_expected=session.connection_id is not None)
 
     def panel(self, target: WorkerSession, operator: Operator) -> dict[str, Any]:
         queue_ids = json.loads(target.queue_ids)

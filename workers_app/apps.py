@@ -7,9 +7,9 @@ class WorkersAppConfig(AppConfig):
     verbose_name = _("Workers")
 
     def ready(self) -> None:
-        from tasks_app.domain.tasks.wait_reasons import know_workers_by
-        from tasks_app.domain.upkeep.observation import register_need
+        from tasks_app.domain.tasks.wait_reasons import register_worker_lookup
+        from tasks_app.domain.upkeep.observation import register_attention_kind
         from workers_app.connected_workers import connected_workers, silent_workers
 
-        know_workers_by(connected_workers)
-        register_need("silent_workers", silent_workers)
+        register_worker_lookup(connected_workers)
+        register_attention_kind("silent_workers", silent_workers)

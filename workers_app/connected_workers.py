@@ -7,7 +7,7 @@ from django.db.models import Count, Min
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, Need, Tenants, only_of
+from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, AttentionSummary, Tenants, filter_by_tenants
 from tasks_app.domain.reports.ready_groups import ready_groups
 from tasks_app.domain.tasks.wait_reasons import Worker
 from tasks_app.instants import US_PER_SECOND, from_datetime
@@ -39,23 +39,23 @@ def connected_workers(*namespace_ids: str) -> list[Worker]:
     ]
 
 
-def silent_workers(tenants: Tenants = None) -> Need:
+def silent_workers(tenants: Tenants = None) -> AttentionSummary:
     """Returns these applications' sessions that are marked as connected but have no recent heartbeat."""
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
-    silent = only_of(silent.filter(connection_id__isnull=False), "namespace__application_id", tenants)
+    silent = filter_by_tenants(silent.filter(connection_id__isnull=False), "namespace__application_id", tenants)
     found = silent.values_list("namespace__application__name").annotate(Count("pk"), Min("seen_at"))
     most_first = sorted(found, key=lambda row: (-row[1], row[0]))
-    return Need(
+    return AttentionSummary(
         sum(count for _name, count, _since in most_first),
         min((from_datetime(since) for _name, _count, since in most_first), default=None),
         tuple(name for name, _count, _since in most_first),
     )
 
 
-def stranded(tenants: Tenants = None) -> Need:
+def stranded(tenants: Tenants = None) -> AttentionSummary:
     """Returns the (queue, handler) pairs that have due tasks but no connected worker that can run them."""
-    busy = only_of(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
+    busy = filter_by_tenants(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
     queues = list(busy.select_related("application").order_by("application__name", "name"))
     with reading() as tx:
         waiting = [_waiting_handlers(tx, queue) for queue in queues]
@@ -67,7 +67,7 @@ def stranded(tenants: Tenants = None) -> Need:
         for handler in (handlers[ref] for ref in refs):
             if (handler.handler, handler.handler_version) not in can_run:
                 found.append(f"{queue.application.name} / {queue.name}: {handler.handler}")
-    return Need(len(found), None, tuple(found))
+    return AttentionSummary(len(found), None, tuple(found))
 
 
 def _waiting_handlers(tx: Tx, queue: Queue) -> list[int]:

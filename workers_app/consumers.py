@@ -8,7 +8,7 @@ from channels.consumer import AsyncConsumer
 from django.conf import settings
 
 from tasks_app import limits
-from tasks_app.databases.transactions import AWAY
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import Unauthenticated
 from tasks_app.runtime.threads import PoolSaturated
@@ -28,7 +28,7 @@ class _Refused(Exception):
 
 
 class WorkerConsumer(AsyncConsumer):
-    """Feeds the frames of one socket to a `WorkerConnection`, and is its outlet."""
+    """Feeds the frames of one socket to a `WorkerConnection`, and is its transport."""
 
     def __init__(self, hub: WorkersHub) -> None:
         self._hub = hub
@@ -47,7 +47,7 @@ class WorkerConsumer(AsyncConsumer):
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
             await asyncio.sleep(limits.REFUSAL_SECONDS)  # otherwise a rejected client would reconnect immediately
-        connection = self._hub.connect(principal=principal, address=(scope.get("client") or ("", 0))[0], outlet=self)
+        connection = self._hub.connect(principal=principal, address=(scope.get("client") or ("", 0))[0], transport=self)
         try:
             if has_room:
                 connection.opened()
@@ -78,7 +78,7 @@ class WorkerConsumer(AsyncConsumer):
             principal = await self._hub.watch_pool.run(lambda: authenticate(token), key=token)
         except Unauthenticated:
             raise _Refused(REFUSED_TOKEN, "the token is not valid") from None
-        except (*AWAY, PoolSaturated):
+        except (*UNAVAILABLE_ERRORS, PoolSaturated):
             raise _Refused(REFUSED_NOW, "the credential could not be verified; try again") from None
         if not principal.may(Action.WORKERS_CONNECT):
             raise _Refused(REFUSED_ACTION, f"the credential lacks the action {Action.WORKERS_CONNECT.value}")

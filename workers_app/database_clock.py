@@ -19,7 +19,7 @@ class DatabaseClock:
         self._offset_us = process_now_us() - time.monotonic_ns() // 1000
         self._noted_at = float("-inf")
 
-    def note(self, now_us: int) -> None:
+    def sync(self, now_us: int) -> None:
         """Records a reading that was just received. Of the recent readings, the one with the least delay is kept."""
         offset = now_us - time.monotonic_ns() // 1000
         now = time.monotonic()

@@ -47,7 +47,7 @@ class EventTail:
         self._seen: OrderedDict[str, None] = OrderedDict()
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
-    def own(self, hint: Hint) -> None:
+    def record_local(self, hint: Hint) -> None:
         """Records a commit of this process, so that its event is not published twice."""
         state = TaskState.READY.value if hint.kind is HintKind.WORK_ADDED else hint.detail
         if hint.task_id and hint.kind in (HintKind.WORK_ADDED, HintKind.TASK_CHANGED):
@@ -78,7 +78,7 @@ class EventTail:
             self._after = max(self._after, events[-1].event_id)
         return events, now_us
 
-    def news(self, events: Iterable[TailEvent]) -> list[Hint]:
+    def to_hints(self, events: Iterable[TailEvent]) -> list[Hint]:
         """Returns the hints for those events, once per event."""
         now = time.monotonic()
         found: list[Hint] = []

@@ -25,7 +25,7 @@ from workers_app.claiming.dispatcher import Admit, Dispatcher
 from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 from workers_app.connections.commit_queues import CommitQueues
-from workers_app.connections.connection import Outlet, WorkerConnection
+from workers_app.connections.connection import Transport, WorkerConnection
 from workers_app.connections.session import Session
 from workers_app.database_clock import DatabaseClock
 from workers_app.event_tail import EventTail
@@ -161,9 +161,13 @@ class WorkersHub:
         )
         return True
 
-    def connect(self, *, principal: Principal, address: str, outlet: Outlet) -> WorkerConnection:
+    def connect(self, *, principal: Principal, address: str, transport: Transport) -> WorkerConnection:
         connection = WorkerConnection(
-            connection_id=ids.new_id(process_now_us()), principal=principal, address=address, outlet=outlet, node=self
+            connection_id=ids.new_id(process_now_us()),
+            principal=principal,
+            address=address,
+            transport=transport,
+            node=self,
         )
         self._connections[connection.connection_id] = connection
         self._by_namespace[principal.namespace_id][connection.connection_id] = connection
@@ -200,7 +204,7 @@ class WorkersHub:
     # -- Hints
 
     def _on_local_hint(self, hint: Hint) -> None:
-        self._tail.own(hint)
+        self._tail.record_local(hint)
         self._handle_hint(hint)
 
     def _handle_hint(self, hint: Hint) -> None:
@@ -245,8 +249,8 @@ class WorkersHub:
         telemetry.RUNNING.labels(state="reserved").set(reserved)
         if self._connections:
             events, read_at = await self.watch_pool.run(self._tail.read)
-            self.clock.note(read_at)
-            for hint in self._tail.news(events):
+            self.clock.sync(read_at)
+            for hint in self._tail.to_hints(events):
                 self._relay.dispatch(hint, exclude=self._on_local_hint)
                 self._handle_hint(hint)
 
@@ -268,7 +272,7 @@ class WorkersHub:
         self._watches += 1
         mark_seen = self._watches % sessions.SEEN_EVERY_SECONDS == 0
         report = await self.watch_pool.run(lambda: sessions.watch(connected, held_queues=queues, mark_seen=mark_seen))
-        self.clock.note(report.now_us)
+        self.clock.sync(report.now_us)
         for connection in list(connections):
             if connection.session is None:
                 continue

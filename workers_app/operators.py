@@ -6,7 +6,7 @@ from enum import Enum
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
-from tasks_app.domain.operators.rights import Operator, given_reason, require_own_namespace
+from tasks_app.domain.operators.rights import Operator, clean_reason, require_own_namespace
 from tasks_app.errors import NotFound, RevisionConflict
 from tasks_app.states import AttemptState
 from workers_app.models import WorkerSession
@@ -30,7 +30,7 @@ def drain_session(
     connection no longer owns the session.
     """
     operator.require(Right.DRAIN)
-    reason = given_reason(reason)
+    reason = clean_reason(reason)
     require_own_namespace(operator, namespace_id, ABSENT)
 
     def run(tx: Tx) -> bool:

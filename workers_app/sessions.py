@@ -18,12 +18,12 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.attempts import release_and_flush
 from tasks_app.domain.tasks.registry import handler_refs
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
-from tasks_app.domain.tenants.credentials import Principal, principal_again
+from tasks_app.domain.tenants.credentials import Principal, reload_principal
 from tasks_app.errors import NotFound, Unauthenticated
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.limits import SESSION_RESUME_SECONDS
 from tasks_app.models import Queue
-from tasks_app.rules.attempt_items import Claimant, Held
+from tasks_app.rules.attempt_items import AttemptRef, Claimant
 from tasks_app.states import Action
 from workers_app.models import WorkerSession
 from workers_app.protocol.client_messages import Capability, Hello
@@ -60,7 +60,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
     owner = {"namespace_id": principal.namespace_id, "credential_id": principal.credential_id}
 
     def run(tx: Tx) -> OpenedSession:
-        _authorise(principal_again(tx, principal.credential_id), hello.queue_ids)
+        _authorise(reload_principal(tx, principal.credential_id), hello.queue_ids)
         announced = {
             "worker_name": hello.worker_name,
             "sdk": hello.sdk,
@@ -167,19 +167,19 @@ def watch(connected: Sequence[Connected], *, held_queues: Collection[str], mark_
 def _consumer(tx: Tx, credential_id: str) -> Principal | None:
     """Returns the credential's principal if it may still connect and consume."""
     try:
-        principal = principal_again(tx, credential_id)
+        principal = reload_principal(tx, credential_id)
     except Unauthenticated:
         return None
     return principal if principal.may(Action.WORKERS_CONNECT) and principal.may(Action.WORKERS_CONSUME) else None
 
 
-def announce(session_id: str, connection_id: str, *, capacity: int, draining: bool) -> None:
+def update_capacity(session_id: str, connection_id: str, *, capacity: int, draining: bool) -> None:
     """Stores the values that the worker has changed since its hello."""
     session = WorkerSession.objects.filter(pk=session_id, connection_id=connection_id)
     run_transaction(lambda tx: session.update(capacity=capacity, draining=draining))
 
 
-def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[Held] = ()) -> bool:
+def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[AttemptRef] = ()) -> bool:
     """Marks the session as disconnected and releases its unstarted reservations.
 
     Returns False if another connection, on any node, now owns the session. That connection keeps the attempts listed in

@@ -5,7 +5,7 @@ import logging
 import structlog
 from prometheus_client import Counter, Gauge
 
-from tasks_app.databases.transactions import is_away
+from tasks_app.databases.transactions import is_database_unavailable
 from tasks_app.observability.telemetry import database_failed
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from workers_app.protocol.server_messages import RevokeReason
@@ -87,7 +87,7 @@ def failed(what: str, error: BaseException) -> None:
 
 def is_busy(error: BaseException) -> bool:
     """Whether the error is temporary, so that the same request can be retried later."""
-    return isinstance(error, PoolSaturated) or is_away(error)
+    return isinstance(error, PoolSaturated) or is_database_unavailable(error)
 
 
 _pools: list[BoundedPool] = []
@@ -101,7 +101,7 @@ def register_pool(pool: BoundedPool) -> None:
 def measure_pools() -> None:
     """Called with every tick of the server."""
     for pool in _pools:
-        figures = pool.figures()
+        figures = pool.stats()
         POOL_THREADS.labels(figures.name).set(figures.threads)
         POOL_RUNNING.labels(figures.name).set(figures.running)
         POOL_WAITING.labels(figures.name).set(figures.waiting)

@@ -86,10 +86,10 @@ class Yields:
         for one in yielded:
             session.on_attempt_revoked(one.attempt_id, RevokeReason.YIELDED)
         if yielded:
-            self._background.spawn(self._bring_back(claimant.application_id), "requeueing yielded tasks")
+            self._background.spawn(self._requeue_after_delay(claimant.application_id), "requeueing yielded tasks")
             self._dispatcher.work_found(claimant.queue_ids)
 
-    async def _bring_back(self, application_id: str) -> None:
+    async def _requeue_after_delay(self, application_id: str) -> None:
         """Makes yielded tasks claimable as soon as their short delay ends, without waiting for maintenance."""
         await asyncio.sleep(settings.ORBIT.yield_delay_ms * (1 + YIELD_JITTER_RATIO) / 1000)
         await self._pool.run(lambda: sweeps.sweep_due(self._load), key=application_id)

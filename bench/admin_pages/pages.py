@@ -137,11 +137,11 @@ def _task_pages(request: HttpRequest, queue: Queue) -> Iterator[Page]:
 
 def _action_forms(request: HttpRequest, model_admin: Any, targets: list[Any]) -> Iterator[Page]:
     for action in model_admin.object_actions:
-        target = next(filter(action.fits, targets), None)
-        if target is not None and action.is_open_to(operator_of_request(request)):
+        target = next(filter(action.applies_to, targets), None)
+        if target is not None and action.is_allowed_for(operator_of_request(request)):
             yield "Action forms", model_admin.action_address(target, action)
     for action in getattr(model_admin, "create_actions", ()):
-        if action.is_open_to(operator_of_request(request)):
+        if action.is_allowed_for(operator_of_request(request)):
             yield "Action forms", model_admin.address("create", action.name)
 
 

@@ -16,7 +16,7 @@ from django.db import connection
 from django.test import Client
 
 from bench.admin_pages import pages
-from orbit_project.serving.node import COLLECTOR_THRESHOLDS
+from orbit_project.serving.node import GC_THRESHOLDS
 from tasks_app.domain.reports import keys
 from tasks_app.domain.reports import statistics as queue_statistics
 from tasks_app.models import Application, OperatorTenant
@@ -41,7 +41,7 @@ def measure(user_name: str, only: str, samples: int) -> Iterator[Result]:
     client.force_login(user)
     client.get("/admin/", secure=True)  # The first request loads templates and translations.
     gc.freeze()  # A node configures the garbage collector in the same way.
-    gc.set_threshold(*COLLECTOR_THRESHOLDS)
+    gc.set_threshold(*GC_THRESHOLDS)
     for kind, url in pages.of(user, application):
         if re.search(only, f"{kind} {url}"):
             requests = sorted(_request(client, url) for _ in range(samples))

@@ -11,7 +11,7 @@ from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
 from lifecycle_app.upstream.client import configured_upstream
-from tasks_app.admin.actions import AdminAction, Outcome, ReasonForm, Words
+from tasks_app.admin.actions import AdminAction, Outcome, ReasonForm, StrOrPromise
 from tasks_app.domain.operators.rights import Operator
 
 
@@ -20,7 +20,7 @@ class DecisionForm(ReasonForm):
 
     field_order = ("checked", "reason")
     decision: Decision
-    check: Words = ""
+    check: StrOrPromise = ""
 
     checked = forms.BooleanField()
 
@@ -37,16 +37,18 @@ def node_name(intent: OperationIntent) -> str:
     return "–" if intent.task is None or intent.task.storage_node is None else intent.task.storage_node.name
 
 
-def _action(decision: Decision, effect: Words, *, check: Words = "", is_dangerous: bool = False) -> AdminAction:
+def _action(
+    decision: Decision, effect: StrOrPromise, *, check: StrOrPromise = "", is_dangerous: bool = False
+) -> AdminAction:
     def run(operator: Operator, intent: OperationIntent, values: dict[str, Any]) -> Outcome:
         seen = intent.namespace_id, intent.gid, intent.operation_id, IntentState(intent.state)
         node_id = None if intent.task is None else intent.task.storage_node_id
         verdict = Verdict(*seen, decision, values["reason"], node_id or "")
         looked_up = reconcile_as_operator(operator, verdict, upstream=configured_upstream())
         if looked_up is None:
-            is_gone = not OperationIntent.objects.filter(pk=intent.pk).exists()
-            return Outcome(_("Action completed: %(decision)s.") % {"decision": decision.label}, is_gone=is_gone)
-        if looked_up.is_of_another(intent.operation_id):
+            is_deleted = not OperationIntent.objects.filter(pk=intent.pk).exists()
+            return Outcome(_("Action completed: %(decision)s.") % {"decision": decision.label}, is_deleted=is_deleted)
+        if looked_up.is_other_generation(intent.operation_id):
             return Outcome(_("The upstream service has this gid, but from a different operation."))
         if looked_up.found:
             return Outcome(_("The upstream service has a record of this gid."))
@@ -59,7 +61,7 @@ def _action(decision: Decision, effect: Words, *, check: Words = "", is_dangerou
         right=Right.RECONCILE,
         run=run,
         form=type("DecisionForm", (DecisionForm,), {"decision": decision, "check": check}),
-        fits=lambda intent: decision in DECISIONS[IntentState(intent.state)],
+        applies_to=lambda intent: decision in DECISIONS[IntentState(intent.state)],
         seen=lambda intent: f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}",
         is_seen_readable=True,
         is_dangerous=is_dangerous,

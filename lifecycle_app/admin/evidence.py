@@ -8,14 +8,14 @@ from django.utils.translation import gettext_lazy as _
 from lifecycle_app.admin.pages import status_label
 from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision
-from lifecycle_app.statuses import SHOWN, NodeStatus
-from tasks_app.admin.actions import Words
+from lifecycle_app.statuses import DISPLAY_STATUSES, NodeStatus
+from tasks_app.admin.actions import StrOrPromise
 from tasks_app.admin.json_viewer import HIDDEN
 from tasks_app.instants import parse_rfc3339, to_datetime
 
 Entry = dict[str, Any]
 
-_KINDS: dict[str, Words] = {
+_KINDS: dict[str, StrOrPromise] = {
     Kind.SUBMIT: _("Submission to the upstream service"),
     Kind.RECOVERED: _("Recovered after a node stopped"),
     Kind.LOOKUP: _("Upstream check"),
@@ -23,7 +23,7 @@ _KINDS: dict[str, Words] = {
     Kind.NODE_ERROR: _("Storage node error"),
 }
 # In display order. Facts that are not listed here follow, labeled with their keys.
-_FACTS: dict[str, Words] = {
+_FACTS: dict[str, StrOrPromise] = {
     "request": _("Request"),
     "result": _("Outcome"),
     "found": _("Found upstream"),
@@ -40,7 +40,7 @@ _FACTS: dict[str, Words] = {
     "recovered_by": _("Recovered by"),
 }
 _PAYLOAD_FACTS = ("answer", "error")  # the text that the upstream or a storage node sent
-_VALUES: dict[tuple[str, object], Words] = {
+_VALUES: dict[tuple[str, object], StrOrPromise] = {
     ("found", True): _("Yes"),
     ("found", False): _("No"),
     ("names_operation", False): _("No. The report may refer to an earlier operation for this gid."),
@@ -59,18 +59,20 @@ class Line(NamedTuple):
     """One entry of the evidence. `at` is in UTC, without fractions of a second."""
 
     at: str
-    title: Words
-    facts: list[tuple[Words, Words]]
+    title: StrOrPromise
+    facts: list[tuple[StrOrPromise, StrOrPromise]]
 
 
 def line(entry: Entry, *, may_read_payload: bool) -> Line:
     if not may_read_payload:
         entry = {name: HIDDEN if name in _PAYLOAD_FACTS else value for name, value in entry.items()}
     kind: str = entry["kind"]
-    facts: list[tuple[Words, Words]] = [(_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry]
+    facts: list[tuple[StrOrPromise, StrOrPromise]] = [
+        (_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry
+    ]
     place = 1 if "request" in entry else 0
     if "status" in entry and kind == Kind.REPORT:
-        facts.insert(place, (_("Reported status"), status_label(SHOWN[NodeStatus(entry["status"])])))
+        facts.insert(place, (_("Reported status"), status_label(DISPLAY_STATUSES[NodeStatus(entry["status"])])))
     elif "status" in entry:
         facts.insert(place, (_("HTTP status"), str(entry["status"])))
     facts += [(name, str(value)) for name, value in entry.items() if name not in (*_FACTS, "kind", "at", "status")]
@@ -78,7 +80,7 @@ def line(entry: Entry, *, may_read_payload: bool) -> Line:
     return Line(f"{at:%Y-%m-%d %H:%M:%S}", _KINDS.get(kind, kind), facts)
 
 
-def _value(name: str, value: Any) -> Words:
+def _value(name: str, value: Any) -> StrOrPromise:
     if name == "elapsed_ms":
         return f"{value / 1000:.3f} s"
     if name == "progress":
@@ -86,7 +88,7 @@ def _value(name: str, value: Any) -> Words:
     return _VALUES.get((name, value), str(value))
 
 
-def caution(decision: Decision, entries: Sequence[Entry]) -> Words | None:
+def caution(decision: Decision, entries: Sequence[Entry]) -> StrOrPromise | None:
     """Returns a warning if the latest lookup contradicts the decision, or if there has been no lookup."""
     lookups = [entry for entry in entries if entry["kind"] == Kind.LOOKUP]
     if decision not in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):

@@ -22,7 +22,7 @@ from lifecycle_app.statuses import DisplayStatus
 from tasks_app.admin import columns
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index
-from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.domain.operators.rights import Operator, Right
 
 index.add_tile(
@@ -78,7 +78,7 @@ class NodeFilter(admin.SimpleListFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Lists only the selected node, because there can be many nodes."""
-        own = only_own(request, StorageNode.objects.filter(pk=self.value()), "namespace_id")
+        own = filter_by_tenant(request, StorageNode.objects.filter(pk=self.value()), "namespace_id")
         return [(node.pk, node.name) for node in own]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[OperationIntent]) -> QuerySet[OperationIntent]:

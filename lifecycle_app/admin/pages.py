@@ -11,12 +11,12 @@ from django.utils.translation import gettext_lazy as _
 
 from lifecycle_app import models
 from lifecycle_app.domain import storage_nodes
-from lifecycle_app.domain.upkeep import away_storage_nodes
+from lifecycle_app.domain.upkeep import offline_storage_nodes
 from lifecycle_app.statuses import TEXTS
 from tasks_app.admin import columns, filters
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index
-from tasks_app.admin.tenant_scope import NOBODYS
+from tasks_app.admin.tenant_scope import NO_TENANT
 from tasks_app.admin.tenants import credentials
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.operators.rights import Operator
@@ -44,7 +44,7 @@ _OFFLINE_TITLE = _("Offline storage nodes with unfinished downloads")
 index.add_tile(
     "storage_nodes",
     _OFFLINE_TITLE,
-    away_storage_nodes,
+    offline_storage_nodes,
     "lifecycle_app.storagenode",
     "?away=1",
     explanation=_("These storage nodes are disconnected, so the status of their downloads may be out of date."),
@@ -64,7 +64,7 @@ def _nodes_with(credential_id: str) -> list[str]:
     return list(found.order_by("name").values_list("name", flat=True))
 
 
-credentials.know_users_by(_nodes_with)
+credentials.register_connection_lookup(_nodes_with)
 
 
 @admin.register(models.StorageNode)
@@ -92,7 +92,7 @@ class StorageNodeAdmin(OrbitModelAdmin):
 
 @admin.register(models.RecoveryRun)
 class RecoveryRunAdmin(OrbitModelAdmin):
-    tenant_path = NOBODYS
+    tenant_path = NO_TENANT
     list_display = ("orbit_node_id", "succeeded", "error", "created_at")
 
     @admin.display(description=_("recovered"), boolean=True)

@@ -14,14 +14,14 @@ from tasks_app.wire.json_schema import (
     INTEGER,
     STRING,
     Schema,
-    closed,
+    array_of,
     described,
     integer,
-    listed,
     one_of,
     open_object,
     ref,
-    shown,
+    request_object,
+    response_object,
     text,
 )
 
@@ -55,10 +55,10 @@ _EVIDENCE: Final[Schema] = open_object(
 )
 
 COMPONENTS: Final[Mapping[str, Schema]] = {
-    "OperationRequest": closed(
+    "OperationRequest": request_object(
         ["gid", "name", "requester"], gid=_GID, name=text(1, limits.NAME_LENGTH_MAX), requester=_REQUESTER
     ),
-    "Operation": shown(
+    "Operation": response_object(
         [
             *("name", "requester", "operation_id", "delete_operation_id", "status", "status_text", "progress"),
             *("storage_node", "submitted_at", "evidence", "contents_hidden"),
@@ -70,7 +70,7 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         delete_operation_id=ref("Id"),
         state=_STATE,
         status=one_of([status.value for status in DisplayStatus]),
-        status_text=shown(zh=STRING, en=STRING),
+        status_text=response_object(zh=STRING, en=STRING),
         progress=integer(0, 100),
         storage_node=STRING,
         last_revision=integer(0),
@@ -78,20 +78,20 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         created_at=ref("Instant"),
         updated_at=ref("Instant"),
         submitted_at=ref("Instant"),
-        evidence=listed(_EVIDENCE),
+        evidence=array_of(_EVIDENCE),
         contents_hidden=described(
             BOOLEAN, "`name`, `requester` and `evidence` are omitted if the credential lacks `operations:read`."
         ),
     ),
-    "Favorite": shown(gid=_GID, requester=STRING, created_at=ref("Instant")),
-    "OperationReconcileRequest": closed(
+    "Favorite": response_object(gid=_GID, requester=STRING, created_at=ref("Instant")),
+    "OperationReconcileRequest": request_object(
         ["operation_id", "state", "decision", "reason"],
         operation_id=ref("Id"),
         state=_STATE,
         decision=one_of(Decision.values),
         reason=text(1, REASON_LENGTH_MAX),
     ),
-    "Lookup": shown(
+    "Lookup": response_object(
         ["operation_id", "request", "status", "answer", "elapsed_ms", "contents_hidden"],
         found=BOOLEAN,
         operation_id={
@@ -110,7 +110,7 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
 }
 add_components(COMPONENTS)
 
-GID_IN_PATH: Final = Parameter("gid", _GID, "A decimal integer.", required=True, place="path")
-REQUESTER_IN_PATH: Final = Parameter("requester", _REQUESTER, required=True, place="path")
+GID_IN_PATH: Final = Parameter("gid", _GID, "A decimal integer.", required=True, location="path")
+REQUESTER_IN_PATH: Final = Parameter("requester", _REQUESTER, required=True, location="path")
 STATE: Final = Parameter("state", _STATE, "Can be repeated.", repeats=True)
 REQUESTER: Final = Parameter("requester", _REQUESTER, "Return only the operations of this requester.")

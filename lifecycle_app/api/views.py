@@ -21,15 +21,15 @@ from lifecycle_app.upstream.client import configured_upstream
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.envelope import RawJson
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
-from tasks_app.databases.transactions import AWAY
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields
-from tasks_app.wire.json_schema import nullable, page, ref, shown
+from tasks_app.wire.json_schema import nullable, page, ref, response_object
 from tasks_app.wire.printable import printable_fault
 
-_OPERATION: Final = shown(operation=ref("Operation"))
+_OPERATION: Final = response_object(operation=ref("Operation"))
 _GID: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 
 
@@ -58,11 +58,11 @@ class Operations(_OperationChange):
             "the prepare call failed or the upstream rejected the submission; no operation is kept."
         ),
         body="OperationRequest",
-        answers={
+        responses={
             201: Returns(_OPERATION, "Submitted.", {"Location": "The operation."}),
             202: Returns(_OPERATION, "Unknown.", {"Location": "The operation."}),
         },
-        refusals=[409, 502],
+        error_statuses=[409, 502],
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
@@ -77,19 +77,19 @@ class Operations(_OperationChange):
         is_submitted = generation.create(configured_upstream()) is IntentState.SUBMITTED
         try:
             intent = operations.get(self.principal.namespace_id, gid)
-        except AWAY:
+        except UNAVAILABLE_ERRORS:
             if is_submitted:
                 raise
             intent = generation.as_unknown()  # the caller must get UNKNOWN, not "try again"
         headers = {"Location": f"/v1/operations/{gid}"}
-        return self.answer({"operation": self.shown(intent)}, status=201 if is_submitted else 202, headers=headers)
+        return self.respond({"operation": self.shown(intent)}, status=201 if is_submitted else 202, headers=headers)
 
     @operation(
         "list_operations",
         action=Action.OPERATIONS_READ,
         summary="List operations, newest first",
         parameters=[STATE, REQUESTER, LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Operation")), "A page of operations, without evidence.")},
+        responses={200: Returns(page(ref("Operation")), "A page of operations, without evidence.")},
     )
     def get(self, request: Request) -> HttpResponse:
         states = self.query.choices("state", IntentState.values)
@@ -97,7 +97,7 @@ class Operations(_OperationChange):
         if requester is not None:
             _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
         namespace_id = self.principal.namespace_id
-        return self.answer_page(
+        return self.respond_with_page(
             ["operations", namespace_id, states, requester],
             lambda limit, behind: operations.page(namespace_id, states, requester, limit=limit, behind=behind),
             lambda intent: _document(intent, with_evidence=False),
@@ -113,11 +113,11 @@ class Operation(_OperationChange):
             "For a deleted operation, the response includes the state but omits the operation's other details."
         ),
         parameters=[GID_IN_PATH],
-        answers={200: Returns(_OPERATION, "The current operation.")},
-        refusals=[404],
+        responses={200: Returns(_OPERATION, "The current operation.")},
+        error_statuses=[404],
     )
     def get(self, request: Request, gid: str) -> HttpResponse:
-        return self.answer({"operation": _document(operations.get(self.principal.namespace_id, _gid_of(gid)))})
+        return self.respond({"operation": _document(operations.get(self.principal.namespace_id, _gid_of(gid)))})
 
     @operation(
         "delete_operation",
@@ -128,13 +128,13 @@ class Operation(_OperationChange):
             "delete ID and, after a failure, makes the node try again."
         ),
         parameters=[GID_IN_PATH],
-        answers={202: Returns(_OPERATION, "The delete request is committed and will be sent to the storage node.")},
-        refusals=[404, 409],
+        responses={202: Returns(_OPERATION, "The delete request is committed and will be sent to the storage node.")},
+        error_statuses=[404, 409],
     )
     def delete(self, request: Request, gid: str) -> HttpResponse:
         namespace_id, number = self.principal.namespace_id, _gid_of(gid)
         deletion.request_delete(namespace_id, number, actor=self.actor)
-        return self.answer({"operation": self.shown(operations.get(namespace_id, number))}, status=202)
+        return self.respond({"operation": self.shown(operations.get(namespace_id, number))}, status=202)
 
 
 class OperationReconcile(_OperationChange):
@@ -151,10 +151,12 @@ class OperationReconcile(_OperationChange):
         ),
         parameters=[GID_IN_PATH],
         body="OperationReconcileRequest",
-        answers={
-            200: Returns(shown(["lookup"], operation=nullable(ref("Operation")), lookup=ref("Lookup")), "Decided.")
+        responses={
+            200: Returns(
+                response_object(["lookup"], operation=nullable(ref("Operation")), lookup=ref("Lookup")), "Decided."
+            )
         },
-        refusals=[404, 409, 502],
+        error_statuses=[404, 409, 502],
     )
     def post(self, request: Request, gid: str) -> HttpResponse:
         namespace_id, number = self.principal.namespace_id, _gid_of(gid)
@@ -171,7 +173,7 @@ class OperationReconcile(_OperationChange):
             named = {} if looked_up.operation_id is None else {"operation_id": looked_up.operation_id}
             lookup = {"found": looked_up.found, **named, **looked_up.evidence}
             data["lookup"] = self.readable(lookup, contents=looked_up.evidence.keys())
-        return self.answer(data)
+        return self.respond(data)
 
 
 class OperationFavorite(Endpoint):
@@ -182,11 +184,11 @@ class OperationFavorite(Endpoint):
         description="This request is idempotent. Favourites are removed when the files are deleted.",
         parameters=[GID_IN_PATH, REQUESTER_IN_PATH],
         optional_body="Empty",
-        answers={
-            200: Returns(shown(favorite=ref("Favorite")), "The gid was already a favourite."),
-            201: Returns(shown(favorite=ref("Favorite")), "Marked."),
+        responses={
+            200: Returns(response_object(favorite=ref("Favorite")), "The gid was already a favourite."),
+            201: Returns(response_object(favorite=ref("Favorite")), "Marked."),
         },
-        refusals=[404],
+        error_statuses=[404],
     )
     def post(self, request: Request, gid: str, requester: str) -> HttpResponse:
         self.fields()
@@ -194,7 +196,7 @@ class OperationFavorite(Endpoint):
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
         favorite, is_new = operations.add_favorite(self.principal.namespace_id, number, requester)
         document = {"gid": number, "requester": requester, "created_at": format_rfc3339(favorite.created_at)}
-        return self.answer({"favorite": document}, status=201 if is_new else 200)
+        return self.respond({"favorite": document}, status=201 if is_new else 200)
 
     @operation(
         "remove_favorite",
@@ -202,13 +204,13 @@ class OperationFavorite(Endpoint):
         summary="Remove a favourite",
         description="Repeatable.",
         parameters=[GID_IN_PATH, REQUESTER_IN_PATH],
-        answers={200: Returns(shown(favorite={"type": "null"}), "The gid is no longer a favourite.")},
+        responses={200: Returns(response_object(favorite={"type": "null"}), "The gid is no longer a favourite.")},
     )
     def delete(self, request: Request, gid: str, requester: str) -> HttpResponse:
         number = _gid_of(gid)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
         operations.remove_favorite(self.principal.namespace_id, number, requester)
-        return self.answer({"favorite": None})
+        return self.respond({"favorite": None})
 
 
 def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[str, Any]:

@@ -17,14 +17,14 @@ from django.db import IntegrityError
 from lifecycle_app import evidence, telemetry
 from lifecycle_app.domain import metering, transitions
 from lifecycle_app.domain.ownership import Owner, in_flight
-from lifecycle_app.domain.transitions import DATABASE_ERRORS, OBJECT_TYPE, Why
+from lifecycle_app.domain.transitions import DATABASE_ERRORS, OBJECT_TYPE, AuditContext
 from lifecycle_app.limits import SUBMIT_DELAY_SECONDS_MAX
 from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.states import CALL_MAY_BE_OPEN, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from lifecycle_app.telemetry import logger
 from lifecycle_app.upstream.client import Prepared, SubmitOutcome, SubmitResult, Upstream, refusal
-from lifecycle_app.upstream.concurrency import upstream_turns
+from lifecycle_app.upstream.concurrency import upstream_limiter
 from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, run_transaction, violated
@@ -64,7 +64,7 @@ class Generation:
             self._reserve()
             crash_points.point("lifecycle.create.reserved")
             try:
-                with upstream_turns().turn():
+                with upstream_limiter().slot():
                     outcome = self._call(upstream)
             except DATABASE_ERRORS as error:
                 # SUBMITTING may or may not be committed, and the call was not made. Recovery settles it.
@@ -129,7 +129,7 @@ class Generation:
             created_at=now,
             updated_at=now,
         )
-        context = Why(self.actor, "operation.create", data={"requester": self.requester})
+        context = AuditContext(self.actor, "operation.create", data={"requester": self.requester})
         transitions.reserve(tx, task, tombstone, context, operation_id=self.operation_id, owner=self.owner)
         metering.check_weekly_limit(tx, self.namespace_id, self.requester)
         crash_points.point("lifecycle.create.before_reserved")
@@ -161,7 +161,7 @@ class Generation:
             intent = self._locked(IntentState.RESERVED)
             if intent is None:
                 return False
-            context = Why(self.actor, "operation.submit")
+            context = AuditContext(self.actor, "operation.submit")
             transitions.move(tx, intent, IntentState.SUBMITTING, context, quantity=prepared.quantity)
             crash_points.point("lifecycle.create.before_submitting")
             return True
@@ -202,7 +202,7 @@ class Generation:
                 self._audit_late_answer(tx, outcome)
                 return False
             if intent.state in CALL_MAY_BE_OPEN:  # otherwise an operator already made the same decision
-                context = Why(self.actor, "operation.submitted", data={"answer": outcome.evidence})
+                context = AuditContext(self.actor, "operation.submitted", data={"answer": outcome.evidence})
                 transitions.mark_submitted(tx, intent, context)
                 crash_points.point("lifecycle.create.before_submitted")
             return True
@@ -219,7 +219,9 @@ class Generation:
                 self._audit_late_answer(tx, outcome)  # an operator marked it as submitted, although it was not
                 return False
             if intent is not None:
-                transitions.release(tx, intent, Why(self.actor, "operation.refused", data={"answer": outcome.evidence}))
+                transitions.release(
+                    tx, intent, AuditContext(self.actor, "operation.refused", data={"answer": outcome.evidence})
+                )
             crash_points.point("lifecycle.create.before_refused")
             return True
 
@@ -237,7 +239,9 @@ class Generation:
                 # the commit succeeded but its response was lost, or an operator decided first
                 return IntentState.SUBMITTED
             facts = {"result": outcome.result.value, **outcome.evidence}
-            transitions.mark_unknown(tx, intent, evidence.Kind.SUBMIT, facts, Why(self.actor, "operation.unknown"))
+            transitions.mark_unknown(
+                tx, intent, evidence.Kind.SUBMIT, facts, AuditContext(self.actor, "operation.unknown")
+            )
             crash_points.point("lifecycle.create.before_unknown")
             return IntentState.UNKNOWN
 
@@ -263,7 +267,7 @@ class Generation:
     def _release(self, *states: IntentState) -> None:
         def run(tx: Tx) -> None:
             if intent := self._locked(*states):
-                transitions.release(tx, intent, Why(self.actor, "operation.release"))
+                transitions.release(tx, intent, AuditContext(self.actor, "operation.release"))
             crash_points.point("lifecycle.create.before_released")
 
         run_transaction(run, on_unknown=lambda: run_transaction(run))

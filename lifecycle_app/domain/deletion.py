@@ -2,7 +2,7 @@
 
 from lifecycle_app.domain import transitions
 from lifecycle_app.domain.operations import ABSENT
-from lifecycle_app.domain.transitions import Why
+from lifecycle_app.domain.transitions import AuditContext
 from lifecycle_app.models import Delivery, LifecycleTask
 from lifecycle_app.states import NOT_CERTAIN, IntentState
 from lifecycle_app.statuses import DisplayStatus
@@ -34,10 +34,10 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
                 details=[{"field": "gid", "reason": reason, "state": intent.state}],
             )
         if intent.state == IntentState.SUBMITTED:
-            context = Why(actor, "operation.delete")
+            context = AuditContext(actor, "operation.delete")
             transitions.move(tx, intent, IntentState.DELETE_PENDING, context, delete_operation_id=ids.new_id(tx.now_us))
         if task.status != DisplayStatus.DELETE_PENDING:
-            transitions.show(tx, intent, task, DisplayStatus.DELETE_PENDING, delivery=Delivery.WAITING)
+            transitions.set_status(tx, intent, task, DisplayStatus.DELETE_PENDING, delivery=Delivery.WAITING)
         crash_points.point("lifecycle.delete.before_requested")
 
     def retry_unless_committed(tx: Tx) -> None:

@@ -87,13 +87,13 @@ def _send(due: Notification, url: str) -> None:
     answer = call_once("POST", url, timeout_ms=timeout_ms, body_bytes_max=_ANSWER_BYTES_MAX, content=content)
     crash_points.point("lifecycle.notify.sent")
     row = Notification.objects.filter(pk=due.pk, delivered_at__isnull=True)
-    if answer.is_taken:
+    if answer.is_success:
         run_transaction(lambda tx: row.update(delivered_at=tx.now_us, next_attempt_at=None))
     else:  # `due` was read before this attempt was counted
         wait_ms = max(backoff_ms(due.attempts + 1), answer.retry_after_ms)
         run_transaction(lambda tx: row.update(next_attempt_at=tx.now_us + wait_ms * US_PER_MS))
     crash_points.point("lifecycle.notify.recorded")
-    telemetry.NOTIFICATIONS.labels(result="RECEIVED" if answer.is_taken else "FAILED").inc()
+    telemetry.NOTIFICATIONS.labels(result="RECEIVED" if answer.is_success else "FAILED").inc()
 
 
 def backoff_ms(attempts: int) -> int:

@@ -12,7 +12,7 @@ from enum import Enum
 from lifecycle_app import evidence
 from lifecycle_app.domain import delivery, transitions
 from lifecycle_app.domain.operations import ABSENT
-from lifecycle_app.domain.transitions import OBJECT_TYPE, Why
+from lifecycle_app.domain.transitions import OBJECT_TYPE, AuditContext
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
@@ -77,7 +77,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
     if verdict.decision is Decision.LOOKUP:
         return _look_up(verdict, upstream, actor)
     decision_id = ids.new_id(process_now_us())
-    context = Why(actor, _ACTION, verdict.reason, {"decision": verdict.decision, "decision_id": decision_id})
+    context = AuditContext(actor, _ACTION, verdict.reason, {"decision": verdict.decision, "decision_id": decision_id})
 
     def run(tx: Tx) -> None:
         intent = _locked_as_seen(verdict)
@@ -86,7 +86,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         elif verdict.decision is Decision.NOT_SUBMITTED:
             transitions.release(tx, intent, context)
         elif verdict.decision is Decision.DELETED:
-            transitions.bury(tx, intent, context)
+            transitions.mark_deleted(tx, intent, context)
         else:
             _reassign(tx, intent, verdict, context)
         crash_points.point("lifecycle.reconcile.before_commit")
@@ -105,7 +105,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
     return None
 
 
-def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: Why) -> None:
+def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditContext) -> None:
     task = transitions.lock_task(intent)
     current = task.storage_node_id or ""
     if verdict.seen_storage_node_id not in (None, current):
@@ -121,7 +121,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: Why) -
     # Delivery restarts, so neither the old node's reports nor its protocol count any more.
     transitions.update(tx, intent, last_revision=0, legacy=False)
     columns = {"delivery": Delivery.WAITING, "progress": 0, "storage_node_id": chosen}
-    transitions.show(tx, intent, task, DisplayStatus.SUBMITTED, **columns)
+    transitions.set_status(tx, intent, task, DisplayStatus.SUBMITTED, **columns)
     transitions.write_audit(tx, intent, context, storage_node_id=chosen)
 
 
@@ -133,9 +133,9 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looku
     looked_up = upstream.lookup(verdict.gid)
     crash_points.point("lifecycle.lookup.answered")
     facts = {"found": looked_up.found, **looked_up.evidence}
-    if looked_up.is_of_another(verdict.seen_operation_id):
+    if looked_up.is_other_generation(verdict.seen_operation_id):
         facts["known_generation"] = looked_up.operation_id
-    context = Why(actor, _ACTION, verdict.reason, {"decision": Decision.LOOKUP, "found": looked_up.found})
+    context = AuditContext(actor, _ACTION, verdict.reason, {"decision": Decision.LOOKUP, "found": looked_up.found})
 
     def run(tx: Tx) -> None:
         intent = _locked_as_seen(verdict)

@@ -12,7 +12,7 @@ from collections import Counter
 from lifecycle_app import evidence, telemetry
 from lifecycle_app.domain import transitions
 from lifecycle_app.domain.ownership import Owner, is_in_flight
-from lifecycle_app.domain.transitions import Why
+from lifecycle_app.domain.transitions import AuditContext
 from lifecycle_app.limits import OWNER_SILENCE_SECONDS_MAX
 from lifecycle_app.models import OperationIntent, RecoveryRun
 from lifecycle_app.states import IntentState
@@ -62,7 +62,7 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
         if intent is None:
             return None  # another node recovered it, or its owner was only slow
         facts = {"owner": intent.owner_node_id, "recovered_by": owner.node_id}
-        context = Why(SYSTEM, "operation.recover", data=facts)
+        context = AuditContext(SYSTEM, "operation.recover", data=facts)
         if intent.state == IntentState.RESERVED:
             transitions.release(tx, intent, context)
         else:

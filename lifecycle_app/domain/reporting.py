@@ -10,7 +10,7 @@ from lifecycle_app import evidence
 from lifecycle_app.domain import reports, transitions
 from lifecycle_app.domain.reports import DeleteAnswer, IgnoredBecause, Move
 from lifecycle_app.domain.storage_nodes import Connected
-from lifecycle_app.domain.transitions import DATABASE_ERRORS, ReportedRows, Why
+from lifecycle_app.domain.transitions import DATABASE_ERRORS, AuditContext, ReportedRows
 from lifecycle_app.limits import batches
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, ReportReceipt, StorageNode
 from lifecycle_app.node_protocol.messages import ReportedTask, TaskReport
@@ -82,11 +82,13 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
         if isinstance(decision, Move):
             moved.move(intent, tasks[entry.gid], *decision)
         elif decision is DeleteAnswer.CONFIRMED:
-            transitions.bury(tx, intent, Why(SYSTEM, "operation.deleted", data={"storage_node": node.name}))
+            transitions.mark_deleted(
+                tx, intent, AuditContext(SYSTEM, "operation.deleted", data={"storage_node": node.name})
+            )
         else:
             facts = {"storage_node": node.name, "error": entry.error}
             transitions.add_evidence(tx, intent, evidence.Kind.NODE_ERROR, facts)
-            transitions.show(tx, intent, tasks[entry.gid], DisplayStatus.DELETE_FAILED, delivery=Delivery.SETTLED)
+            transitions.set_status(tx, intent, tasks[entry.gid], DisplayStatus.DELETE_FAILED, delivery=Delivery.SETTLED)
     moved.write(tx, node.storage_node_id)
     return result
 

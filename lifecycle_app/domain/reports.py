@@ -10,7 +10,7 @@ from typing import NamedTuple
 from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.node_protocol.messages import ReportedTask
 from lifecycle_app.states import NOT_CERTAIN, IntentState
-from lifecycle_app.statuses import SHOWN, DisplayStatus, NodeStatus
+from lifecycle_app.statuses import DISPLAY_STATUSES, DisplayStatus, NodeStatus
 from tasks_app.ids import is_id
 
 
@@ -95,7 +95,7 @@ def _move(task: LifecycleTask, entry: ReportedTask, revision: int | None, *, las
         return IgnoredBecause.NOT_DELETING
     if entry.status is None and entry.progress is None:
         return IgnoredBecause.NOTHING_SAID
-    status = SHOWN[entry.status] if entry.status is not None else DisplayStatus(task.status)
+    status = DISPLAY_STATUSES[entry.status] if entry.status is not None else DisplayStatus(task.status)
     progress = task.progress if entry.progress is None else entry.progress
     if entry.status is NodeStatus.COMPLETE and entry.progress is None:
         progress = 100

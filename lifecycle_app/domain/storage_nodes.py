@@ -109,7 +109,7 @@ def disconnected(connected: Connected) -> None:
     )
 
 
-def forget_ghosts(owner: Owner, connections: Collection[Connected]) -> None:
+def clear_stale_connections(owner: Owner, connections: Collection[Connected]) -> None:
     """Marks as closed the connections that the database lists for this process but that it does not hold.
 
     This happens if the database was unreachable when they closed, or the COMMIT response was lost when they opened.

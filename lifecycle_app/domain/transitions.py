@@ -18,7 +18,7 @@ from lifecycle_app.domain import metering, notifications
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import batches
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
-from lifecycle_app.states import MOVES, NOT_CERTAIN, IntentState
+from lifecycle_app.states import NOT_CERTAIN, TRANSITIONS, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx
@@ -39,7 +39,7 @@ class StaleGuard(Exception):
 
 
 @dataclass(frozen=True)
-class Why:
+class AuditContext:
     """The content of a change's audit entry."""
 
     actor: audit.Actor
@@ -67,7 +67,13 @@ def lock_task(intent: OperationIntent) -> LifecycleTask:
 
 
 def reserve(
-    tx: Tx, task: LifecycleTask, tombstone: OperationIntent | None, context: Why, *, operation_id: str, owner: Owner
+    tx: Tx,
+    task: LifecycleTask,
+    tombstone: OperationIntent | None,
+    context: AuditContext,
+    *,
+    operation_id: str,
+    owner: Owner,
 ) -> None:
     """Starts a generation for a new placeholder row. The previous tombstone is saved until the outcome is certain."""
     columns = {"operation_id": operation_id, "owner_node_id": owner.node_id, "owner_incarnation": owner.incarnation}
@@ -93,7 +99,7 @@ def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> Op
     return _insert(
         tx,
         task,
-        Why(audit.SYSTEM, "operation.adopt"),
+        AuditContext(audit.SYSTEM, "operation.adopt"),
         state=IntentState.SUBMITTED,
         operation_id=operation_id or ids.new_id(tx.now_us),
         legacy=True,
@@ -103,23 +109,25 @@ def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> Op
     )
 
 
-def mark_submitted(tx: Tx, intent: OperationIntent, context: Why) -> None:
+def mark_submitted(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     """A SUBMITTING or UNKNOWN intent was certainly submitted: state, row and metering change together."""
     task = lock_task(intent)
     move(tx, intent, IntentState.SUBMITTED, context, submitted_at=to_datetime(tx.now_us), tombstone=None)
-    show(tx, intent, task, DisplayStatus.SUBMITTED, delivery=Delivery.WAITING)
+    set_status(tx, intent, task, DisplayStatus.SUBMITTED, delivery=Delivery.WAITING)
     metering.record_usage(tx, intent, task)
 
 
-def mark_unknown(tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: evidence.Facts, context: Why) -> None:
+def mark_unknown(
+    tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: evidence.Facts, context: AuditContext
+) -> None:
     """Adds evidence to the intent, and moves it from SUBMITTING to UNKNOWN unless it is UNKNOWN already."""
     add_evidence(tx, intent, kind, facts)
     if intent.state != IntentState.UNKNOWN:
         move(tx, intent, IntentState.UNKNOWN, context)
-        show(tx, intent, lock_task(intent), DisplayStatus.SUBMIT_UNKNOWN)
+        set_status(tx, intent, lock_task(intent), DisplayStatus.SUBMIT_UNKNOWN)
 
 
-def release(tx: Tx, intent: OperationIntent, context: Why) -> None:
+def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     """Removes a generation that certainly did not reach the upstream, and its placeholder row.
 
     If there was a previous generation, its tombstone is restored.
@@ -136,7 +144,7 @@ def release(tx: Tx, intent: OperationIntent, context: Why) -> None:
         update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **remembered)
 
 
-def bury(tx: Tx, intent: OperationIntent, context: Why) -> None:
+def mark_deleted(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     """Completes a deletion: removes the favourites and the row, and keeps the tombstone."""
     Favorite.objects.of(intent.namespace_id, intent.gid).delete()
     _remove_task(intent)
@@ -144,10 +152,10 @@ def bury(tx: Tx, intent: OperationIntent, context: Why) -> None:
     notifications.add(tx, [(intent, IntentState.DELETED)])
 
 
-def move(tx: Tx, intent: OperationIntent, to: IntentState, context: Why, **columns: Any) -> None:
+def move(tx: Tx, intent: OperationIntent, to: IntentState, context: AuditContext, **columns: Any) -> None:
     """Moves an intent to `to`; `columns` change with it."""
     before = IntentState(intent.state)
-    if to not in MOVES[before]:
+    if to not in TRANSITIONS[before]:
         raise IllegalMove(f"{before} -> {to}")
     update(tx, intent, state=to, **columns)
     write_audit(tx, intent, context, before=before, after=to)
@@ -162,7 +170,7 @@ def update(tx: Tx, intent: OperationIntent, **columns: Any) -> None:
     _save(tx, intent, _as_read(intent), columns)
 
 
-def show(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: DisplayStatus, **columns: Any) -> None:
+def set_status(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: DisplayStatus, **columns: Any) -> None:
     """Sets the row's display status, with a notification if it is a new one; `columns` change with it."""
     is_new = task.status != status
     if columns.get("delivery") is Delivery.WAITING:
@@ -173,7 +181,7 @@ def show(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: DisplaySt
         notifications.add(tx, [(intent, status)])
 
 
-def write_audit(tx: Tx, intent: OperationIntent, context: Why, **data: Any) -> None:
+def write_audit(tx: Tx, intent: OperationIntent, context: AuditContext, **data: Any) -> None:
     """Records what was done to an intent, and to which of its generations."""
     data = {"operation_id": intent.operation_id, **data, **context.data}
     more = {"namespace_id": intent.namespace_id, "reason": context.reason, "data": data}
@@ -218,7 +226,7 @@ class ReportedRows:
         notifications.add(tx, self._notifications)
 
 
-def _insert(tx: Tx, task: LifecycleTask, context: Why, **columns: Any) -> OperationIntent:
+def _insert(tx: Tx, task: LifecycleTask, context: AuditContext, **columns: Any) -> OperationIntent:
     intent = OperationIntent.objects.create(
         intent_id=ids.new_id(tx.now_us),
         namespace_id=task.namespace_id,

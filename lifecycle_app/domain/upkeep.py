@@ -13,7 +13,7 @@ from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.invariants import broken_rules
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
-from tasks_app.domain.reports.attention import COUNTED_MAX, Need, Tenants, only_of
+from tasks_app.domain.reports.attention import COUNTED_MAX, AttentionSummary, Tenants, filter_by_tenants
 from tasks_app.domain.upkeep import checks, observation, retention
 from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.instants import from_datetime
@@ -23,8 +23,8 @@ CHECK = "lifecycle"
 
 def register() -> None:
     checks.register(CHECK, _findings)
-    observation.register_need("unknown_operations", unknown_intents)
-    observation.register_need("away_storage_nodes", away_storage_nodes)
+    observation.register_attention_kind("unknown_operations", unknown_intents)
+    observation.register_attention_kind("away_storage_nodes", offline_storage_nodes)
     retention.register(retention.aged("reports", "orbit_report_receipt", "receipt_id", _retained_days))
     received = "next_attempt_at IS NULL"  # undelivered notifications are kept
     retention.register(
@@ -42,20 +42,20 @@ def _findings() -> Iterator[Finding]:
             yield Finding(CHECK, violator, f"invariant violated: {rule}")
 
 
-def unknown_intents(tenants: Tenants = None) -> Need:
+def unknown_intents(tenants: Tenants = None) -> AttentionSummary:
     """Intents whose outcome at the upstream is not known, of those applications, and how old the oldest of them is."""
-    intents = only_of(OperationIntent.objects.all(), "namespace__application_id", tenants)
+    intents = filter_by_tenants(OperationIntent.objects.all(), "namespace__application_id", tenants)
     unknown = intents.filter(state=IntentState.UNKNOWN)
     # By operation id, which is time-ordered: asking the upstream changes `updated_at`.
     oldest = unknown.order_by("operation_id").values_list("created_at", flat=True).first()
     by_application = Counter(unknown.values_list("namespace__application__name", flat=True)[: COUNTED_MAX + 1])
     names = tuple(name for name, _count in by_application.most_common())
-    return Need(by_application.total(), None if oldest is None else from_datetime(oldest), names)
+    return AttentionSummary(by_application.total(), None if oldest is None else from_datetime(oldest), names)
 
 
-def away_storage_nodes(tenants: Tenants = None) -> Need:
+def offline_storage_nodes(tenants: Tenants = None) -> AttentionSummary:
     """Returns the disconnected storage nodes that have unfinished rows, and when the first one disconnected."""
-    rows = only_of(StorageNode.objects.all(), "namespace__application_id", tenants)
+    rows = filter_by_tenants(StorageNode.objects.all(), "namespace__application_id", tenants)
     offline = list(storage_nodes.offline_with_work(rows)[: COUNTED_MAX + 1])
     since = [from_datetime(node.disconnected_at or node.last_seen_at) for node in offline]
-    return Need(len(offline), min(since, default=None), tuple(node.name for node in offline))
+    return AttentionSummary(len(offline), min(since, default=None), tuple(node.name for node in offline))

@@ -22,7 +22,7 @@ from lifecycle_app.node_protocol.frames import FrameType
 from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
 from lifecycle_app.node_protocol.session import Closed, CloseReason, Event, NodeSession, SessionState
 from lifecycle_app.states import StorageProtocol
-from tasks_app.databases.transactions import AWAY
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, PermissionDenied, Unauthenticated
 
@@ -174,7 +174,7 @@ class NodeConnection:
             )
         except FailedPrecondition as refusal:
             return self._session.close(CloseReason.FORBIDDEN, refusal.message)
-        except AWAY:
+        except UNAVAILABLE_ERRORS:
             return self._session.close(*_DATABASE_UNAVAILABLE)
         self.connected = connected
         telemetry.node_identified(connected.name, self.peer)
@@ -184,7 +184,7 @@ class NodeConnection:
     async def _negotiated(self, connected: Connected, protocol: StorageProtocol) -> list[Event]:
         try:
             current = await self._run(lambda: storage_nodes.negotiated(connected, protocol))
-        except AWAY:
+        except UNAVAILABLE_ERRORS:
             return self._session.close(*_DATABASE_UNAVAILABLE)
         if not current:
             return self._session.close(*REPLACED)
@@ -238,7 +238,7 @@ class NodeConnection:
             self._gateway.unregister(connected, self)
             try:
                 await self._run(lambda: storage_nodes.disconnected(connected))
-            except AWAY as error:
+            except UNAVAILABLE_ERRORS as error:
                 # The node's next connection, or the death of this process, also records the disconnect.
                 telemetry.loop_failed("disconnect", error)
 

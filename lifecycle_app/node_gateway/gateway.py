@@ -135,7 +135,7 @@ class NodeGateway:
             self._held_bytes += count - self._buffered.pop(connection, 0)
             if count:
                 self._buffered[connection] = count
-            if self._held_bytes <= limits.HALF_FRAMES_BYTES_MAX:
+            if self._held_bytes <= limits.PARTIAL_FRAMES_BYTES_MAX:
                 return
             largest = max(self._buffered, key=self._buffered.__getitem__)
             self._held_bytes -= self._buffered.pop(largest)
@@ -180,7 +180,7 @@ class NodeGateway:
     def _close_invalid(self) -> None:
         """Closes connections that were replaced on another node, or whose credential is no longer valid."""
         connections = self.identified()
-        storage_nodes.forget_ghosts(self.owner, connections)
+        storage_nodes.clear_stale_connections(self.owner, connections)
         if not connections:
             return
         replaced = storage_nodes.replaced(connections)

@@ -209,7 +209,7 @@ def _reported_task(entry: _Members, operation_ids: dict[int, str]) -> ReportedTa
     gid = entry.integer("gid", limits.GID_MIN, limits.GID_MAX)
     status = _status(entry) if entry.has("status") else None
     progress = entry.integer("progress", 0, 100) if entry.has("progress") else None
-    deleted = entry.has("deleted") and entry.node("deleted", "boolean", "a boolean").truth
+    deleted = entry.has("deleted") and entry.node("deleted", "boolean", "a boolean").boolean
     error = entry.node("error", "string", "a string").text if entry.has("error") else None
     error = error and error.replace("\x00", "�")[: limits.NODE_ERROR_LENGTH_MAX]
     return ReportedTask(gid, status, progress, deleted, error, operation_ids.get(gid))

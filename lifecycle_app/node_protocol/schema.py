@@ -14,12 +14,12 @@ from lifecycle_app.node_protocol import messages as codec
 from lifecycle_app.node_protocol.frames import FrameType
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.states import AckResult, CommandAction
-from lifecycle_app.statuses import SHOWN, TEXTS, NodeStatus
+from lifecycle_app.statuses import DISPLAY_STATUSES, TEXTS, NodeStatus
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import STRING, Schema, exact_object, integer, open_object, ref, text
 
 CHANNEL_ADDRESS: Final = "/v1/nodes/connect"
-_STATUSES: Final = ", ".join(f"{status.value} {TEXTS[SHOWN[status]]['en']}" for status in NodeStatus)
+_STATUSES: Final = ", ".join(f"{status.value} {TEXTS[DISPLAY_STATUSES[status]]['en']}" for status in NodeStatus)
 
 
 # The name of each message and of its schema -> its frame type and summary.

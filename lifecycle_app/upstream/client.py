@@ -19,7 +19,7 @@ from django.conf import settings
 from lifecycle_app import limits
 from tasks_app.errors import InvalidArgument, UpstreamFailed
 from tasks_app.ids import is_id
-from tasks_app.outbound.http_call import Answer, CallFault, call_once
+from tasks_app.outbound.http_call import CallFault, CallResult, call_once
 from tasks_app.wire.strict_json import Node, parse_document
 
 Evidence = dict[str, Any]
@@ -54,7 +54,7 @@ class LookupResult:
     evidence: Evidence
     operation_id: str | None = None
 
-    def is_of_another(self, operation_id: str) -> bool:
+    def is_other_generation(self, operation_id: str) -> bool:
         """The upstream knows the gid, but names another generation."""
         return self.found and self.operation_id is not None and self.operation_id != operation_id
 
@@ -96,7 +96,7 @@ class HttpUpstream:
         # The prepared object is sent back exactly as received, so its numbers are never parsed and serialised.
         content = f'{{"gid":{gid},"operation_id":"{operation_id}","prepared":{prepared.text}}}'.encode()
         answer = self._call(request, content)
-        return SubmitOutcome(judge_submit(answer), evidence_of(request, answer))
+        return SubmitOutcome(classify_submit(answer), evidence_of(request, answer))
 
     def lookup(self, gid: int) -> LookupResult:
         request = f"GET /submissions/{gid}"
@@ -108,7 +108,7 @@ class HttpUpstream:
         operation_id = named.text if named is not None and named.kind == "string" and is_id(named.text) else None
         return LookupResult(True, evidence_of(request, answer), operation_id)
 
-    def _call(self, request: str, content: bytes | None = None) -> Answer:
+    def _call(self, request: str, content: bytes | None = None) -> CallResult:
         method, path = request.split(" ")
         url, bytes_max = self.url.rstrip("/") + path, limits.UPSTREAM_ANSWER_BYTES_MAX
         return call_once(
@@ -123,7 +123,7 @@ def configured_upstream() -> Upstream | None:
     return HttpUpstream(orbit.upstream_url, orbit.upstream_timeout_ms, orbit.upstream_token)
 
 
-def judge_submit(answer: Answer) -> SubmitResult:
+def classify_submit(answer: CallResult) -> SubmitResult:
     """Applies the table in the module's docstring."""
     if answer.status in range(400, 500):
         # the status code is enough to establish a rejection, even if the body is unreadable
@@ -133,7 +133,7 @@ def judge_submit(answer: Answer) -> SubmitResult:
     return SubmitResult.UNKNOWN
 
 
-def evidence_of(request: str, answer: Answer) -> Evidence:
+def evidence_of(request: str, answer: CallResult) -> Evidence:
     """Builds the evidence of one call for an operator. It has the method and path; the host is in the settings."""
     evidence: Evidence = {"request": request, "elapsed_ms": answer.elapsed_ms}
     if answer.status is not None:
@@ -151,7 +151,7 @@ def excerpt(body: bytes) -> str:
     return "".join(c if c.isprintable() else " " for c in text)[: limits.UPSTREAM_EXCERPT_LENGTH_MAX]
 
 
-def _object_of(answer: Answer) -> Node | None:
+def _object_of(answer: CallResult) -> Node | None:
     """Parses the body as a JSON object. Returns None if it is not one or is incomplete."""
     if answer.fault is not None:
         return None
@@ -162,7 +162,7 @@ def _object_of(answer: Answer) -> Node | None:
     return document if document.kind == "object" else None
 
 
-def _document_about(gid: int, step: str, request: str, answer: Answer) -> Node:
+def _document_about(gid: int, step: str, request: str, answer: CallResult) -> Node:
     """Returns the upstream's document for the gid. Raises UpstreamFailed if the response is not that document."""
     document = _object_of(answer) if answer.status == 200 else None
     if document is None:
@@ -174,7 +174,7 @@ def _document_about(gid: int, step: str, request: str, answer: Answer) -> Node:
     return document
 
 
-def _why_no_document(answer: Answer) -> str:
+def _why_no_document(answer: CallResult) -> str:
     if answer.fault is CallFault.NOT_CONNECTED:
         return "Orbit cannot connect to the upstream"
     if answer.fault:

@@ -16,7 +16,7 @@ from lifecycle_app.limits import UPSTREAM_CALLS_MAX
 from tasks_app.errors import Unavailable
 
 
-class UpstreamTurns:
+class UpstreamLimiter:
     """The upstream counts as slow while any call has been open for longer than `slow_seconds`."""
 
     def __init__(self, slots: int, *, slow_seconds: float = 1.0, wait_seconds_max: float = 2.0) -> None:
@@ -27,7 +27,7 @@ class UpstreamTurns:
         self._started_at: dict[object, float] = {}  # open calls, and when they began
 
     @contextmanager
-    def turn(self) -> Iterator[None]:
+    def slot(self) -> Iterator[None]:
         """Holds one slot for the duration of the block. Raises Unavailable if none will be free soon."""
         call = object()
         with self._freed:
@@ -50,6 +50,6 @@ class UpstreamTurns:
 
 
 @cache
-def upstream_turns() -> UpstreamTurns:
+def upstream_limiter() -> UpstreamLimiter:
     """Returns this process's limiter, which allows at most half of the API's threads."""
-    return UpstreamTurns(min(UPSTREAM_CALLS_MAX, max(1, settings.ORBIT.api_pool // 2)))
+    return UpstreamLimiter(min(UPSTREAM_CALLS_MAX, max(1, settings.ORBIT.api_pool // 2)))

@@ -19,7 +19,7 @@ from typing import Any, Final
 from orbit_project.config import setting_values as values
 from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
 from orbit_project.config.setting_text import HIDDEN, InvalidValue, trimmed
-from orbit_project.config.setting_values import Address, Kind, Network, OutboxPlace
+from orbit_project.config.setting_values import Address, Kind, Network, OutboxConfig
 from tasks_app import limits
 
 PREFIX: Final = "ORBIT_"
@@ -165,7 +165,7 @@ class Configuration:
     webhook_networks: tuple[Network, ...] = _setting(
         values.NETWORK_LIST, None, "Private networks that task webhooks may call. Public addresses are always allowed"
     )
-    outboxes: tuple[OutboxPlace, ...] = _setting(
+    outboxes: tuple[OutboxConfig, ...] = _setting(
         values.OUTBOX_LIST,
         None,
         "Databases of Django projects from which the node collects enqueued tasks. Needs the maintenance role",

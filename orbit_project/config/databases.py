@@ -64,8 +64,8 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
             "charset": "utf8mb4",
             "isolation_level": "read committed",
             "connect_timeout": CONNECT_SECONDS,
-            "read_timeout": time_limits.ANSWER_SECONDS,
-            "write_timeout": time_limits.ANSWER_SECONDS,
+            "read_timeout": time_limits.RESPONSE_TIMEOUT_SECONDS,
+            "write_timeout": time_limits.RESPONSE_TIMEOUT_SECONDS,
             "init_command": (
                 f"SET time_zone = '+00:00', sql_mode = '{SQL_MODE}',"
                 f" innodb_lock_wait_timeout = {time_limits.MYSQL_LOCK_SECONDS}, {time_limits.SESSION}"

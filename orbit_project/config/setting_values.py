@@ -209,7 +209,7 @@ DATABASE_URL: Final = Kind(
 
 
 @dataclass(frozen=True, slots=True)
-class OutboxPlace:
+class OutboxConfig:
     """The outbox of a Django project: its database, and the `application/namespace` that gets its tasks."""
 
     namespace: str
@@ -219,12 +219,12 @@ class OutboxPlace:
         return f"{self.namespace}={self.database}"
 
 
-def _parse_outbox(value: str) -> OutboxPlace:
+def _parse_outbox(value: str) -> OutboxConfig:
     namespace, _, url = value.partition("=")
     if not re.fullmatch(r"[^/]+/[^/]+", namespace):
         raise InvalidValue(f"Each entry must start with application/namespace=. {_ENCODE_COMMAS}")
     try:
-        return OutboxPlace(trimmed(namespace), parse_database_url(unquoted(url)))
+        return OutboxConfig(trimmed(namespace), parse_database_url(unquoted(url)))
     except InvalidValue as error:
         raise InvalidValue(f"{error} {_ENCODE_COMMAS}") from None
 

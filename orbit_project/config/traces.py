@@ -14,13 +14,13 @@ from tasks_app.release import VERSION
 _ENDPOINT_VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 
 
-def are_wanted(environ: Mapping[str, str]) -> bool:
+def is_tracing_enabled(environ: Mapping[str, str]) -> bool:
     """Whether an endpoint is set, and neither the SDK nor the trace exporter is disabled."""
     is_off = environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or environ.get("OTEL_TRACES_EXPORTER") == "none"
     return not is_off and any(environ.get(name) for name in _ENDPOINT_VARIABLES)
 
 
-def start_if_wanted() -> None:
+def start_tracing_if_enabled() -> None:
     """Raises CommandError if tracing is enabled and the extra is not installed."""
     if not settings.TRACES_WANTED:
         return

@@ -26,12 +26,12 @@ class LoginForm(AuthenticationForm):
     def confirm_login_allowed(self, user: Any) -> None:
         """Checks the second factor. Called after the password has been verified."""
         super().confirm_login_allowed(user)
-        if not second_factors.has_one(user):
+        if not second_factors.is_enabled(user):
             return
         code = self.cleaned_data.get("code", "").replace(" ", "")
         if not code:
             raise forms.ValidationError(_("Enter the one-time code from your authenticator app."), code="code")
-        if not second_factors.is_right(user, code):
+        if not second_factors.verify_code(user, code):
             # A wrong code counts towards the same lockout as a wrong password.
             credentials = {"username": user.get_username()}
             user_login_failed.send(sender=__name__, credentials=credentials, request=self.request)

@@ -8,7 +8,7 @@ from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.domain.plans import firing
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.tasks import sweeps
-from tasks_app.domain.tasks.children import Parents
+from tasks_app.domain.tasks.children import ParentWaker
 from tasks_app.domain.tasks.key_rechecks import RECHECK_BATCH, recheck_resource_keys
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
@@ -22,9 +22,9 @@ COUNTING_STOP_SECONDS = 1.0  # a shutdown waits no longer for the database to st
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
-    parents = Parents()
+    parents = ParentWaker()
     return [
-        Loop("children", 1.0, parents.step, wake=parents.news, load=load),
+        Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
         Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load),
         Loop("resource keys", 1.0, lambda: recheck_resource_keys() >= RECHECK_BATCH, load=load),
         Loop("fairness keys", 2.0, KeyUpkeep().step, load=load),

@@ -38,7 +38,7 @@ FLUSH_SECONDS = 0.5  # time to send the last close frames and rejections
 POOL_CLOSE_SECONDS = 1.0
 DRAIN_POLL_SECONDS = 0.05
 SWITCH_SECONDS = 0.0005
-COLLECTOR_THRESHOLDS = (10_000, 10, 100)
+GC_THRESHOLDS = (10_000, 10, 100)
 
 
 class Part(Protocol):
@@ -188,4 +188,4 @@ def _keep_the_loop_responsive() -> None:
     # Garbage collection blocks everything. Exclude the objects loaded so far, and make full collections rare.
     gc.collect()
     gc.freeze()
-    gc.set_threshold(*COLLECTOR_THRESHOLDS)
+    gc.set_threshold(*GC_THRESHOLDS)

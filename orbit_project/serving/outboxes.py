@@ -20,7 +20,7 @@ from django.db import Error as DatabaseError
 from django.db.utils import ConnectionHandler
 
 from orbit_project.config.databases import database_settings
-from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outbox_bursts import Bursts
 from orbit_project.serving.outbox_commands import LONGEST_DELAY_SECONDS, Commands
 from orbit_project.serving.outbox_entries import BURST_INDEX, KEY_INDEX, Entry
@@ -91,12 +91,12 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
     return [loop_for(config, load) for config in settings.ORBIT.outboxes]
 
 
-def loop_for(config: OutboxPlace, load: Load = UNLOADED) -> Loop:
+def loop_for(config: OutboxConfig, load: Load = UNLOADED) -> Loop:
     wake = WakeUp(address_of(config.database, base=_base_of(config)))
     return Loop(f"outbox {config.namespace}", POLL_SECONDS, Outbox(config).send, wake=wake, load=load)
 
 
-def _base_of(config: OutboxPlace) -> Path:
+def _base_of(config: OutboxConfig) -> Path:
     """Return the directory at which a relative SQLite path starts. Earlier releases always started at BASE_DIR."""
     base: Path = settings.BASE_DIR if (settings.BASE_DIR / config.database.name).is_file() else settings.DATA_DIR
     return base
@@ -105,7 +105,7 @@ def _base_of(config: OutboxPlace) -> Path:
 class Outbox:
     """The outbox of one project, for one namespace."""
 
-    def __init__(self, config: OutboxPlace) -> None:
+    def __init__(self, config: OutboxConfig) -> None:
         self._config = config
         database = database_settings(config.database, base=_base_of(config))
         if config.database.engine != "sqlite":

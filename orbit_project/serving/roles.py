@@ -65,7 +65,7 @@ def parse_roles(text: str) -> tuple[str, ...]:
     return tuple(role for role in ROLES if role in wanted)
 
 
-def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
+def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     """The node that `settings.ORBIT` describes."""
     configuration = settings.ORBIT
     load = Load()
@@ -79,7 +79,7 @@ def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
         owner=Owner(configuration.node_id),
         roles=roles,
         node_address=None if address is None else (address.host, address.port),
-        shares_address=is_one_of_several,
+        shares_address=is_multiprocess,
         connections_max=connections_allowed(NODE_CONNECTIONS_MAX, beside=server_limits.CONNECTIONS_MAX),
         load=load,
         count_workers=lambda: 0 if hub is None else hub.connection_count,

@@ -33,7 +33,7 @@ ACCEPTS_PER_TURN = 8
 API_WAITING_PER_THREAD = 32
 PAGE_THREADS = 4  # for everything except the API: the admin site, readiness and metrics
 CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers
-CALLER_KNOWN_SECONDS = 10  # until one that is in use is looked up again
+CALLER_CACHE_SECONDS = 10  # until one that is in use is looked up again
 # per caller; the delay grows with the number of its delayed rejections
 REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25
 LONG_POLLS_MAX = 1000

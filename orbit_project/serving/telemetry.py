@@ -12,8 +12,8 @@ from orbit_project.config.configuration import Configuration
 from orbit_project.config.logs import DirectLogger
 from orbit_project.serving.http.messages import Head
 from orbit_project.serving.http.refusals import Refusal
-from tasks_app.api.context import continued, log_fields
-from tasks_app.databases.transactions import is_away
+from tasks_app.api.context import child_traceparent, log_fields
+from tasks_app.databases.transactions import is_database_unavailable
 
 _log = structlog.get_logger("orbit.serving")
 _access = DirectLogger("orbit.access")
@@ -56,7 +56,7 @@ def access(
         address=head.caller.address,
         **log_fields(
             request_id=response_headers.get("X-Request-Id"),
-            traceparent=response_headers.get("traceparent") or continued(head.header_once("traceparent")),
+            traceparent=response_headers.get("traceparent") or child_traceparent(head.header_once("traceparent")),
             client_id=head.header_once("x-request-id"),
         ),
         **({"client_gone": True} if client_gone else {}),
@@ -144,7 +144,7 @@ def change_detection_status(error: BaseException | None) -> None:
     """Logs when change detection starts failing and when it recovers. A database outage gets no traceback."""
     if error is None:
         _log.info("change detection for long polls has recovered")
-    elif is_away(error):
+    elif is_database_unavailable(error):
         _log.warning(
             "change detection for long polls failed: the database is not responding", error=type(error).__name__
         )

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 from orbit_sdk.encoding.json_files import BOM, decode_file, parse_document
 from orbit_sdk.encoding.jsoncodec import InvalidJson
 from orbit_sdk.encoding.names import Id, is_id
-from orbit_sdk.encoding.typed_json import Misfit, Model, ReadBy, read
+from orbit_sdk.encoding.typed_json import Model, ReadBy, TypeMismatch, read
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.states import Policy
 
@@ -182,7 +182,7 @@ class Credentials:
             file: _File = read(_File, document, "")
         except OSError as error:
             raise ConfigError(f"the credentials file {place} cannot be read: {error.strerror}") from None
-        except (InvalidJson, Misfit) as error:
+        except (InvalidJson, TypeMismatch) as error:
             raise ConfigError(f"the credentials file {place}: {str(error).removeprefix('.')}") from None
         if not (address := _trimmed(url) or file.url):
             raise ConfigError(f"set {URL_VARIABLE}: the credentials file {place} contains no url")

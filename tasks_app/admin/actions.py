@@ -22,7 +22,7 @@ from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import OrbitError
 
-Words = str | Promise
+StrOrPromise = str | Promise
 FormData = dict[str, Any]
 
 
@@ -40,7 +40,7 @@ class ActionForm(forms.Form):
     side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()  # groups of fields that share a row
     edited_together: ClassVar[tuple[tuple[str, ...], ...]] = ()  # other groups of fields that describe one setting
     advanced: ClassVar[tuple[str, ...]] = ()  # fields in a collapsed section at the end
-    submit_label: ClassVar[Words | None] = None  # the text of the button; by default, the action's title
+    submit_label: ClassVar[StrOrPromise | None] = None  # the text of the button; by default, the action's title
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
     shown = forms.CharField(widget=forms.HiddenInput, required=False)  # see `stale_forms.py`
@@ -90,11 +90,11 @@ class ReasonForm(ActionForm):
 class Outcome:
     """The result to show to the operator. `secret` appears only in the response to this POST."""
 
-    message: Words
+    message: StrOrPromise
     secret: str | None = None
     document: Mapping[str, Any] | None = None  # the credentials file that holds the secret
     is_warning: bool = False  # shown as a warning
-    is_gone: bool = False  # the object was deleted
+    is_deleted: bool = False  # the object was deleted
     address: str | None = None  # the page to show next, such as that of a new object
 
 
@@ -106,12 +106,12 @@ class AdminAction:
     """`run(operator, target, cleaned data)` calls the domain. `seen(target)` is the guarded state, as text."""
 
     name: str
-    title: Words
-    effect: Words
+    title: StrOrPromise
+    effect: StrOrPromise
     right: Enum  # one of `Right`, or of the same enum of another app
     run: Run
     form: type[ActionForm] = ReasonForm
-    fits: Callable[[Any], bool] = field(default=lambda target: True)
+    applies_to: Callable[[Any], bool] = field(default=lambda target: True)
     seen: Callable[[Any], str] = field(default=lambda target: "")
     is_seen_readable: bool = False  # `seen` means something to an operator, unlike a revision number
     is_dangerous: bool = False
@@ -119,7 +119,7 @@ class AdminAction:
     is_global: bool = False  # refused to operators who are restricted to specific applications
     template: str = "action.html"  # in templates/orbit/; another template should extend this one
 
-    def is_open_to(self, operator: Operator) -> bool:
+    def is_allowed_for(self, operator: Operator) -> bool:
         return operator.may(self.right) and not (self.is_global and operator.application_ids is not None)
 
     def stale_message(self, seen: str, target: Any) -> str:
@@ -136,7 +136,7 @@ class AdminActions(list[AdminAction]):
     def __init__(self, **shared: Any) -> None:
         self._shared = shared
 
-    def add(self, name: str, title: Words, effect: Words, **options: Any) -> Callable[[Run], Run]:
+    def add(self, name: str, title: StrOrPromise, effect: StrOrPromise, **options: Any) -> Callable[[Run], Run]:
         """Decorates the function that an action runs."""
 
         def register(run: Run) -> Run:

@@ -25,13 +25,13 @@ from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
 from tasks_app.admin import error_messages, stale_forms
-from tasks_app.admin.actions import ActionForm, AdminAction, Outcome, Words, operator_of_request
-from tasks_app.admin.dashboard.index import forget_needs
+from tasks_app.admin.actions import ActionForm, AdminAction, Outcome, StrOrPromise, operator_of_request
+from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.labels import apply_labels
 from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, Scanned, UnpagedChangeList
 from tasks_app.admin.search import SearchMixin
-from tasks_app.admin.tenant_scope import application_ids, only_own
+from tasks_app.admin.tenant_scope import application_ids, filter_by_tenant
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
@@ -67,7 +67,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     keyset = "pk"  # the unique, time-ordered field that lists are sorted and paged by
     is_oldest_first = False
     is_large = False  # the table grows with the number of tasks, and no index sorts one tenant's rows
-    tenant_path = "namespace_id"  # the lookup for a row's namespace or application ID, or NOBODYS if it has none
+    tenant_path = "namespace_id"  # the lookup for a row's namespace or application ID, or NO_TENANT if it has none
     hidden_fields: tuple[str, ...] = ()  # fields that are never shown, such as digests
     rare_fields: tuple[str, ...] = ()  # fields that start collapsed on a page without a panel
     payload_fields: tuple[str, ...] = ()  # fields that require the read_payload permission
@@ -84,7 +84,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         super().__init__(model, admin_site)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        return only_own(request, super().get_queryset(request), self.tenant_path)
+        return filter_by_tenant(request, super().get_queryset(request), self.tenant_path)
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Returns the row without the `payload_members` that the user may not read. Admin pages never save a row."""
@@ -120,7 +120,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         """Returns what a page scans when no index answers its filters. `rows` are those that the user may see."""
         if not self.is_large:
             return Scanned(rows)
-        # Finding `LOOKED_MAX` rows of a small tenant would read the whole table, so every tenant's rows count.
+        # Finding `SCANNED_ROWS_MAX` rows of a small tenant would read the whole table, so every tenant's rows count.
         all_rows = self.model._default_manager.all()
         return Scanned(all_rows, PRIMARY, has_other_tenants=application_ids(request) is not None)
 
@@ -191,7 +191,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
                     self._fresh_form(request, action, target) if action.is_at_once else None,
                 )
                 for action in self.object_actions
-                if action.is_open_to(operator) and action.fits(target)
+                if action.is_allowed_for(operator) and action.applies_to(target)
             ]
             extra_context = {
                 "target": target,
@@ -224,7 +224,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         if not self.has_view_permission(request) or not all(map(operator_of_request(request).may, rights)):
             raise PermissionDenied
 
-    def render(self, request: HttpRequest, template: str, title: Words, **context: Any) -> HttpResponse:
+    def render(self, request: HttpRequest, template: str, title: StrOrPromise, **context: Any) -> HttpResponse:
         site = self.admin_site.each_context(request)
         return TemplateResponse(request, f"orbit/{template}", {**site, "opts": self.opts, "title": title, **context})
 
@@ -238,7 +238,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         if target is None:
             messages.warning(request, _("This object no longer exists."))
             return redirect(self.address("changelist"))
-        if not chosen.is_open_to(operator_of_request(request)):
+        if not chosen.is_allowed_for(operator_of_request(request)):
             raise PermissionDenied
         if request.method == "POST":
             form = self.build_form(request, chosen, data=request.POST, target=target)
@@ -268,13 +268,13 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         except DomainPermissionDenied as error:
             raise PermissionDenied from error
         except OrbitError as error:
-            if action.fits(target):
+            if action.applies_to(target):
                 form.add_domain_error(error)
             else:  # The page has no form to show the error in.
                 messages.error(request, error_messages.explain(error))
             return self._action_page(request, action, form)
-        forget_needs()
-        back = self.address("changelist") if outcome.is_gone else self.address("change", target.pk)
+        clear_attention_cache()
+        back = self.address("changelist") if outcome.is_deleted else self.address("change", target.pk)
         return self.report(request, action, outcome, outcome.address or back)
 
     def report(self, request: HttpRequest, action: AdminAction, outcome: Outcome, back: str) -> HttpResponse:
@@ -303,7 +303,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         context = {
             "target": target,
             "object": target,  # for the theme's breadcrumbs
-            "fits": action.fits(target),
+            "fits": action.applies_to(target),
             "back": self.address("change", target.pk),
             "evidence_template": self.evidence_template or self.panel_template,
             **self.panel(target, operator_of_request(request)),

@@ -31,7 +31,7 @@ class CreatingAdmin(OrbitModelAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         operator = operator_of_request(request)
-        allowed = [action for action in self.create_actions if action.is_open_to(operator)]
+        allowed = [action for action in self.create_actions if action.is_allowed_for(operator)]
         buttons = [(action, self.address("create", action.name)) for action in allowed]
         return super().changelist_view(request, {**(extra_context or {}), "create_buttons": buttons})
 
@@ -41,7 +41,7 @@ class CreatingAdmin(OrbitModelAdmin):
         if chosen is None:
             raise Http404
         self.authorize(request)
-        if not chosen.is_open_to(operator_of_request(request)):
+        if not chosen.is_allowed_for(operator_of_request(request)):
             raise PermissionDenied
         form_class: Any = chosen.form
         if request.method == "POST":

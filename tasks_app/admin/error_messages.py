@@ -13,7 +13,7 @@ from tasks_app.errors import OrbitError
 from tasks_app.states import TaskState
 
 # These must match the domain's wording exactly. A placeholder matches any text.
-SENTENCES: Final = (
+MESSAGES: Final = (
     gettext_noop("you do not have permission for this action"),
     gettext_noop("no such task"),
     gettext_noop("no such queue"),
@@ -64,7 +64,7 @@ SENTENCES: Final = (
     gettext_noop("must be a single JSON value with nothing after it"),
 )
 _PATTERNS: Final = {
-    sentence: re.compile(re.sub(r"%\\\((\w+)\\\)s", r"(?P<\1>.+?)", re.escape(sentence))) for sentence in SENTENCES
+    sentence: re.compile(re.sub(r"%\\\((\w+)\\\)s", r"(?P<\1>.+?)", re.escape(sentence))) for sentence in MESSAGES
 }
 
 

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
 from tasks_app.admin import error_messages
-from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.errors import OrbitError
 from tasks_app.ids import is_id
 from tasks_app.limits import NAME_LENGTH_MAX, REASON_LENGTH_MAX
@@ -117,21 +117,21 @@ def queues_of(namespace_id: str) -> Checkboxes:
 
 def application(request: HttpRequest) -> "RowChoice":
     """A choice among the operator's applications, cleaned to the row."""
-    rows = only_own(request, Application.objects.order_by("name"), "application_id")
+    rows = filter_by_tenant(request, Application.objects.order_by("name"), "application_id")
     return _one_of(_("Application"), rows)
 
 
 def namespace(request: HttpRequest) -> "RowChoice":
     """A choice among the operator's namespaces, cleaned to the row."""
     rows = Namespace.objects.select_related("application").order_by("application__name", "name")
-    return _one_of(_("Namespace"), only_own(request, rows, "application_id"))
+    return _one_of(_("Namespace"), filter_by_tenant(request, rows, "application_id"))
 
 
 def queue(request: HttpRequest) -> "RowChoice":
     """A choice among the operator's queues, cleaned to the row."""
     rows = Queue.objects.select_related("namespace__application")
     rows = rows.order_by("namespace__application__name", "namespace__name", "name")
-    return _one_of(_("Queue"), only_own(request, rows, "application_id"))
+    return _one_of(_("Queue"), filter_by_tenant(request, rows, "application_id"))
 
 
 class RowChoice(forms.ModelChoiceField):

@@ -115,7 +115,7 @@ class CreatedFilter(ConditionFilter):
 _sessions_of: Callable[[str, list[str]], list[str]] | None = None
 
 
-def know_sessions_by(lookup: Callable[[str, list[str]], list[str]]) -> None:
+def register_session_lookup(lookup: Callable[[str, list[str]], list[str]]) -> None:
     """Registers `lookup(worker_name, namespace_ids) -> session IDs`."""
     global _sessions_of
     _sessions_of = lookup
@@ -167,7 +167,7 @@ class OnlyFilter(admin.SimpleListFilter):
         return queryset.filter(self.condition)
 
 
-class SilentFilter(OnlyFilter):
+class UnresponsiveFilter(OnlyFilter):
     """Finds nodes or workers whose heartbeat is overdue. `condition` selects the rows that should send one."""
 
     title = _("Unresponsive")
@@ -178,14 +178,14 @@ class SilentFilter(OnlyFilter):
         return queryset.filter(self.condition, **{f"{self.heartbeat}__lt": seconds_ago(SILENT_NODE_SECONDS)})
 
 
-def looked_at(rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Annotates the rows with the current time (`looked_at_us`), so that `last_sign` needs no query per row."""
-    return rows.annotate(looked_at_us=Value(database_now_us(), output_field=BigIntegerField()))
+def annotate_now(rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Annotates the rows with the current time (`now_us`), so that `heartbeat_age` needs no query per row."""
+    return rows.annotate(now_us=Value(database_now_us(), output_field=BigIntegerField()))
 
 
-def last_sign(at: datetime, looked_at_us: int, *, is_expected: bool) -> str:
+def heartbeat_age(at: datetime, now_us: int, *, is_expected: bool) -> str:
     """Describes the age of a heartbeat, and says so if the next one is overdue."""
-    at_us = min(from_datetime(at), looked_at_us)
-    age = relative_text(at_us, looked_at_us)
-    is_overdue = is_expected and looked_at_us - at_us > SILENT_NODE_SECONDS * US_PER_SECOND
+    at_us = min(from_datetime(at), now_us)
+    age = relative_text(at_us, now_us)
+    is_overdue = is_expected and now_us - at_us > SILENT_NODE_SECONDS * US_PER_SECOND
     return gettext("%(age)s (unresponsive)") % {"age": age} if is_overdue else age

@@ -40,7 +40,7 @@ def excerpt(text: str | None, characters: int, address: str) -> Excerpt | None:
     return None if text is None else Excerpt(text[:characters], len(text), address)
 
 
-def laid_out(text: str) -> str:
+def pretty_print(text: str) -> str:
     """Return the same tokens with one member per line."""
     parts: list[str] = []
     depth = 0
@@ -55,7 +55,7 @@ def laid_out(text: str) -> str:
 
 def highlighted(text: str) -> SafeString:
     """Return the indented text as HTML with syntax highlighting."""
-    return mark_safe(_TOKEN.sub(_colored, laid_out(text)))  # noqa: S308 - everything but whitespace is escaped
+    return mark_safe(_TOKEN.sub(_colored, pretty_print(text)))  # noqa: S308 - everything but whitespace is escaped
 
 
 def with_member_hidden(text: str | None, member: str) -> str | None:

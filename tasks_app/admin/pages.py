@@ -11,7 +11,7 @@ from tasks_app import models
 from tasks_app.admin import columns, filters
 from tasks_app.admin.actions import AdminActions
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.tenant_scope import NOBODYS
+from tasks_app.admin.tenant_scope import NO_TENANT
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
 from tasks_app.instants import US_PER_SECOND, from_datetime
@@ -80,21 +80,21 @@ class PlanFiringAdmin(OrbitModelAdmin):
         return columns.badge(_RUN_TONES.get(run.status, "warning"), run.get_status_display())
 
 
-class UnresponsiveNodeFilter(filters.SilentFilter):
+class UnresponsiveNodeFilter(filters.UnresponsiveFilter):
     heartbeat = "heartbeat_at"
     condition = ~Q(state=models.NodeState.STOPPED)
 
 
 @admin.register(models.Node)
 class NodeAdmin(OrbitModelAdmin):
-    tenant_path = NOBODYS
+    tenant_path = NO_TENANT
     list_display = ("node_id", "status", "last_sign", "roles", "version", "connections", "started")
     list_filter = (UnresponsiveNodeFilter,)
 
     started = columns.time_column("started_at", _("started at"))
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[models.Node]:
-        return filters.looked_at(super().get_queryset(request))
+        return filters.annotate_now(super().get_queryset(request))
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
         """The stored state of a node that has crashed is out of date, so its page shows the status instead."""
@@ -103,7 +103,7 @@ class NodeAdmin(OrbitModelAdmin):
     @admin.display(description=_("Status"))
     def status(self, node: Any) -> str:
         """A node that has crashed cannot update its state, so an overdue heartbeat overrides it."""
-        is_overdue = node.looked_at_us - from_datetime(node.heartbeat_at) > SILENT_NODE_SECONDS * US_PER_SECOND
+        is_overdue = node.now_us - from_datetime(node.heartbeat_at) > SILENT_NODE_SECONDS * US_PER_SECOND
         if is_overdue and node.state != models.NodeState.STOPPED:
             return columns.badge("danger", _("Unresponsive"))
         return columns.badge(_NODE_TONES[node.state], node.get_state_display())
@@ -111,7 +111,7 @@ class NodeAdmin(OrbitModelAdmin):
     @admin.display(description=_("Last heartbeat"))
     def last_sign(self, node: Any) -> str:
         is_expected = node.state != models.NodeState.STOPPED
-        return filters.last_sign(node.heartbeat_at, node.looked_at_us, is_expected=is_expected)
+        return filters.heartbeat_age(node.heartbeat_at, node.now_us, is_expected=is_expected)
 
 
 @admin.register(models.OperatorTenant)

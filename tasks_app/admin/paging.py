@@ -1,7 +1,7 @@
 """Pages through lists of any length by primary key, without COUNT or a growing OFFSET.
 
 Primary keys are time-ordered, so a page is a range of them: its URL can be shared, and new rows do not shift it. If no
-index answers a filter, a page scans the next `LOOKED_MAX` rows, says so, and links to the rest.
+index answers a filter, a page scans the next `SCANNED_ROWS_MAX` rows, says so, and links to the rest.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -30,7 +30,7 @@ AFTER: Final = "_after"  # the page starts after this key
 BEFORE: Final = "_before"  # the page ends before this key
 OLDEST: Final = "_oldest"  # "1" lists the oldest rows first
 SEARCH_MODE: Final = "_by"  # how to interpret the search term (see `search.py`)
-LOOKED_MAX: Final = 20_000
+SCANNED_ROWS_MAX: Final = 20_000
 BATCH_ROWS: Final = 500
 _ID_TIME_DIGITS: Final = 16  # the rest of an ID is random
 
@@ -44,7 +44,7 @@ RangeCondition = Callable[[Any, Any], Q]  # (lowest key or None, highest key or 
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """The rows that a list reads, `LOOKED_MAX` at a time, to find those that match its filters."""
+    """The rows that a list reads, `SCANNED_ROWS_MAX` at a time, to find those that match its filters."""
 
     rows: QuerySet[Any]
     index: str | None = None  # forced, because the optimizer may read past the range or sort all matches
@@ -177,7 +177,7 @@ class KeysetChangeList(ChangeList):
             following, preceding = getattr(rows[-1], key) if rows else None, resume_at
         else:
             following, preceding = resume_at, getattr(rows[0], key) if rows and cursor is not None else None
-        self.looked = LOOKED_MAX if is_incomplete else None
+        self.looked = SCANNED_ROWS_MAX if is_incomplete else None
         self.next_address = None if following is None else self.get_query_string({AFTER: following})
         self.previous_address = None if preceding is None else self.get_query_string({BEFORE: preceding})
         self.first_address = self.get_query_string() if cursor is not None else None
@@ -215,7 +215,7 @@ class KeysetChangeList(ChangeList):
             cursor = boundary
 
     def _window(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> tuple[QuerySet[Any], Any]:
-        """Returns the matches among the next `LOOKED_MAX` rows, and the last of those rows' keys if more may follow."""
+        """Returns the matches among the next `SCANNED_ROWS_MAX` rows, and the last key read if more may follow."""
         key, scan = self.model_admin.keyset, self.scan
         order = key if ascending else f"-{key}"
         beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
@@ -262,11 +262,11 @@ class UnpagedChangeList(KeysetChangeList):
 
 
 def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
-    """Returns the key at which a scan of `LOOKED_MAX` rows ends, or None if there are fewer rows."""
+    """Returns the key at which a scan of `SCANNED_ROWS_MAX` rows ends, or None if there are fewer rows."""
     order, within = (key, f"{key}__lte") if ascending else (f"-{key}", f"{key}__gte")
     rows = using_index(scanned.rows, scanned.index).filter(scanned.scope, key_range)
     keys = rows.order_by(order).values_list(key, flat=True)
-    last = slice(LOOKED_MAX - 1, LOOKED_MAX)
+    last = slice(SCANNED_ROWS_MAX - 1, SCANNED_ROWS_MAX)
     # Several parts must be sorted together. No part contributes keys beyond its own boundary, which bounds that sort.
     for part in scanned.parts:
         if (part_boundary := keys.filter(part)[last].first()) is not None:

@@ -8,10 +8,10 @@ from django.http import HttpRequest
 from unfold.contrib.filters.admin import RelatedDropdownFilter
 
 from tasks_app.domain.operators import rights
-from tasks_app.domain.reports.attention import only_of
+from tasks_app.domain.reports.attention import filter_by_tenants
 from tasks_app.models import Namespace
 
-NOBODYS: Final = ""  # the `tenant_path` of rows that belong to no tenant, such as nodes
+NO_TENANT: Final = ""  # the `tenant_path` of rows that belong to no tenant, such as nodes
 _CACHE_ATTRIBUTE: Final = "_orbit_application_ids"
 
 
@@ -26,14 +26,14 @@ def application_ids(request: HttpRequest) -> frozenset[str] | None:
 
 def namespace_ids(request: HttpRequest) -> list[str]:
     """Returns the ids of the namespaces that the user may see. A list, unlike a subquery, lets queries use an index."""
-    found = only_of(Namespace.objects.all(), "application_id", application_ids(request))
+    found = filter_by_tenants(Namespace.objects.all(), "application_id", application_ids(request))
     return list(found.values_list("namespace_id", flat=True))
 
 
-def only_own(request: HttpRequest, rows: QuerySet[Any], path: str) -> QuerySet[Any]:
+def filter_by_tenant(request: HttpRequest, rows: QuerySet[Any], path: str) -> QuerySet[Any]:
     """Keeps the rows whose `path` leads to one of the user's namespaces or applications."""
     allowed_ids = application_ids(request)
-    if allowed_ids is None or path == NOBODYS:
+    if allowed_ids is None or path == NO_TENANT:
         return rows
     if path.rpartition("__")[2] == "application_id":
         return rows.filter(**{f"{path}__in": sorted(allowed_ids)})

@@ -8,12 +8,12 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app import limits
-from tasks_app.api.cursors import seal, unseal
+from tasks_app.api.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.endpoints import Endpoint, reason_of
 from tasks_app.api.openapi import Returns, operation
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks import bulk_cancellation
-from tasks_app.domain.tasks.bulk_cancellation import Cancellations, CancelOrder, Outcome
+from tasks_app.domain.tasks.bulk_cancellation import Cancellations, CancelOptions, Outcome
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.errors import InvalidArgument
@@ -42,20 +42,20 @@ class TasksCancel(Endpoint):
             "safely repeat it."
         ),
         body="CancelSelection",
-        answers={200: Returns(ref("CancelResult"), "What this request did, and where to continue.")},
-        refusals=[404],
+        responses={200: Returns(ref("CancelResult"), "What this request did, and where to continue.")},
+        error_statuses=[404],
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         task_filter, is_dry_run = _filter(fields), bool(fields.boolean("dry_run"))
-        order = CancelOrder(self.actor, reason_of(fields), children=bool(fields.boolean("children")))
+        order = CancelOptions(self.actor, reason_of(fields), children=bool(fields.boolean("children")))
         *filters, fairness_key = astuple(task_filter)
         if fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
             filters.append(fairness_key)
         # A dry run's cursor must not continue a real run, which would skip the tasks that were only counted.
         binding = ["cancel", self.principal.namespace_id, *filters, order.children, is_dry_run]
         cursor = fields.string("cursor")
-        created_to, after = (_end_of_selection(task_filter), None) if cursor is None else unseal(cursor, binding)
+        created_to, after = (_end_of_selection(task_filter), None) if cursor is None else unsign_cursor(cursor, binding)
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
             done = Cancellations()
@@ -66,7 +66,7 @@ class TasksCancel(Endpoint):
                 self.principal, task_filter, order, after=after, is_over=lambda: time.monotonic() >= ends_at
             )
             matched = len(done.outcomes)
-        return self.answer(
+        return self.respond(
             {
                 "matched": matched,
                 "canceled": len(done.task_ids(Outcome.CANCELED)),
@@ -75,7 +75,7 @@ class TasksCancel(Endpoint):
                 "refused": done.task_ids(Outcome.REFUSED),
                 "children_canceled": done.descendants.total(),
                 "created_to": format_rfc3339(created_to),
-                "next_cursor": None if position is None else seal(binding, [created_to, position]),
+                "next_cursor": None if position is None else sign_cursor(binding, [created_to, position]),
             }
         )
 

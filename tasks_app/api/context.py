@@ -26,12 +26,14 @@ def context_of(request: HttpRequest, *, traceparent: str | None = None) -> Reque
     """Returns the request's context, creating it on first use. `traceparent` names an existing span, if any."""
     context: RequestContext | None = getattr(request, _ATTRIBUTE, None)
     if context is None:
-        context = RequestContext(secrets.token_hex(16), traceparent or continued(header_once(request, "traceparent")))
+        context = RequestContext(
+            secrets.token_hex(16), traceparent or child_traceparent(header_once(request, "traceparent"))
+        )
         setattr(request, _ATTRIBUTE, context)
     return context
 
 
-def continued(traceparent: str | None) -> str | None:
+def child_traceparent(traceparent: str | None) -> str | None:
     """The header of a new span in the same trace; None for a missing or invalid header."""
     match = _TRACEPARENT.fullmatch(traceparent.strip(" \t")) if traceparent else None
     if match is None:

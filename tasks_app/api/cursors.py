@@ -23,12 +23,12 @@ class _Utf8Json:
         return json.loads(data)
 
 
-def seal(binding: Sequence[Any], position: Any) -> str:
+def sign_cursor(binding: Sequence[Any], position: Any) -> str:
     """A cursor for `position` (plain JSON) in the list that `binding` describes: its name, namespace and filters."""
     return _signer().sign_object([_fingerprint(binding), position], serializer=_Utf8Json)
 
 
-def unseal(cursor: str, binding: Sequence[Any], *, field: str = "cursor") -> Any:
+def unsign_cursor(cursor: str, binding: Sequence[Any], *, field: str = "cursor") -> Any:
     """Returns the position stored in the cursor. Raises InvalidArgument for the parameter `field`."""
     if len(cursor) <= _LENGTH_MAX:
         with contextlib.suppress(BadSignature, ValueError):

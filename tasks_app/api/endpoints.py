@@ -19,7 +19,7 @@ from tasks_app import errors
 from tasks_app.api import envelope
 from tasks_app.api.authentication import authenticate, cached_principal
 from tasks_app.api.context import RequestContext, context_of, header_values
-from tasks_app.api.cursors import seal, unseal
+from tasks_app.api.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.errors import JSON, refuse
 from tasks_app.api.openapi import operation, operation_of
 from tasks_app.api.query import Query, parse_query, require_id
@@ -104,12 +104,12 @@ class Endpoint(APIView):
     def idempotency_key(self) -> str:
         return check_idempotency_key(header_values(self.http, "idempotency-key"))
 
-    def answer(
+    def respond(
         self, data: Mapping[str, Any], *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> HttpResponse:
         return self._build_response(self._dump(data), status, {"Cache-Control": "no-store", **(headers or {})})
 
-    def answer_page(
+    def respond_with_page(
         self,
         binding: Sequence[Any],
         read: Callable[[int, Any], tuple[Sequence[T], Any]],
@@ -120,9 +120,9 @@ class Endpoint(APIView):
         `read(limit, after)` returns the items and the position to continue from: None at the start and at the end.
         """
         limit, cursor = self.query.page_limit(), self.query.text("cursor")
-        found, last = read(limit, None if cursor is None else unseal(cursor, binding))
-        next_cursor = None if last is None else seal(binding, last)
-        return self.answer({"items": [document(item) for item in found], "next_cursor": next_cursor})
+        found, last = read(limit, None if cursor is None else unsign_cursor(cursor, binding))
+        next_cursor = None if last is None else sign_cursor(binding, last)
+        return self.respond({"items": [document(item) for item in found], "next_cursor": next_cursor})
 
     def respond_with_etag(self, data: Mapping[str, Any]) -> HttpResponse:
         """Responds with a weak `ETag` over all of `data`; 304 without a body if the caller has it already."""

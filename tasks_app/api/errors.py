@@ -14,7 +14,7 @@ from django.views.decorators.csrf import csrf_exempt
 from tasks_app import errors
 from tasks_app.api.context import context_of
 from tasks_app.api.envelope import failure
-from tasks_app.databases.transactions import CommitOutcomeUnknown, is_away
+from tasks_app.databases.transactions import CommitOutcomeUnknown, is_database_unavailable
 from tasks_app.observability import telemetry
 
 logger = logging.getLogger("orbit.api")
@@ -53,7 +53,7 @@ def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
             exc_info=exception,
             extra={"request_id": context_of(request).request_id},
         )
-    if is_away(exception):
+    if is_database_unavailable(exception):
         telemetry.database_failed("request", exception)
     telemetry.api_refused(error.code)
     return refusal_response(request, error)
@@ -79,7 +79,7 @@ def _translated(exception: Exception) -> errors.OrbitError:
         return exception
     if isinstance(exception, CommitOutcomeUnknown):
         return errors.Unavailable()
-    if is_away(exception):
+    if is_database_unavailable(exception):
         return errors.Unavailable("the database is unavailable; repeat the same request")
     if isinstance(exception, RequestDataTooBig):
         return errors.PayloadTooLarge()

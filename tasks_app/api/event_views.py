@@ -6,7 +6,7 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api import long_polling
-from tasks_app.api.cursors import seal, unseal
+from tasks_app.api.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.documents import Document, event_document, log_document
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
@@ -28,7 +28,9 @@ class _Events(Endpoint):
 
     def serialize(self, event: Event) -> Document:
         """The event with its cursor for `GET /v1/events?after=`: its position, or its id while it has none yet."""
-        return event_document(event, seal(self.feed, event.event_id if event.position is None else event.position))
+        return event_document(
+            event, sign_cursor(self.feed, event.event_id if event.position is None else event.position)
+        )
 
 
 class TaskEvents(_Events):
@@ -38,11 +40,11 @@ class TaskEvents(_Events):
         tag=TAG,
         summary="List the events of a task, oldest first",
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("TaskEvent")), "A page of events.")},
+        responses={200: Returns(page(ref("TaskEvent")), "A page of events.")},
     )
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
-        return self.answer_page(
+        return self.respond_with_page(
             ["task events", self.principal.namespace_id, self.kwargs["task_id"]],  # as sent: it may be a reference
             lambda limit, after: event_feed.of_task(self.principal, task_id, limit=limit, after=after),
             self.serialize,
@@ -59,11 +61,11 @@ class TaskLogs(Endpoint):
             "Returns the last 64 KiB of logs for each of the last 20 attempts, oldest first. An attempt is "
             "omitted if it logged nothing or its logs are no longer retained."
         ),
-        answers={200: Returns(ref("TaskLogs"), "The retained logs, which may be empty.")},
+        responses={200: Returns(ref("TaskLogs"), "The retained logs, which may be empty.")},
     )
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
-        return self.answer({"items": [log_document(log) for log in logs.of_task(self.principal, task_id)]})
+        return self.respond({"items": [log_document(log) for log in logs.of_task(self.principal, task_id)]})
 
 
 class Feed(_Events):
@@ -85,18 +87,18 @@ class Feed(_Events):
             LIMIT,
             WAIT_MS,
         ],
-        answers={200: Returns(ref("Feed"), "A page of events, which may be empty.")},
+        responses={200: Returns(ref("Feed"), "A page of events, which may be empty.")},
     )
     def get(self, request: Request) -> HttpResponse:
         limit = self.query.page_limit()
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=WAIT_MS_MAX)
         cursor = self.query.text("after")
-        after = 0 if cursor is None else unseal(cursor, self.feed, field="after")
+        after = 0 if cursor is None else unsign_cursor(cursor, self.feed, field="after")
         if not isinstance(after, int):  # the id of an event that had no position yet
             after = event_feed.start_after(self.principal, after)
         found = event_feed.read_feed(self.principal, limit=limit, after=after)
         position, items = found.next_position, [self.serialize(event) for event in found.events]
-        response = self.answer({"items": items, "next_cursor": seal(self.feed, position)})
+        response = self.respond({"items": items, "next_cursor": sign_cursor(self.feed, position)})
         if not items:
             namespace_id = self.principal.namespace_id
             long_polling.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, position=position)

@@ -24,7 +24,7 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import FiringStatus
 from tasks_app.observability import telemetry
 from tasks_app.release import VERSION
-from tasks_app.states import ENDS, TaskState
+from tasks_app.states import FINAL_STATES, TaskState
 
 _QUEUE = ("application", "namespace", "queue")
 
@@ -137,7 +137,7 @@ def _unlabeled_gauge(name: str, text: str, value: float) -> Metric:
 # Create the series of known label values at 0, because Prometheus misses the first increase of a new series.
 for _counter, _values in (
     (telemetry.CLAIMS, ["claimed", *(reason.value for reason in EmptyReason)]),
-    (telemetry.ENDED, [state.value for state in (*ENDS, TaskState.UNKNOWN)]),
+    (telemetry.ENDED, [state.value for state in (*FINAL_STATES, TaskState.UNKNOWN)]),
     (telemetry.ACCEPTED, ["true", "false"]),
     (telemetry.REJECTED, list(STATUS)),
     (telemetry.API_REFUSALS, list(STATUS)),

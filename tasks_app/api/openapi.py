@@ -15,7 +15,7 @@ from drf_spectacular.utils import extend_schema
 from tasks_app import limits
 from tasks_app.api.schema_components import COMPONENTS, KEY
 from tasks_app.states import Action
-from tasks_app.wire.json_schema import STRING, Schema, described, integer, listed, ref, shown
+from tasks_app.wire.json_schema import STRING, Schema, array_of, described, integer, ref, response_object
 
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
@@ -25,7 +25,7 @@ _PATH_IDS: Final = {
     "task_id": "The task's ID, or its reference: the first 32 hex digits of the SHA-256 of its idempotency key."
 }
 _RESOLVED: Final = described(
-    shown(reference=ref("Id"), task_id=ref("Id")),
+    response_object(reference=ref("Id"), task_id=ref("Id")),
     "Present if the path has a task's reference in place of its ID. It names the task that was found.",
 )
 _ERROR_DESCRIPTIONS: Final[Mapping[int, str]] = {
@@ -53,11 +53,11 @@ class Parameter:
     description: str = ""
     required: bool = False
     repeats: bool = False
-    place: str = "query"
+    location: str = "query"
 
     def document(self) -> Schema:
-        schema = listed(self.schema) if self.repeats else self.schema
-        document = {"name": self.name, "in": self.place, "required": self.required, "schema": schema}
+        schema = array_of(self.schema) if self.repeats else self.schema
+        document = {"name": self.name, "in": self.location, "required": self.required, "schema": schema}
         return {**document, "description": self.description} if self.description else document
 
 
@@ -77,7 +77,7 @@ class Returns:
             data = self.data
             if optional_members:
                 data = {**data, "properties": {**data.get("properties", {}), **optional_members}}
-            document["content"] = _content(shown(request_id=ref("Id"), data=data))
+            document["content"] = _content(response_object(request_id=ref("Id"), data=data))
         return document
 
 
@@ -102,7 +102,7 @@ IDEMPOTENCY_KEY: Final = Parameter(
         "for 90 days. Quotation marks count as part of the key."
     ),
     required=True,
-    place="header",
+    location="header",
 )
 
 
@@ -114,7 +114,7 @@ class operation:
     _: KW_ONLY
     action: Action
     summary: str
-    answers: Mapping[int, Returns]
+    responses: Mapping[int, Returns]
     further_actions: Sequence[Action] = ()  # required in addition to `action`
     description: str = ""
     tag: str = ""  # defaults to the action's prefix, such as "tasks"
@@ -122,7 +122,7 @@ class operation:
     optional_body: str = ""
     body_bytes_max: int = limits.BODY_BYTES_MAX
     parameters: Sequence[Parameter] = ()
-    refusals: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
+    error_statuses: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
     reads_credential: bool = False  # the method's transaction checks the credential again, so a cached one is enough
 
     @cached_property
@@ -136,16 +136,16 @@ class operation:
     @cached_property
     def query_parameters(self) -> dict[str, bool]:
         """Name -> whether it may repeat."""
-        return {parameter.name: parameter.repeats for parameter in self.parameters if parameter.place == "query"}
+        return {parameter.name: parameter.repeats for parameter in self.parameters if parameter.location == "query"}
 
     def __call__(self, handler: Handler) -> Handler:
         ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
-        in_path = [Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, place="path") for name in ids]
+        in_path = [Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, location="path") for name in ids]
         optional_members = {"resolved": _RESOLVED} if "task_id" in ids else {}
-        responses = {status: returns.document(optional_members) for status, returns in self.answers.items()}
+        responses = {status: returns.document(optional_members) for status, returns in self.responses.items()}
         responses |= {
             status: _error_response(status)
-            for status in (*_COMMON_ERROR_STATUSES, *self.refusals, *([404] if ids else []))
+            for status in (*_COMMON_ERROR_STATUSES, *self.error_statuses, *([404] if ids else []))
         }
         required = " and ".join(f"`{action.value}`" for action in self.actions)
         noun = "actions" if self.further_actions else "action"

@@ -15,9 +15,9 @@ from tasks_app.domain.plans import firing, plans, sources, syncing
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import read_object
-from tasks_app.wire.json_schema import page, ref, shown
+from tasks_app.wire.json_schema import page, ref, response_object
 
-_PLAN: Final = shown(plan=ref("Plan"))
+_PLAN: Final = response_object(plan=ref("Plan"))
 
 
 class Plans(Endpoint):
@@ -30,15 +30,15 @@ class Plans(Endpoint):
             "one interval later."
         ),
         body="PlanRequest",
-        answers={201: Returns(_PLAN, "Made.", {"Location": "The plan."})},
-        refusals=[404, 409],
+        responses={201: Returns(_PLAN, "Made.", {"Location": "The plan."})},
+        error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         name, definition = fields.required_string("name"), read_definition(fields.required_node("definition"))
         created = plans.create(self.principal, name, definition, actor=self.actor)
         location = f"/v1/plans/{created.plan.plan_id}"
-        return self.answer(
+        return self.respond(
             {"plan": visibility.plan(self.principal, created)}, status=201, headers={"Location": location}
         )
 
@@ -51,10 +51,10 @@ class Plans(Endpoint):
             "`next_cursor` is null."
         ),
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Plan")), "A page of plans.")},
+        responses={200: Returns(page(ref("Plan")), "A page of plans.")},
     )
     def get(self, request: Request) -> HttpResponse:
-        return self.answer_page(
+        return self.respond_with_page(
             ["plans", self.principal.namespace_id],
             lambda limit, after: visibility.plans(self.principal, plans.page(self.principal, limit=limit, after=after)),
             lambda plan: visibility.plan(self.principal, plan),
@@ -73,8 +73,8 @@ class PlansSync(Endpoint):
             f"{sources.WORKER_TIMEOUT_SECONDS} seconds after its last request, so repeat the request while it runs."
         ),
         body="PlanSyncRequest",
-        answers={200: Returns(shown(sync=ref("PlanSync")), "What was changed.")},
-        refusals=[404, 409],
+        responses={200: Returns(response_object(sync=ref("PlanSync")), "What was changed.")},
+        error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
@@ -86,7 +86,7 @@ class PlansSync(Endpoint):
             synced = syncing.withdraw(self.principal, worker_id)
         else:
             synced = syncing.sync(self.principal, source, worker_id, declared, actor=self.actor)
-        return self.answer({"sync": asdict(synced)})
+        return self.respond({"sync": asdict(synced)})
 
 
 class Plan(Endpoint):
@@ -95,10 +95,10 @@ class Plan(Endpoint):
         action=Action.PLANS_READ,
         summary="Get a plan",
         description="Includes the definition of the active version and the next five fire times.",
-        answers={200: Returns(_PLAN, "The current plan.")},
+        responses={200: Returns(_PLAN, "The current plan.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
-        return self.answer({"plan": visibility.plan(self.principal, plans.get(self.principal, plan_id))})
+        return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan_id))})
 
 
 class PlanVersions(Endpoint):
@@ -108,13 +108,13 @@ class PlanVersions(Endpoint):
         summary="Create a new version of a plan",
         description="Versions are immutable. A new version does not fire until you activate it.",
         body="PlanVersionRequest",
-        answers={201: Returns(shown(version=ref("PlanVersion")), "Made.")},
-        refusals=[409],
+        responses={201: Returns(response_object(version=ref("PlanVersion")), "Made.")},
+        error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         definition = read_definition(self.fields().required_node("definition"))
         version = plans.add_version(self.principal, plan_id, definition, actor=self.actor)
-        return self.answer({"version": visibility.plan_version(self.principal, version)}, status=201)
+        return self.respond({"version": visibility.plan_version(self.principal, version)}, status=201)
 
     @operation(
         "list_plan_versions",
@@ -125,10 +125,10 @@ class PlanVersions(Endpoint):
             "`next_cursor` is null."
         ),
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("PlanVersion")), "A page of versions.")},
+        responses={200: Returns(page(ref("PlanVersion")), "A page of versions.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
-        return self.answer_page(
+        return self.respond_with_page(
             ["plan versions", self.principal.namespace_id, plan_id],
             lambda limit, after: plans.versions(self.principal, plan_id, limit=limit, after=after),
             lambda version: visibility.plan_version(self.principal, version),
@@ -144,10 +144,10 @@ class PlanFirings(Endpoint):
             "Includes firings that were REFUSED (see `error`), SKIPPED (a task of the plan was unfinished) or MISSED."
         ),
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Firing")), "A page of firings.")},
+        responses={200: Returns(page(ref("Firing")), "A page of firings.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
-        return self.answer_page(
+        return self.respond_with_page(
             ["plan firings", self.principal.namespace_id, plan_id],
             lambda limit, before: visibility.firings(
                 self.principal, plans.firings(self.principal, plan_id, limit=limit, before=before)
@@ -163,14 +163,14 @@ class PlanActivate(Endpoint):
         summary="Activate a version of a plan",
         description="Replaces the active version immediately. Intervals are measured from the time of activation.",
         body="PlanActivation",
-        answers={200: Returns(_PLAN, "Active.")},
-        refusals=[409],
+        responses={200: Returns(_PLAN, "Active.")},
+        error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         fields = self.fields()
         version, revision = fields.required_integer("version"), revision_of(fields)
         plan = plans.activate(self.principal, plan_id, version=version, revision=revision, actor=self.actor)
-        return self.answer({"plan": visibility.plan(self.principal, plan)})
+        return self.respond({"plan": visibility.plan(self.principal, plan)})
 
 
 class PlanPause(Endpoint):
@@ -183,11 +183,11 @@ class PlanPause(Endpoint):
             "caught up. This request is idempotent."
         ),
         optional_body="PlanNote",
-        answers={200: Returns(_PLAN, "Paused.")},
+        responses={200: Returns(_PLAN, "Paused.")},
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         plan = plans.pause(self.principal, plan_id, note=self.fields().string("note"), actor=self.actor)
-        return self.answer({"plan": visibility.plan(self.principal, plan)})
+        return self.respond({"plan": visibility.plan(self.principal, plan)})
 
 
 class PlanResume(Endpoint):
@@ -197,12 +197,12 @@ class PlanResume(Endpoint):
         summary="Resume a plan",
         description="The plan resumes at its next fire time. This request is idempotent.",
         optional_body="PlanNote",
-        answers={200: Returns(_PLAN, "Resumed.")},
-        refusals=[409],
+        responses={200: Returns(_PLAN, "Resumed.")},
+        error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         plan = plans.resume(self.principal, plan_id, note=self.fields().string("note"), actor=self.actor)
-        return self.answer({"plan": visibility.plan(self.principal, plan)})
+        return self.respond({"plan": visibility.plan(self.principal, plan)})
 
 
 class PlanTrigger(TaskEndpoint):
@@ -217,8 +217,8 @@ class PlanTrigger(TaskEndpoint):
         ),
         optional_body="Empty",
         parameters=[IDEMPOTENCY_KEY],
-        answers=ACCEPTED_RESPONSES,
-        refusals=[409],
+        responses=ACCEPTED_RESPONSES,
+        error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         key = self.idempotency_key()

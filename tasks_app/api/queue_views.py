@@ -16,9 +16,9 @@ from tasks_app.domain.tenants import queue_keys, queues
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields
-from tasks_app.wire.json_schema import page, ref, shown
+from tasks_app.wire.json_schema import page, ref, response_object
 
-_QUEUE: Final = shown(queue=ref("Queue"))
+_QUEUE: Final = response_object(queue=ref("Queue"))
 
 
 class Queues(Endpoint):
@@ -31,25 +31,25 @@ class Queues(Endpoint):
             "accepted only in a STRICT namespace."
         ),
         body="QueueRequest",
-        answers={201: Returns(_QUEUE, "Made.", {"Location": "The queue."})},
-        refusals=[409],
+        responses={201: Returns(_QUEUE, "Made.", {"Location": "The queue."})},
+        error_statuses=[409],
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         settings = QueueSettings(name=fields.required_string("name"), **_settings(fields))
         queue = queues.create(self.principal, settings, actor=self.actor)
         location = f"/v1/queues/{queue.queue_id}"
-        return self.answer({"queue": queue_document(queue)}, status=201, headers={"Location": location})
+        return self.respond({"queue": queue_document(queue)}, status=201, headers={"Location": location})
 
     @operation(
         "list_queues",
         action=Action.QUEUES_READ,
         summary="List queues, oldest first",
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Queue")), "A page of queues.")},
+        responses={200: Returns(page(ref("Queue")), "A page of queues.")},
     )
     def get(self, request: Request) -> HttpResponse:
-        return self.answer_page(
+        return self.respond_with_page(
             ["queues", self.principal.namespace_id],
             lambda limit, after: queues.page(self.principal, limit=limit, after=after),
             queue_document,
@@ -61,10 +61,10 @@ class Queue(Endpoint):
         "get_queue",
         action=Action.QUEUES_READ,
         summary="Get a queue",
-        answers={200: Returns(_QUEUE, "The current queue.")},
+        responses={200: Returns(_QUEUE, "The current queue.")},
     )
     def get(self, request: Request, queue_id: str) -> HttpResponse:
-        return self.answer({"queue": queue_document(queues.get(self.principal, queue_id))})
+        return self.respond({"queue": queue_document(queues.get(self.principal, queue_id))})
 
     @operation(
         "change_queue",
@@ -75,14 +75,14 @@ class Queue(Endpoint):
             "not affect work that it already admitted."
         ),
         body="QueueChange",
-        answers={200: Returns(_QUEUE, "Changed.")},
-        refusals=[409],
+        responses={200: Returns(_QUEUE, "Changed.")},
+        error_statuses=[409],
     )
     def patch(self, request: Request, queue_id: str) -> HttpResponse:
         fields = self.fields()
         changes, revision = _settings(fields), revision_of(fields)
         queue = queues.change(self.principal, queue_id, changes, revision=revision, actor=self.actor)
-        return self.answer({"queue": queue_document(queue)})
+        return self.respond({"queue": queue_document(queue)})
 
 
 class QueuePause(Endpoint):
@@ -92,11 +92,11 @@ class QueuePause(Endpoint):
         summary="Pause a queue",
         description="The queue still accepts tasks but starts none. This request is idempotent.",
         optional_body="PauseRequest",
-        answers={200: Returns(_QUEUE, "Paused.")},
+        responses={200: Returns(_QUEUE, "Paused.")},
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
         queue = queues.pause(self.principal, queue_id, reason=self.fields().string("reason"), actor=self.actor)
-        return self.answer({"queue": queue_document(queue)})
+        return self.respond({"queue": queue_document(queue)})
 
 
 class QueueResume(Endpoint):
@@ -106,11 +106,11 @@ class QueueResume(Endpoint):
         summary="Resume a queue",
         description="Repeatable.",
         optional_body="Empty",
-        answers={200: Returns(_QUEUE, "Resumed.")},
+        responses={200: Returns(_QUEUE, "Resumed.")},
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
         self.fields()
-        return self.answer({"queue": queue_document(queues.resume(self.principal, queue_id, actor=self.actor))})
+        return self.respond({"queue": queue_document(queues.resume(self.principal, queue_id, actor=self.actor))})
 
 
 class QueueStats(Endpoint):
@@ -123,12 +123,12 @@ class QueueStats(Endpoint):
             f"reason the first task is waiting. For a queue with more than {statistics.LONG_QUEUE:,} tasks, the "
             "counts can be a few seconds old."
         ),
-        answers={200: Returns(shown(stats=ref("QueueStatistics")), "The current statistics.")},
+        responses={200: Returns(response_object(stats=ref("QueueStatistics")), "The current statistics.")},
     )
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         found = statistics.of_queue(self.principal, queue_id)
-        head = None if found.head_task_id is None else wait_reasons.why(found.head_task_id)
-        return self.answer({"stats": statistics_document(found, visibility.waiting(self.principal, head))})
+        head = None if found.head_task_id is None else wait_reasons.explain(found.head_task_id)
+        return self.respond({"stats": statistics_document(found, visibility.waiting(self.principal, head))})
 
 
 class QueueKeys(Endpoint):
@@ -141,15 +141,15 @@ class QueueKeys(Endpoint):
             "affects tasks that are already queued. This request is idempotent."
         ),
         body="QueueKeyRequest",
-        answers={200: Returns(shown(key=ref("QueueKey")), "The key after the change.")},
-        refusals=[409],
+        responses={200: Returns(response_object(key=ref("QueueKey")), "The key after the change.")},
+        error_statuses=[409],
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
         fields = self.fields()
         key, settings = fields.required_string("key"), _settings(fields)
         paused = fields.boolean("paused") or False
         queue_keys.change(self.principal, queue_id, key, KeySettings(paused=paused, **settings), actor=self.actor)
-        return self.answer({"key": key_document(keys.get(queue_id, key))})
+        return self.respond({"key": key_document(keys.get(queue_id, key))})
 
     @operation(
         "list_queue_keys",
@@ -157,11 +157,11 @@ class QueueKeys(Endpoint):
         summary="List the fairness keys of a queue, in byte order",
         description="Returns the keys that have their own settings, or ready, reserved or running tasks.",
         parameters=[Parameter("key", ref("Name"), "Return only this key."), LIMIT, CURSOR],
-        answers={200: Returns(page(ref("QueueKey")), "A page of keys.")},
+        responses={200: Returns(page(ref("QueueKey")), "A page of keys.")},
     )
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         only = self.query.name("key")
-        return self.answer_page(
+        return self.respond_with_page(
             ["queue keys", self.principal.namespace_id, queue_id, only],
             lambda limit, after: keys.page(self.principal, queue_id, limit=limit, after=after, only=only),
             key_document,

@@ -11,11 +11,11 @@ from tasks_app.api.openapi import IDEMPOTENCY_KEY, Returns, operation
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.replays import SelectionOrder
+from tasks_app.domain.tasks.replays import ReplayCriteria
 from tasks_app.errors import InvalidArgument
 from tasks_app.states import REPLAYABLE, Action, TaskState
 from tasks_app.wire.json_fields import Fields, read_string
-from tasks_app.wire.json_schema import ref, shown
+from tasks_app.wire.json_schema import ref, response_object
 
 TAG: Final = "dead letters"
 _STATES: Final = sorted(state.value for state in REPLAYABLE)
@@ -34,8 +34,8 @@ class TaskReplay(TaskEndpoint):
         ),
         optional_body="ReplayRequest",
         parameters=[IDEMPOTENCY_KEY],
-        answers=ACCEPTED_RESPONSES,
-        refusals=[409],
+        responses=ACCEPTED_RESPONSES,
+        error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
@@ -66,15 +66,15 @@ class TasksReplay(TaskEndpoint):
         ),
         body="ReplaySelection",
         parameters=[IDEMPOTENCY_KEY],
-        answers={200: Returns(ref("ReplayResult"), "One result per selected task, in order.")},
-        refusals=[404, 409],
+        responses={200: Returns(ref("ReplayResult"), "One result per selected task, in order.")},
+        error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
         key, order = self.idempotency_key(), _selection(self.fields())
         with self.batch_budget() as is_over:
             items = replays.replay_many(self.principal, order, key=key, is_over=is_over, actor=self.actor)
         sources = [item.source_task_id for item in items]
-        return self.answer(batch_document([item.result for item in items], "source_task_id", sources))
+        return self.respond(batch_document([item.result for item in items], "source_task_id", sources))
 
 
 class TaskDismiss(TaskEndpoint):
@@ -85,8 +85,8 @@ class TaskDismiss(TaskEndpoint):
         summary="Dismiss a failed task from the dead letters",
         description="Repeatable.",
         body="DismissRequest",
-        answers={200: Returns(shown(task=ref("Task")), "Dismissed.")},
-        refusals=[409],
+        responses={200: Returns(response_object(task=ref("Task")), "Dismissed.")},
+        error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
@@ -96,13 +96,13 @@ class TaskDismiss(TaskEndpoint):
         return self.respond_with_task(task_id)
 
 
-def _selection(fields: Fields) -> SelectionOrder:
+def _selection(fields: Fields) -> ReplayCriteria:
     """Checks the structure; the domain checks the values."""
     nodes = fields.elements("states", at_least=1, at_most=len(_STATES))
     states = [TaskState.FAILED.value] if nodes is None else [read_string(node) for node in nodes]
     if not set(states) <= set(_STATES):
         raise InvalidArgument.field("states", f"must contain only {', '.join(_STATES)}", allowed=_STATES)
-    return SelectionOrder(
+    return ReplayCriteria(
         queue_id=fields.required_identity("queue_id"),
         states=frozenset(map(TaskState, states)),
         handler=fields.string("handler"),

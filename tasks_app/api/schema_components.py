@@ -22,14 +22,14 @@ from tasks_app.wire.json_schema import (
     INTEGER,
     STRING,
     Schema,
-    closed,
+    array_of,
     described,
     integer,
-    listed,
     nullable,
     one_of,
     ref,
-    shown,
+    request_object,
+    response_object,
     text,
 )
 
@@ -43,7 +43,7 @@ _COUNT: Final[Schema] = {**INTEGER, "minimum": 0}
 _POSITIVE: Final[Schema] = {**INTEGER, "minimum": 1}
 _REASON: Final[Schema] = text(1, limits.REASON_LENGTH_MAX)
 _LIMIT: Final[Schema] = nullable(integer(0, limits.QUOTA_MAX))
-_START_RATE: Final[Schema] = closed(
+_START_RATE: Final[Schema] = request_object(
     ["starts", "per_ms"],
     starts=integer(1, limits.START_RATE_STARTS_MAX),
     per_ms=integer(1, limits.START_RATE_PER_MS_MAX),
@@ -147,7 +147,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "retry": ref("Retry"),
     "waiting": ref("Waiting"),
     "progress": described(
-        shown(["message"], percent=integer(0, 100), message=STRING),
+        response_object(["message"], percent=integer(0, 100), message=STRING),
         "The last progress that an attempt reported. Only `GET /v1/tasks/{task_id}` returns it.",
     ),
     "contents_hidden": described(
@@ -178,12 +178,12 @@ _BATCH_ITEM: Final[Mapping[str, Schema]] = {
     "receipt": ref("Receipt"),
     "error": ref("ApiError"),
 }
-_BATCH_SUMMARY: Final = shown(**{status.lower(): INTEGER for status in _BATCH_STATUSES})
+_BATCH_SUMMARY: Final = response_object(**{status.lower(): INTEGER for status in _BATCH_STATUSES})
 _REPLAYABLE: Final = sorted(state.value for state in REPLAYABLE)
-_LOG: Final = shown(
+_LOG: Final = response_object(
     attempt_id=ref("Id"), attempt=_POSITIVE, text=STRING, dropped_lines=_COUNT, written_at=ref("Instant")
 )
-_CRON: Final = closed(
+_CRON: Final = request_object(
     ["cron", "timezone"],
     cron=text(
         6,
@@ -200,22 +200,22 @@ _INTERVAL_MS: Final = integer(
 
 # In the order of the published document: tasks first, shared schemas last.
 COMPONENTS: Final[dict[str, Schema]] = {
-    "TaskRequest": closed(_TASK_REQUIRED, **_TASK_REQUEST),
-    "Task": shown(_OPTIONAL_OF_TASK, **_TASK_RESPONSE),
-    "Receipt": shown(
+    "TaskRequest": request_object(_TASK_REQUIRED, **_TASK_REQUEST),
+    "Task": response_object(_OPTIONAL_OF_TASK, **_TASK_RESPONSE),
+    "Receipt": response_object(
         task_id=ref("Id"),
         queue_id=ref("Id"),
         revision=ref("Revision"),
         created_at=ref("Instant"),
         deduplicated=BOOLEAN,
     ),
-    "Accepted": shown(
+    "Accepted": response_object(
         ["idempotency_key"],
         task=nullable(ref("Task")),
         receipt=ref("Receipt"),
         idempotency_key=described(STRING, "The key of the request. Compare it with the key that you sent."),
     ),
-    "Retry": closed(
+    "Retry": request_object(
         ["mode"],
         mode=one_of(["NEVER", "SAFE"]),
         max_attempts=integer(1, limits.RETRY_ATTEMPTS_MAX),
@@ -223,7 +223,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         max_backoff_ms=_BACKOFF,
         multiplier=integer(limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX),
     ),
-    "Debounce": closed(
+    "Debounce": request_object(
         ["key", "wait_ms"],
         key=ref("Name"),
         wait_ms=integer(
@@ -233,47 +233,48 @@ COMPONENTS: Final[dict[str, Schema]] = {
             1, _HORIZON, description="The longest delay, measured from the first task of the burst. At least `wait_ms`."
         ),
     ),
-    "TaskError": shown(
+    "TaskError": response_object(
         ["details", "cause"],
         code=STRING,
         message=STRING,
         details=_ANY,
         cause=described(ref("ReportedError"), "The worker's error, if Orbit replaced it with its own."),
     ),
-    "ReportedError": shown(["details"], code=STRING, message=STRING, details=_ANY),
-    "Waiting": shown(**_WAITING),
-    "TaskSummary": shown(
+    "ReportedError": response_object(["details"], code=STRING, message=STRING, details=_ANY),
+    "Waiting": response_object(**_WAITING),
+    "TaskSummary": response_object(
         _OPTIONAL_OF_TASK,
         **{name: schema for name, schema in _TASK_RESPONSE.items() if name not in _NOT_IN_SUMMARY},
     ),
-    "BatchRequest": closed(
+    "BatchRequest": request_object(
         ["items"],
         items={
-            **listed(closed(["idempotency_key", "task"], idempotency_key=KEY, task=ref("TaskRequest"))),
+            **array_of(request_object(["idempotency_key", "task"], idempotency_key=KEY, task=ref("TaskRequest"))),
             "minItems": limits.BATCH_ITEMS_MIN,
             "maxItems": limits.BATCH_ITEMS_MAX,
         },
     ),
-    "BatchItem": shown(["receipt", "error"], **_BATCH_ITEM, idempotency_key=KEY),
-    "BatchResult": shown(items=listed(ref("BatchItem")), summary=_BATCH_SUMMARY),
-    "ReplayRequest": closed(
+    "BatchItem": response_object(["receipt", "error"], **_BATCH_ITEM, idempotency_key=KEY),
+    "BatchResult": response_object(items=array_of(ref("BatchItem")), summary=_BATCH_SUMMARY),
+    "ReplayRequest": request_object(
         priority=PRIORITY,
         delay_ms=integer(0, _HORIZON),
         steps=described(BOOLEAN, "Whether the new task inherits completed steps. Defaults to true."),
     ),
-    "ReplaySelection": closed(
+    "ReplaySelection": request_object(
         ["queue_id", "limit"],
         queue_id=ref("Id"),
-        states={**listed(one_of(_REPLAYABLE)), "minItems": 1, "maxItems": len(_REPLAYABLE)},
+        states={**array_of(one_of(_REPLAYABLE)), "minItems": 1, "maxItems": len(_REPLAYABLE)},
         handler=STRING,
         limit=integer(limits.REPLAY_LIMIT_MIN, limits.REPLAY_LIMIT_MAX),
         priority=PRIORITY,
     ),
-    "ReplayResult": shown(
-        items=listed(shown(["receipt", "error"], **_BATCH_ITEM, source_task_id=ref("Id"))), summary=_BATCH_SUMMARY
+    "ReplayResult": response_object(
+        items=array_of(response_object(["receipt", "error"], **_BATCH_ITEM, source_task_id=ref("Id"))),
+        summary=_BATCH_SUMMARY,
     ),
-    "DismissRequest": closed(["revision", "reason"], revision=ref("Revision"), reason=_REASON),
-    "Step": shown(
+    "DismissRequest": request_object(["revision", "reason"], revision=ref("Revision"), reason=_REASON),
+    "Step": response_object(
         ["result", "begun_at", "done_at", "decided_by"],
         name=ref("Name"),
         state=one_of(["OPEN", "DONE"]),
@@ -283,7 +284,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         attempt=_COUNT,
         decided_by=described(STRING, "Who confirmed that the step completed, if its worker did not report it."),
     ),
-    "Attempt": shown(
+    "Attempt": response_object(
         ["finished_at", "error", "late_report"],
         attempt_id=ref("Id"),
         attempt=_POSITIVE,
@@ -294,10 +295,10 @@ COMPONENTS: Final[dict[str, Schema]] = {
         error=ref("ReportedError"),
         late_report=described(ref("LateReport"), "The report arrived after the attempt ended and had no effect."),
     ),
-    "LateReport": shown(
+    "LateReport": response_object(
         ["result", "error"], outcome=STRING, received_at=ref("Instant"), result=_ANY, error=ref("ReportedError")
     ),
-    "TaskEvent": shown(
+    "TaskEvent": response_object(
         cursor=STRING,
         type=one_of(EventType.values),
         task_id=ref("Id"),
@@ -307,9 +308,9 @@ COMPONENTS: Final[dict[str, Schema]] = {
         created_at=ref("Instant"),
         data=_OBJECT,
     ),
-    "TaskLogs": shown(items=listed(_LOG)),
-    "Feed": shown(items=listed(ref("TaskEvent")), next_cursor=STRING),
-    "CancelRequest": closed(
+    "TaskLogs": response_object(items=array_of(_LOG)),
+    "Feed": response_object(items=array_of(ref("TaskEvent")), next_cursor=STRING),
+    "CancelRequest": request_object(
         ["revision"],
         revision=ref("Revision"),
         reason=_REASON,
@@ -317,7 +318,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
             BOOLEAN, "Whether to also cancel unfinished descendants. Defaults to false. Always applies to a flow."
         ),
     ),
-    "Canceled": shown(
+    "Canceled": response_object(
         ["children_canceled"],
         task=ref("Task"),
         children_canceled={
@@ -326,9 +327,9 @@ COMPONENTS: Final[dict[str, Schema]] = {
             "description": "Present if `children` was set or the task is a flow.",
         },
     ),
-    "CancelSelection": closed(
+    "CancelSelection": request_object(
         queue_id=ref("Id"),
-        states={**listed(one_of(sorted(map(str, CANCELABLE)))), "minItems": 1, "maxItems": len(CANCELABLE)},
+        states={**array_of(one_of(sorted(map(str, CANCELABLE)))), "minItems": 1, "maxItems": len(CANCELABLE)},
         handler=STRING,
         priority=PRIORITY,
         resource_key=STRING,
@@ -342,46 +343,46 @@ COMPONENTS: Final[dict[str, Schema]] = {
         dry_run=described(BOOLEAN, "Whether to only count the tasks, in `matched`."),
         cursor=described(STRING, "The `next_cursor` of the previous response."),
     ),
-    "CancelResult": shown(
+    "CancelResult": response_object(
         matched=described(_COUNT, "The matching tasks that this request handled."),
         canceled=_COUNT,
         cancel_requested=described(_COUNT, "Running tasks whose workers were asked to stop."),
         skipped=described(_COUNT, "Tasks that finished, or otherwise stopped matching, before their turn."),
         refused=described(
-            listed(ref("Id")), "Tasks left unchanged because a descendant's queue is outside the credential's scope."
+            array_of(ref("Id")), "Tasks left unchanged because a descendant's queue is outside the credential's scope."
         ),
         children_canceled=described(_COUNT, "Descendants that were canceled or asked to stop."),
         created_to=ref("Instant"),
         next_cursor=nullable(STRING),
     ),
-    "SignalRequest": closed(
+    "SignalRequest": request_object(
         ["name"],
         name=text(1, limits.SIGNAL_NAME_LENGTH_MAX),
         payload={
             "description": f"Any JSON value of at most {limits.SIGNAL_PAYLOAD_BYTES_MAX} bytes. Defaults to null."
         },
     ),
-    "ReconcileRequest": closed(
+    "ReconcileRequest": request_object(
         ["revision", "decision", "reason"],
         revision=ref("Revision"),
         decision=one_of(["SUCCEEDED", "FAILED", "RETRY", "CONTINUE"]),
         reason=_REASON,
         result=_ANY,
-        error=closed(
+        error=request_object(
             ["code", "message"],
             code=text(1, limits.ERROR_CODE_LENGTH_MAX),
             message=text(0, limits.ERROR_MESSAGE_LENGTH_MAX),
             details=_ANY,
         ),
         step=described(
-            closed(["name"], name=ref("Name"), result=_ANY),
+            request_object(["name"], name=ref("Name"), result=_ANY),
             "The open step that completed. Required with CONTINUE and not allowed otherwise.",
         ),
     ),
-    "QueueRequest": closed(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
-    "QueueChange": closed(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),
-    "PauseRequest": closed(reason=_REASON),
-    "Queue": shown(
+    "QueueRequest": request_object(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
+    "QueueChange": request_object(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),
+    "PauseRequest": request_object(reason=_REASON),
+    "Queue": response_object(
         queue_id=ref("Id"),
         name=ref("Name"),
         paused=BOOLEAN,
@@ -391,17 +392,17 @@ COMPONENTS: Final[dict[str, Schema]] = {
         created_at=ref("Instant"),
         updated_at=ref("Instant"),
     ),
-    "QueueKeyRequest": closed(["key"], key=ref("Name"), **_KEY_SETTINGS),
-    "QueueKey": shown(
+    "QueueKeyRequest": request_object(["key"], key=ref("Name"), **_KEY_SETTINGS),
+    "QueueKey": response_object(
         key=ref("Name"),
         **_KEY_SETTINGS,
         ready=_COUNT,
         running=described(_COUNT, "Reserved and running tasks."),
         oldest_waiting_ms=described(nullable(_COUNT), "The longest wait of a ready task. Null if there is none."),
     ),
-    "PlanDefinition": closed(
+    "PlanDefinition": request_object(
         ["schedule", "misfire", "overlap", "task"],
-        schedule={"oneOf": [_CRON, closed(["interval_ms"], interval_ms=_INTERVAL_MS)]},
+        schedule={"oneOf": [_CRON, request_object(["interval_ms"], interval_ms=_INTERVAL_MS)]},
         misfire=one_of(Misfire, description="How to handle fire times that are processed more than 5 seconds late."),
         catch_up_limit=integer(
             1,
@@ -412,27 +413,27 @@ COMPONENTS: Final[dict[str, Schema]] = {
             ),
         ),
         overlap=one_of(Overlap, description="How to handle a fire time while a task of the plan is unfinished."),
-        task=closed(_TASK_REQUIRED, **_PLAN_TASK),
+        task=request_object(_TASK_REQUIRED, **_PLAN_TASK),
     ),
-    "PlanRequest": closed(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
-    "PlanSyncRequest": closed(
+    "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
+    "PlanSyncRequest": request_object(
         ["source", "worker_id", "plans"],
         source=described(ref("Name"), "The name of the program. It must stay the same across deploys."),
         worker_id=described(ref("Id"), "A random id that the process keeps while it runs."),
-        plans={**listed(ref("PlanRequest")), "maxItems": PLANS_MAX, "description": "All plans of the source."},
+        plans={**array_of(ref("PlanRequest")), "maxItems": PLANS_MAX, "description": "All plans of the source."},
         stopping=described(BOOLEAN, "True in the last request of a worker. Such a request changes no plan."),
     ),
-    "PlanSync": shown(
+    "PlanSync": response_object(
         in_effect=described(BOOLEAN, "False if a running worker declares a newer set, or if this one is stopping."),
-        created=listed(ref("Name")),
-        updated=listed(ref("Name")),
-        removed=listed(ref("Name")),
-        conflicts=described(listed(ref("Name")), "Names that were skipped because other plans have them."),
+        created=array_of(ref("Name")),
+        updated=array_of(ref("Name")),
+        removed=array_of(ref("Name")),
+        conflicts=described(array_of(ref("Name")), "Names that were skipped because other plans have them."),
     ),
-    "PlanVersionRequest": closed(["definition"], definition=ref("PlanDefinition")),
-    "PlanActivation": closed(["version", "revision"], version=_POSITIVE, revision=ref("Revision")),
-    "PlanNote": closed(note=_REASON),
-    "Plan": shown(
+    "PlanVersionRequest": request_object(["definition"], definition=ref("PlanDefinition")),
+    "PlanActivation": request_object(["version", "revision"], version=_POSITIVE, revision=ref("Revision")),
+    "PlanNote": request_object(note=_REASON),
+    "Plan": response_object(
         ["blocked", "contents_hidden", "source", "removed"],
         plan_id=ref("Id"),
         source=described(ref("Name"), "The program that declares the plan in code, if any."),
@@ -448,7 +449,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         note=nullable(STRING),
         revision=ref("Revision"),
         next_fire_times={
-            **listed(ref("Instant")),
+            **array_of(ref("Instant")),
             "maxItems": limits.NEXT_FIRE_TIMES_SHOWN,
             "description": "Empty while the plan is paused or removed.",
         },
@@ -456,7 +457,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         missed=_COUNT,
         created_at=ref("Instant"),
         blocked={
-            **shown(
+            **response_object(
                 reason=one_of(reason.value for reason in BlockReason),
                 detail=described(_OBJECT, "For UNFINISHED_TASK, the `task_id` and `state` of that task."),
             ),
@@ -467,14 +468,14 @@ COMPONENTS: Final[dict[str, Schema]] = {
         },
         contents_hidden=_PAYLOAD_HIDDEN,
     ),
-    "PlanVersion": shown(
+    "PlanVersion": response_object(
         ["contents_hidden"],
         version=_POSITIVE,
         definition=ref("PlanDefinition"),
         created_at=ref("Instant"),
         contents_hidden=_PAYLOAD_HIDDEN,
     ),
-    "Firing": shown(
+    "Firing": response_object(
         ["task_id", "error"],
         fire_time=ref("Instant"),
         version=_POSITIVE,
@@ -482,32 +483,32 @@ COMPONENTS: Final[dict[str, Schema]] = {
         task_id=ref("Id"),
         error=ref("ApiError"),
     ),
-    "QueueStatistics": shown(
-        counts=shown(**dict.fromkeys(TaskState.values, INTEGER)),
+    "QueueStatistics": response_object(
+        counts=response_object(**dict.fromkeys(TaskState.values, INTEGER)),
         backing_off=described(INTEGER, "The number of SCHEDULED tasks that are waiting for a retry."),
         backlog_by_priority={"type": "object", "additionalProperties": INTEGER},
         oldest_waiting_ms_by_priority={"type": "object", "additionalProperties": INTEGER},
         starving_priorities=described(
-            listed(INTEGER),
+            array_of(INTEGER),
             "Priorities with a task that has waited longer than the node's starvation alert threshold. Tasks whose "
             "fairness key is paused or at a limit do not count.",
         ),
         running=INTEGER,
         reserved=INTEGER,
-        start_budget=nullable(shown(left=INTEGER, next_at=ref("Instant"))),
+        start_budget=nullable(response_object(left=INTEGER, next_at=ref("Instant"))),
         head_waiting=nullable(
-            described(shown(task_id=ref("Id"), **_WAITING), "Why the first due task has not been claimed.")
+            described(response_object(task_id=ref("Id"), **_WAITING), "Why the first due task has not been claimed.")
         ),
     ),
-    "Empty": closed(),
-    "ApiError": shown(
+    "Empty": request_object(),
+    "ApiError": response_object(
         ["retry_after_ms", "details"],
         code=one_of([*STATUS, "BATCH_STOPPED"]),
         message=STRING,
         retry_after_ms=_COUNT,
-        details=listed(shown(field=STRING, reason=STRING)),
+        details=array_of(response_object(field=STRING, reason=STRING)),
     ),
-    "Failure": shown(request_id=ref("Id"), error=ref("ApiError")),
+    "Failure": response_object(request_id=ref("Id"), error=ref("ApiError")),
     "Name": text(
         1,
         limits.NAME_LENGTH_MAX,

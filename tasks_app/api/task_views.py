@@ -18,7 +18,7 @@ from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Param
 from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.schema_components import PRIORITY, STATE
-from tasks_app.databases.transactions import give_up_at
+from tasks_app.databases.transactions import transaction_deadline
 from tasks_app.domain.tasks import (
     attempt_history,
     batches,
@@ -30,7 +30,7 @@ from tasks_app.domain.tasks import (
     steps,
     wait_reasons,
 )
-from tasks_app.domain.tasks.gathered_submits import accept_with_others
+from tasks_app.domain.tasks.gathered_submits import accept_batched
 from tasks_app.domain.tasks.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import Receipt, Submission
@@ -38,12 +38,12 @@ from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require
 from tasks_app.rules.submission_request import SubmitRequest, digest, read_batch, read_task
 from tasks_app.states import WAITING, Action, TaskState
 from tasks_app.wire.json_fields import Fields
-from tasks_app.wire.json_schema import BOOLEAN, STRING, listed, page, ref, shown
+from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, page, ref, response_object
 from tasks_app.wire.printable import printable_fault
 from tasks_app.wire.strict_json import Node
 
 _REVISION_MAX: Final = 2**63 - 1
-_TASK: Final = shown(task=ref("Task"))
+_TASK: Final = response_object(task=ref("Task"))
 _INSTANT: Final = {"type": "string", "format": "date-time"}
 ACCEPTED_RESPONSES: Final = {
     201: Returns(ref("Accepted"), "The task was accepted.", {"Location": "The task."}),
@@ -63,8 +63,8 @@ class TaskEndpoint(Endpoint):
             "idempotency_key": self.idempotency_key(),
         }
         if receipt.deduplicated:
-            return self.answer(data)
-        return self.answer(data, status=201, headers={"Location": f"/v1/tasks/{receipt.task_id}"})
+            return self.respond(data)
+        return self.respond(data, status=201, headers={"Location": f"/v1/tasks/{receipt.task_id}"})
 
     def submission(self, key: str, submit: SubmitRequest) -> Submission:
         content = digest(submit, self.principal.policy)
@@ -75,7 +75,7 @@ class TaskEndpoint(Endpoint):
         """Limits the duration of a batch. Yields a function that is true after a timeout or a client disconnect."""
         ends_at = time.monotonic() + settings.ORBIT.batch_budget_ms / 1000
         is_disconnected = self.http.META.get(CLIENT_GONE, lambda: False)
-        with give_up_at(ends_at):
+        with transaction_deadline(ends_at):
             yield lambda: time.monotonic() >= ends_at or is_disconnected()
 
     def respond_with_task(self, task_id: str, **more: Any) -> HttpResponse:
@@ -83,7 +83,7 @@ class TaskEndpoint(Endpoint):
         task = reads.find(self.principal, task_id)
         if task is None:
             raise NotFound("the task was changed, but was pruned before it could be returned")
-        return self.answer({"task": visibility.task(self.principal, task), **more})
+        return self.respond({"task": visibility.task(self.principal, task), **more})
 
 
 class Tasks(TaskEndpoint):
@@ -97,13 +97,13 @@ class Tasks(TaskEndpoint):
         ),
         body="TaskRequest",
         parameters=[IDEMPOTENCY_KEY],
-        answers=ACCEPTED_RESPONSES,
-        refusals=[404, 409],
+        responses=ACCEPTED_RESPONSES,
+        error_statuses=[404, 409],
         reads_credential=True,
     )
     def post(self, request: Request) -> HttpResponse:
         key, submit = self.idempotency_key(), read_task(self.document)
-        accepted = accept_with_others(self.principal, self.submission(key, submit))
+        accepted = accept_batched(self.principal, self.submission(key, submit))
         return self.accepted(accepted.receipt, accepted.task)
 
     @operation(
@@ -135,8 +135,8 @@ class Tasks(TaskEndpoint):
             LIMIT,
             CURSOR,
         ],
-        answers={200: Returns(page(ref("TaskSummary")), "A page of tasks.")},
-        refusals=[404],
+        responses={200: Returns(page(ref("TaskSummary")), "A page of tasks.")},
+        error_statuses=[404],
     )
     def get(self, request: Request) -> HttpResponse:
         filters = _filter(self.query)
@@ -152,7 +152,7 @@ class Tasks(TaskEndpoint):
             found, last = reads.page(self.principal, filters, limit=limit, before=before)
             return visibility.tasks(self.principal, found), last
 
-        return self.answer_page(binding, read, lambda task: task_summary(task, self.principal.policy))
+        return self.respond_with_page(binding, read, lambda task: task_summary(task, self.principal.policy))
 
 
 class TaskBatch(TaskEndpoint):
@@ -167,7 +167,7 @@ class TaskBatch(TaskEndpoint):
         ),
         body="BatchRequest",
         body_bytes_max=limits.BATCH_BODY_BYTES_MAX,
-        answers={200: Returns(ref("BatchResult"), "One result per item, in order.")},
+        responses={200: Returns(ref("BatchResult"), "One result per item, in order.")},
     )
     def post(self, request: Request) -> HttpResponse:
         if header_values(self.http, "idempotency-key"):
@@ -176,7 +176,7 @@ class TaskBatch(TaskEndpoint):
         with self.batch_budget() as is_over:
             submissions = [self.submission(key, submit) for key, submit in items]
             results = batches.accept_all(self.principal, submissions, is_over=is_over)
-        return self.answer(batch_document(results, "idempotency_key", [key for key, _ in items]))
+        return self.respond(batch_document(results, "idempotency_key", [key for key, _ in items]))
 
 
 class Task(Endpoint):
@@ -191,9 +191,9 @@ class Task(Endpoint):
         parameters=[
             WAIT_MS,
             Parameter("revision", ref("Revision"), "The last revision that the client has seen."),
-            Parameter("If-None-Match", STRING, "The `ETag` values that the client has cached.", place="header"),
+            Parameter("If-None-Match", STRING, "The `ETag` values that the client has cached.", location="header"),
         ],
-        answers={
+        responses={
             200: Returns(_TASK, "The current task.", {"ETag": "A weak ETag that covers the whole task as returned."}),
             304: Returns(None, "The client's cached copy is up to date."),
         },
@@ -203,7 +203,7 @@ class Task(Endpoint):
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=limits.WAIT_MS_MAX)
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         task = reads.get(self.principal, task_id)
-        reason = wait_reasons.why(task_id) if task.state in WAITING else None
+        reason = wait_reasons.explain(task_id) if task.state in WAITING else None
         document = visibility.task(self.principal, task, wait_reason=reason)
         if task.attempts and (progress := attempt_history.latest_progress(task_id)):
             percent, message = progress
@@ -223,11 +223,13 @@ class TaskSteps(Endpoint):
         action=Action.TASKS_READ,
         summary="List the recorded steps of a task",
         description="Returns all steps, in the order in which they were first recorded.",
-        answers={200: Returns(shown(items=listed(ref("Step"))), "The list of steps, which may be empty.")},
+        responses={
+            200: Returns(response_object(items=array_of(ref("Step"))), "The list of steps, which may be empty.")
+        },
     )
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
-        return self.answer({"items": [step_document(step) for step in steps.of_task(self.principal, task_id)]})
+        return self.respond({"items": [step_document(step) for step in steps.of_task(self.principal, task_id)]})
 
 
 class TaskAttempts(Endpoint):
@@ -240,11 +242,11 @@ class TaskAttempts(Endpoint):
             "requested if the reports are large. Continue until `next_cursor` is null."
         ),
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Attempt")), "A page of attempts.")},
+        responses={200: Returns(page(ref("Attempt")), "A page of attempts.")},
     )
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
-        return self.answer_page(
+        return self.respond_with_page(
             [
                 "task attempts",
                 self.principal.namespace_id,
@@ -266,8 +268,8 @@ class TaskCancel(TaskEndpoint):
             "You can safely repeat this request."
         ),
         body="CancelRequest",
-        answers={200: Returns(ref("Canceled"), "The task was canceled, or cancellation was requested.")},
-        refusals=[409],
+        responses={200: Returns(ref("Canceled"), "The task was canceled, or cancellation was requested.")},
+        error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
@@ -292,8 +294,8 @@ class TaskSignal(TaskEndpoint):
         ),
         body="SignalRequest",
         parameters=[IDEMPOTENCY_KEY],
-        answers={200: Returns(_TASK, "Recorded.")},
-        refusals=[409],
+        responses={200: Returns(_TASK, "Recorded.")},
+        error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
@@ -317,8 +319,8 @@ class TaskReconcile(TaskEndpoint):
             "completed, with `step.result` as its result."
         ),
         body="ReconcileRequest",
-        answers={200: Returns(_TASK, "Settled.")},
-        refusals=[409],
+        responses={200: Returns(_TASK, "Settled.")},
+        error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:

@@ -21,7 +21,7 @@ SQLITE_SYNCHRONOUS_MIN = 2  # FULL: a commit is on disk before it is acknowledge
 PACKET_BYTES_ADVISED = 16 * 1024 * 1024
 
 
-def require_sound(connection: BaseDatabaseWrapper, *, before_migration: bool = False) -> None:
+def require_supported_database(connection: BaseDatabaseWrapper, *, before_migration: bool = False) -> None:
     """Raises ImproperlyConfigured with a line for each fault; OperationalError if no server answers.
 
     `before_migration` leaves out the faults that `migrate` fixes.

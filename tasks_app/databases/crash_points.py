@@ -42,9 +42,9 @@ class _Armed:
             raise FaultInjected(name)
 
 
-def _absent(name: str) -> None:
+def _noop(name: str) -> None:
     """Does nothing. Used when no crash point is armed."""
 
 
 _spec = os.environ.get("ORBIT_TEST_FAULT_POINT")
-point = _Armed(_spec) if _spec else _absent
+point = _Armed(_spec) if _spec else _noop

@@ -18,13 +18,17 @@ MYSQL_LOCK_SECONDS: Final = 5  # for each row lock
 SQLITE_LOCK_SECONDS: Final = 20  # for the write lock
 
 NEXT_STATEMENT_SECONDS: Final = 10  # how long the server waits for a client that holds locks, before rolling back
-ANSWER_SECONDS: Final = 12  # how long a client waits for each response, before dropping the connection
+RESPONSE_TIMEOUT_SECONDS: Final = 12  # how long a client waits for each response, before dropping the connection
 PEER_SILENCE_SECONDS: Final = 10  # how long a client's kernel waits for any packet from the server
 IDLE_SECONDS: Final = 600  # how long MariaDB keeps an idle connection that holds no locks
 STATEMENT_SECONDS_MAX: Final = 86_400  # a change of a table of ten million rows is one statement
 
-assert MYSQL_LOCK_SECONDS * 2 < ANSWER_SECONDS, "a client must still be listening when its lock wait times out"
-assert NEXT_STATEMENT_SECONDS < ANSWER_SECONDS, "a lost transaction must have ended before its outcome is looked up"
+assert MYSQL_LOCK_SECONDS * 2 < RESPONSE_TIMEOUT_SECONDS, (
+    "a client must still be listening when its lock wait times out"
+)
+assert NEXT_STATEMENT_SECONDS < RESPONSE_TIMEOUT_SECONDS, (
+    "a lost transaction must have ended before its outcome is looked up"
+)
 
 # Each server reads only its own kind of comment. MySQL has one time-out for all sessions, whether they hold locks or
 # not, so an idle thread reconnects there.
@@ -39,7 +43,7 @@ def lock_seconds(left: float, *, default: int) -> int:
     return max(1, min(default, math.ceil(left)))
 
 
-def notice_silence(descriptor: int) -> None:
+def enable_keepalive(descriptor: int) -> None:
     """Makes the kernel close a TCP connection whose peer stops acknowledging, even while it is idle."""
     if sys.platform != "linux":
         return

@@ -74,14 +74,14 @@ class Tx:
 
     @property
     def now_sql(self) -> str:
-        """Returns an SQL expression for `now_us` to add to another SELECT. Pass the value to `saw_now`."""
+        """Returns an SQL expression for `now_us` to add to another SELECT. Pass the value to `set_now`."""
         return dialect.MYSQL_NOW_US if self.is_mysql else str(self.now_us)
 
     def now_query(self) -> Query:
-        """Returns a SELECT of the clock to send with other queries. Pass the value to `saw_now`."""
+        """Returns a SELECT of the clock to send with other queries. Pass the value to `set_now`."""
         return f"SELECT {self.now_sql}", ()
 
-    def saw_now(self, now_us: Any, *, again: bool = False) -> None:
+    def set_now(self, now_us: Any, *, again: bool = False) -> None:
         """Sets the clock if it is not set. `again` advances it, because rows locked since may carry later times."""
         if again or self._now_us is None:
             self._now_us = max(int(now_us), self._now_us or 0)
@@ -177,7 +177,7 @@ _deadline = threading.local()
 
 
 @contextmanager
-def give_up_at(moment: float) -> Iterator[None]:
+def transaction_deadline(moment: float) -> Iterator[None]:
     """Sets a deadline (in `time.monotonic()` seconds) for the lock waits and retries of this thread's transactions."""
     before = getattr(_deadline, "ends_at", math.inf)
     _deadline.ends_at = min(moment, before)
@@ -336,12 +336,12 @@ def is_lost(error: Exception) -> bool:
 
 
 # The errors raised while the database is unavailable. InterfaceError is not a subclass of DatabaseError.
-AWAY: Final = (OperationalError, InterfaceError, CommitOutcomeUnknown)
+UNAVAILABLE_ERRORS: Final = (OperationalError, InterfaceError, CommitOutcomeUnknown)
 
 
-def is_away(error: BaseException) -> bool:
+def is_database_unavailable(error: BaseException) -> bool:
     """Whether the database is unreachable: the response is UNAVAILABLE, not INTERNAL, and may be retried."""
-    return isinstance(error, AWAY)
+    return isinstance(error, UNAVAILABLE_ERRORS)
 
 
 @contextmanager

@@ -8,10 +8,10 @@ from tasks_app.fields import AsciiField, DigestField, ExactTextField, IdField, I
 from tasks_app.models.constraints import at_least, check, exactly_when, in_range, is_member, only_when
 from tasks_app.models.generated import ATTENTION, DISPATCH_AT, WAKE_AT, computed
 from tasks_app.models.tenancy import Application, Handler, Namespace, Queue, ResourceKey
-from tasks_app.states import ENDS, LEASED, AttemptState, Lane, RetryMode, Steps, StepState, TaskState
+from tasks_app.states import FINAL_STATES, LEASED, AttemptState, Lane, RetryMode, Steps, StepState, TaskState
 
 _LEASED = Q(state__in=sorted(LEASED))
-_ENDED = Q(state__in=sorted(ENDS))
+_ENDED = Q(state__in=sorted(FINAL_STATES))
 _CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # the order in which tasks are claimed
 
 

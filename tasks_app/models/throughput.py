@@ -5,11 +5,11 @@ from typing import Final
 from django.db import models
 
 from tasks_app.fields import IdField, InstantField
-from tasks_app.observability.tallies import COUNTED, WAITS_UP_TO_MS
+from tasks_app.observability.tallies import COUNTED, WAIT_BUCKETS_MS
 
-NUMBER_COLUMNS: Final = (
+COUNTER_COLUMNS: Final = (
     *(event.value.lower() for event in COUNTED),
-    *(f"waited_{limit}_ms" for limit in WAITS_UP_TO_MS),
+    *(f"waited_{limit}_ms" for limit in WAIT_BUCKETS_MS),
     "waited_longer",
 )
 

@@ -15,8 +15,8 @@ KEYS_MAX: Final = 50_000  # reached only if they are not being stored; new keys 
 COUNTED: Final = (
     EventType.ACCEPTED, EventType.STARTED, EventType.SUCCEEDED, EventType.FAILED, EventType.RETRY_SCHEDULED,
 )  # fmt: skip
-WAITS_UP_TO_MS: Final = (30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 10_000_000)
-NUMBERS: Final = len(COUNTED) + len(WAITS_UP_TO_MS) + 1  # the last one is the overflow bucket
+WAIT_BUCKETS_MS: Final = (30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 10_000_000)
+COUNTERS_PER_KEY: Final = len(COUNTED) + len(WAIT_BUCKETS_MS) + 1  # the last one is the overflow bucket
 
 Key = tuple[int, str, int]  # the beginning of a minute, queue_id, handler_ref
 Tallies = dict[Key, list[int]]  # a counter for each of COUNTED, then for each wait time bucket
@@ -44,13 +44,13 @@ def count_in(
     if counters is None:
         if len(tallies) >= KEYS_MAX:
             return
-        counters = tallies[key] = [0] * NUMBERS
+        counters = tallies[key] = [0] * COUNTERS_PER_KEY
     counters[index] += 1
     if waited_us is not None:
-        counters[len(COUNTED) + bisect_left(WAITS_UP_TO_MS, waited_us / US_PER_MS)] += 1
+        counters[len(COUNTED) + bisect_left(WAIT_BUCKETS_MS, waited_us / US_PER_MS)] += 1
 
 
-def taken() -> Tallies:
+def drain() -> Tallies:
     """Returns the counts since the last call, and resets them."""
     global _tallies
     with _lock:
@@ -58,8 +58,8 @@ def taken() -> Tallies:
     return found
 
 
-def give_back(tallies: Tallies) -> None:
-    """Puts back counts that could not be stored, so that the next `taken` returns them."""
+def restore(tallies: Tallies) -> None:
+    """Puts back counts that could not be stored, so that the next `drain` returns them."""
     with _lock:
         for key, counters in tallies.items():
             current = _tallies.get(key)

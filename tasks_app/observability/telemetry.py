@@ -58,7 +58,7 @@ WEBHOOKS = Counter("orbit_webhook_deliveries_total", "Task webhook delivery atte
 OUTBOX_ENTRIES = Counter("orbit_outbox_entries_total", "Attempts to send outbox entries, by result", ["result"])
 
 
-def is_news(*failure: str) -> bool:
+def should_log(*failure: str) -> bool:
     """Whether to log this failure now. An outage may last for hours, so each is logged twice a minute at most."""
     now = time.monotonic()
     with _lock:
@@ -71,7 +71,7 @@ def is_news(*failure: str) -> bool:
 
 def database_retried(code: int) -> None:
     DATABASE_RETRIES.labels(code=str(code)).inc()
-    if is_news("transaction", str(code)):  # the metric still counts every retry
+    if should_log("transaction", str(code)):  # the metric still counts every retry
         logger.info("transaction retried", extra={"code": code})
 
 
@@ -79,7 +79,7 @@ def database_failed(what: str, error: BaseException) -> None:
     """Logs only the error's class and code: the driver's message may name hosts and users."""
     kind = type(error).__name__
     code = error.args[0] if error.args and isinstance(error.args[0], int) else 0
-    if is_news(what, kind, str(code)):
+    if should_log(what, kind, str(code)):
         logger.warning("database operation failed", extra={"what": what, "error": kind, "code": code})
 
 
@@ -143,7 +143,7 @@ def counters_drifted(object_id: str, *, unfinished: int, running: int) -> None:
     logger.warning("counters are wrong: run manage.py orbit_check --repair", extra=extra)
 
 
-def set_aside(kind: str, error: BaseException, *, failures: int, pause_seconds: float, **names: Any) -> None:
+def due_change_failed(kind: str, error: BaseException, *, failures: int, pause_seconds: float, **names: Any) -> None:
     """Maintenance failed on one row and continues with the others."""
     DUE_FAILURES.labels(kind=kind).inc()
     extra = {"kind": kind, "failures": failures, "pause_seconds": pause_seconds, **names}
@@ -169,7 +169,7 @@ def starvation(*, began: bool, **extra: Any) -> None:
         logger.info("priority is no longer starving", extra=extra)
 
 
-def more_tiers(*, began: bool, count: int) -> None:
+def starvation_log_truncated(*, began: bool, count: int) -> None:
     logger.warning(
         "starvation changed for more priorities than are logged individually", extra={"starve": began, "count": count}
     )

@@ -39,7 +39,7 @@ class CallFault(StrEnum):
 
 
 @dataclass(frozen=True)
-class Answer:
+class CallResult:
     """The response, as far as it was read. `status` is None when no status line arrived."""
 
     status: int | None
@@ -49,7 +49,7 @@ class Answer:
     retry_after_ms: int = 0  # the delay that the peer asked for with `Retry-After`
 
     @property
-    def is_taken(self) -> bool:
+    def is_success(self) -> bool:
         """2xx, even if the body was cut off or too long: enough for a notification."""
         return self.status is not None and 200 <= self.status <= 299
 
@@ -64,7 +64,7 @@ def call_once(
     content: bytes | None = None,
     more_headers: Mapping[str, str] | None = None,
     may_reach: Callable[[str], bool] = lambda address: True,
-) -> Answer:
+) -> CallResult:
     """Never raises for peer or network errors; never sends twice.
 
     `may_reach` filters the numeric addresses that the host resolves to; no other address is tried.
@@ -109,7 +109,7 @@ def call_once(
     if fault is CallFault.TIMED_OUT and not backend.connected:
         fault = CallFault.NOT_CONNECTED
     elapsed_ms = round((time.monotonic() - started) * 1000)
-    return Answer(status, bytes(body[:body_bytes_max]), fault, elapsed_ms, retry_after_ms)
+    return CallResult(status, bytes(body[:body_bytes_max]), fault, elapsed_ms, retry_after_ms)
 
 
 def _retry_after_ms(headers: Iterable[tuple[bytes, bytes]]) -> int:

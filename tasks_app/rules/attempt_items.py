@@ -42,7 +42,7 @@ FREES_SLOT: Final = (Answer.COMMITTED, Answer.ALREADY, Answer.LOST)  # answers t
 
 
 @dataclass(slots=True)
-class Held:
+class AttemptRef:
     """Identifies an attempt. The worker sends attempt id and fencing token; its connection adds the rest."""
 
     task_id: str
@@ -73,14 +73,14 @@ class Starter:
     credential_id: str
     session_id: str
     worker_name: str
-    knows_steps: bool = False
+    supports_steps: bool = False
 
 
 @dataclass(slots=True)
 class Item:
     """One item of a worker's message. An item with a `fault` is answered INVALID and never reaches the domain."""
 
-    held: Held
+    held: AttemptRef
     fault: OrbitError | None = field(default=None, kw_only=True)
 
     @property
@@ -88,7 +88,7 @@ class Item:
         return self.held.attempt_id
 
     @property
-    def attempts(self) -> tuple[Held, ...]:
+    def attempts(self) -> tuple[AttemptRef, ...]:
         """The attempts that the item's transaction acts on."""
         return (self.held,)
 
@@ -156,12 +156,12 @@ class FinishItem(Item):
     retryable: bool = True
     retry_after_ms: int | None = None
     wait: Wait | None = None  # set if and only if the outcome is WAITING
-    next: Held | None = None  # a reservation that takes over the slot
+    next: AttemptRef | None = None  # a reservation that takes over the slot
     starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
     connection_id: str = ""  # the connection that has a free slot afterwards
 
     @property
-    def attempts(self) -> tuple[Held, ...]:
+    def attempts(self) -> tuple[AttemptRef, ...]:
         return (self.held,) if self.next is None or self.starter is None else (self.held, self.next)
 
     @property

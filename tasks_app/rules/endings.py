@@ -15,7 +15,7 @@ ATTEMPT_TIMEOUT = "ATTEMPT_TIMEOUT"
 STEP_UNKNOWN = "STEP_UNKNOWN"
 
 
-class Asked(Enum):
+class StopReason(Enum):
     """Why the attempt should stop: the rows of the table. If several apply, the first takes precedence."""
 
     CANCEL = "cancel requested"
@@ -67,15 +67,15 @@ class Ending:
     invalid: bool = False
 
 
-def asked_of(running: Running, now_us: int) -> Asked:
+def stop_reason(running: Running, now_us: int) -> StopReason:
     """Returns why the attempt should stop at `now_us`. A limit counts as passed at its exact instant."""
     if running.cancel_requested:
-        return Asked.CANCEL
+        return StopReason.CANCEL
     if running.deadline_at is not None and running.deadline_at <= now_us:
-        return Asked.DEADLINE
+        return StopReason.DEADLINE
     if running.attempt_timeout_at is not None and running.attempt_timeout_at <= now_us:
-        return Asked.ATTEMPT_TIMEOUT
-    return Asked.NOTHING
+        return StopReason.ATTEMPT_TIMEOUT
+    return StopReason.NOTHING
 
 
 def ending_of(
@@ -89,29 +89,29 @@ def ending_of(
     retry_after_ms: int | None = None,
 ) -> Ending:
     """Looks up `running` and `report` in the table. `retryable` and `retry_after_ms` apply to a FAILED report."""
-    asked = asked_of(running, now_us)
+    reason = stop_reason(running, now_us)
     if report is Report.UNKNOWN:
         return _end(TaskState.UNKNOWN, AttemptState.UNKNOWN, running.losses)
     if running.has_open_step:
-        return _with_open_step(running, report, asked)
+        return _with_open_step(running, report, reason)
     if report is Report.WAITING:
-        if asked is Asked.CANCEL:
+        if reason is StopReason.CANCEL:
             return _end(TaskState.CANCELED, AttemptState.WAITING, running.losses)
-        if asked is Asked.DEADLINE:
+        if reason is StopReason.DEADLINE:
             return _end(TaskState.EXPIRED, AttemptState.WAITING, running.losses)
         return Ending(TaskState.SCHEDULED, AttemptState.WAITING, EventType.WAITING, running.losses)
     if report is Report.SUCCEEDED:
         return _end(TaskState.SUCCEEDED, AttemptState.SUCCEEDED, running.losses)
     if report is Report.FAILED:
         at = None
-        if retryable and asked in (Asked.NOTHING, Asked.ATTEMPT_TIMEOUT):
+        if retryable and reason in (StopReason.NOTHING, StopReason.ATTEMPT_TIMEOUT):
             at = _next_attempt_at(running, now_us, random_unit, retry_after_ms)
         if at is not None:
             return _retry(at, now_us, AttemptState.FAILED, running.losses)
         return _end(TaskState.FAILED, AttemptState.FAILED, running.losses)
     if report is Report.CANCELED:
-        return _canceled(running, asked, now_us, random_unit)
-    return _lease_ended(running, asked, now_us, max_losses, random_unit)
+        return _canceled(running, reason, now_us, random_unit)
+    return _lease_ended(running, reason, now_us, max_losses, random_unit)
 
 
 def _invalid(running: Running) -> Ending:
@@ -125,22 +125,22 @@ _ATTEMPT_WITH_OPEN_STEP = {
 }
 
 
-def _with_open_step(running: Running, report: Report, asked: Asked) -> Ending:
+def _with_open_step(running: Running, report: Report, reason: StopReason) -> Ending:
     """The outcome of the open step is unknown, so an operator must decide, regardless of the retry mode."""
     state = _ATTEMPT_WITH_OPEN_STEP.get(report)
-    if state is None or (report is Report.CANCELED and asked is Asked.NOTHING):
+    if state is None or (report is Report.CANCELED and reason is StopReason.NOTHING):
         return _invalid(running)
     losses = running.losses + (report is Report.LEASE_ENDED)
     return _end(TaskState.UNKNOWN, state, losses, error_code=STEP_UNKNOWN)
 
 
-def _canceled(running: Running, asked: Asked, now_us: int, random_unit: float) -> Ending:
+def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: float) -> Ending:
     """A worker may report CANCELED only if the attempt was asked to stop."""
-    if asked is Asked.NOTHING:
+    if reason is StopReason.NOTHING:
         return _invalid(running)
-    if asked is Asked.CANCEL:
+    if reason is StopReason.CANCEL:
         return _end(TaskState.CANCELED, AttemptState.CANCELED, running.losses)
-    if asked is Asked.DEADLINE:
+    if reason is StopReason.DEADLINE:
         return _end(TaskState.EXPIRED, AttemptState.CANCELED, running.losses)
     at = _next_attempt_at(running, now_us, random_unit, None)
     if at is not None:
@@ -148,17 +148,17 @@ def _canceled(running: Running, asked: Asked, now_us: int, random_unit: float) -
     return _end(TaskState.FAILED, AttemptState.CANCELED, running.losses, error_code=ATTEMPT_TIMEOUT)
 
 
-def _lease_ended(running: Running, asked: Asked, now_us: int, max_losses: int, random_unit: float) -> Ending:
+def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: int, random_unit: float) -> Ending:
     """The outcome is unknown. Only a task that is safe to repeat is ended or retried automatically."""
     losses = running.losses + 1
     if running.retry.mode != RetryMode.SAFE:
-        cause = ATTEMPT_TIMEOUT if asked is Asked.ATTEMPT_TIMEOUT else None
+        cause = ATTEMPT_TIMEOUT if reason is StopReason.ATTEMPT_TIMEOUT else None
         return _end(TaskState.UNKNOWN, AttemptState.LOST, losses, error_code=cause)
-    if asked is Asked.CANCEL:
+    if reason is StopReason.CANCEL:
         return _end(TaskState.CANCELED, AttemptState.LOST, losses)
-    if asked is Asked.DEADLINE:
+    if reason is StopReason.DEADLINE:
         return _end(TaskState.EXPIRED, AttemptState.LOST, losses)
-    code = ATTEMPT_TIMEOUT if asked is Asked.ATTEMPT_TIMEOUT else WORKER_LOST
+    code = ATTEMPT_TIMEOUT if reason is StopReason.ATTEMPT_TIMEOUT else WORKER_LOST
     at = _next_attempt_at(running, now_us, random_unit, None) if losses < max_losses else None
     if at is not None:
         return _retry(at, now_us, AttemptState.LOST, losses, error_code=code)

@@ -7,9 +7,16 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import ProgrammingError, connections
 from django.db.migrations.executor import MigrationExecutor
 
-from tasks_app.databases.assertions import require_sound
+from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.error_codes import NO_SUCH_TABLE, WRITES_REFUSED_CODES
-from tasks_app.databases.transactions import AWAY, DATABASE, Tx, error_code, reading, run_idempotent_transaction
+from tasks_app.databases.transactions import (
+    DATABASE,
+    UNAVAILABLE_ERRORS,
+    Tx,
+    error_code,
+    reading,
+    run_idempotent_transaction,
+)
 
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
 
@@ -30,7 +37,7 @@ def findings() -> dict[str, str | None]:
 def _run(check: Check) -> str | None:
     try:
         return check()
-    except AWAY as error:
+    except UNAVAILABLE_ERRORS as error:
         # The page is public, and the driver's message may name hosts and users.
         if error_code(error) in WRITES_REFUSED_CODES:
             return f"the database refuses writes (error {error_code(error)})"
@@ -75,7 +82,7 @@ def _server() -> str | None:
     """Checked until it passes, since a node may start before its database. The details are not for a public page."""
     if not _server_checked.is_set():
         try:
-            require_sound(connections[DATABASE])
+            require_supported_database(connections[DATABASE])
         except ImproperlyConfigured:
             return "the database is misconfigured: restart the node and see its log for what to fix"
         _server_checked.set()

@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 from django.db import DataError, Error, IntegrityError, connections
 
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
-from tasks_app.databases.transactions import DATABASE, CommitOutcomeUnknown, error_code, give_up_at
+from tasks_app.databases.transactions import DATABASE, CommitOutcomeUnknown, error_code, transaction_deadline
 from tasks_app.observability import telemetry
 
 LOCK_SECONDS_MAX: Final = 2.0
@@ -21,7 +21,7 @@ KEPT_MAX: Final = 1000  # with more failures than this, single rows are not the 
 T = TypeVar("T", bound=Hashable)
 
 
-class SetAside(Generic[T]):
+class FailureBackoff(Generic[T]):
     """The failed items of one kind, by id."""
 
     def __init__(self, kind: str) -> None:
@@ -32,13 +32,13 @@ class SetAside(Generic[T]):
         """Whether its last try failed."""
         return one in self._failures
 
-    def resting(self) -> set[T]:
+    def skipped(self) -> set[T]:
         """Returns the items that are currently skipped."""
         now = time.monotonic()
         known = list(self._failures.items())
         for one, (_, until) in known:
             if until + PAUSE_SECONDS_MAX < now:  # it has not come up again, so another node has processed it
-                self.worked(one)
+                self.succeeded(one)
         return {one for one, (_, until) in known if until > now}
 
     def failed(self, one: T, error: BaseException, **names: Any) -> None:
@@ -49,9 +49,9 @@ class SetAside(Generic[T]):
         count = self._failures.get(one, (0, 0.0))[0] + 1
         pause = min(PAUSE_SECONDS_MAX, 2.0**count - 2)
         self._failures[one] = (count, time.monotonic() + pause)
-        telemetry.set_aside(self._kind, error, failures=count, pause_seconds=pause, **names)
+        telemetry.due_change_failed(self._kind, error, failures=count, pause_seconds=pause, **names)
 
-    def worked(self, one: T) -> None:
+    def succeeded(self, one: T) -> None:
         self._failures.pop(one, None)
 
 
@@ -59,7 +59,7 @@ def short_lock_timeout() -> AbstractContextManager[None]:
     """Shortens lock waits, so that one tenant's held lock does not delay the others. SQLite has one lock for all."""
     if connections[DATABASE].vendor == "sqlite":
         return nullcontext()
-    return give_up_at(time.monotonic() + LOCK_SECONDS_MAX)
+    return transaction_deadline(time.monotonic() + LOCK_SECONDS_MAX)
 
 
 def is_lock_error(error: BaseException) -> bool:

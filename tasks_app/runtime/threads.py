@@ -130,7 +130,7 @@ class BoundedPool:
             queue = self._queues.get(key) or _KeyQueue(key)
             return queue.may_hold(queue.running, self.threads - self._running)
 
-    def figures(self) -> PoolStats:
+    def stats(self) -> PoolStats:
         with self._lock:
             return PoolStats(self.name, self.threads, self._running, self._waiting, self.waiting_max)
 

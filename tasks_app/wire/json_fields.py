@@ -56,7 +56,7 @@ class Fields:
         if (node := self._members.get(name)) is None:
             return None
         _require(node, "boolean", "must be true or false")
-        return node.truth
+        return node.boolean
 
     def identity(self, name: str) -> str | None:
         return read_identity(self._members[name]) if name in self._members else None

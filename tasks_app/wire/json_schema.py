@@ -22,13 +22,13 @@ def text(minimum: int, maximum: int, **more: Any) -> Schema:
     return {"type": "string", "minLength": minimum, "maxLength": maximum, **more}
 
 
-def closed(required: Sequence[str] = (), /, **properties: Schema) -> Schema:
+def request_object(required: Sequence[str] = (), /, **properties: Schema) -> Schema:
     """An object in a request: other members are refused."""
     schema: Schema = {"type": "object", "properties": properties, "additionalProperties": False}
     return {**schema, "required": list(required)} if required else schema
 
 
-def shown(optional: Sequence[str] = (), /, **properties: Schema) -> Schema:
+def response_object(optional: Sequence[str] = (), /, **properties: Schema) -> Schema:
     """An object in a response: all members but the optional ones are present. Later versions may add members."""
     required = [name for name in properties if name not in optional]
     return {"type": "object", "properties": properties, "required": required}
@@ -48,12 +48,12 @@ def nullable(schema: Schema) -> Schema:
     return {"anyOf": [schema, {"type": "null"}]}
 
 
-def listed(items: Schema) -> Schema:
+def array_of(items: Schema) -> Schema:
     return {"type": "array", "items": items}
 
 
 def page(items: Schema) -> Schema:
-    return shown(items=listed(items), next_cursor=nullable(STRING))
+    return response_object(items=array_of(items), next_cursor=nullable(STRING))
 
 
 def one_of(values: Iterable[str], **more: Any) -> Schema:

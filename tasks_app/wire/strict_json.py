@@ -113,7 +113,7 @@ class Node:
         return str(self._value)
 
     @property
-    def truth(self) -> bool:
+    def boolean(self) -> bool:
         """The value of a boolean node."""
         self._require("boolean")
         return self._value is True

@@ -31,7 +31,7 @@ WEEK_MINUTES = 7 * 24 * 60
 
 @pytest.fixture(autouse=True)
 def no_earlier_counts() -> None:
-    tallies.taken()
+    tallies.drain()
 
 
 def store_a_minute_ago() -> None:
@@ -155,7 +155,7 @@ class TestBreakdown:
 
 def half_hour(accepted: int, started: int, failed: int, *, slow: int = 0) -> Figures:
     """`slow` of the started tasks waited for hours."""
-    buckets = [started - slow, *[0] * (len(tallies.WAITS_UP_TO_MS) - 1), slow]
+    buckets = [started - slow, *[0] * (len(tallies.WAIT_BUCKETS_MS) - 1), slow]
     return Figures(30.0, (accepted, started, started - failed, failed, 0, *buckets))
 
 

@@ -29,7 +29,7 @@ def csv_rows(client: Client, query: str = "", **options: Any) -> list[dict[str, 
 
 
 def test_the_file_has_every_match_beyond_the_limits_of_a_page(world: World, operator, monkeypatch):
-    monkeypatch.setattr(paging, "LOOKED_MAX", 5)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 5)
     monkeypatch.setattr(paging, "BATCH_ROWS", 2)
     keys = [f"order-{number}" for number in range(11)]
     wanted = [submit(world.tenant, handler="charge", key=key) for key in keys]
@@ -88,7 +88,9 @@ def test_exports_and_payloads_need_their_permissions(world: World, viewer, clien
 def test_an_operator_of_one_application_exports_only_its_tasks(world: World, operator):
     own = world.ready(key="order-1")
     submit(make_tenant(), key="order-1")
-    rights.tie(operator.user.pk, operator.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM)
+    rights.restrict_to_applications(
+        operator.user.pk, operator.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM
+    )
     for query in ("", "?q=order-1"):
         assert [row["task_id"] for row in csv_rows(operator, query)] == [own.pk]
 

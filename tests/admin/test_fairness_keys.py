@@ -60,7 +60,7 @@ class TestQueuePage:
 
     def test_it_says_when_keys_are_left_out_and_still_leads_to_paused_ones(self, world: World, viewer, monkeypatch):
         monkeypatch.setattr(key_summary, "SHOWN_MAX", 1)
-        monkeypatch.setattr(paging, "LOOKED_MAX", 1)
+        monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 1)
         world.fairness_key("idle", paused=True), world.fairness_key("heavy", weight=2)
         world.ready(fairness_key="a"), world.ready(fairness_key="b")
 
@@ -88,7 +88,7 @@ class TestQueuePage:
 
     def test_a_long_queue_is_counted_on_its_own_page_and_then_cached(self, world: World, viewer, monkeypatch):
         monkeypatch.setattr(statistics, "LONG_QUEUE", 1)
-        monkeypatch.setattr(statistics, "REST", 10**6)
+        monkeypatch.setattr(statistics, "CACHE_FACTOR", 10**6)
         counts = url("fairnesskey_busiest", world.tenant.queue_id)
         world.ready(fairness_key="a"), world.ready(fairness_key="a")
 
@@ -105,7 +105,7 @@ class TestQueuePage:
 
     def test_expired_counts_are_not_shown(self, world: World, viewer, monkeypatch):
         monkeypatch.setattr(statistics, "LONG_QUEUE", 0)
-        monkeypatch.setattr(statistics, "REST", 0)
+        monkeypatch.setattr(statistics, "CACHE_FACTOR", 0)
         world.ready(fairness_key="a")
         assert viewer.get(url("fairnesskey_busiest", world.tenant.queue_id)).context["summary"].busy == 1
         assert busiest(viewer, world).rows is None
@@ -158,7 +158,7 @@ class TestKeyPage:
 
     def test_the_tasks_of_a_flooding_key_are_not_counted_for_every_request(self, world: World, viewer, monkeypatch):
         monkeypatch.setattr(statistics, "LONG_QUEUE", 1)
-        monkeypatch.setattr(statistics, "REST", 10**6)
+        monkeypatch.setattr(statistics, "CACHE_FACTOR", 10**6)
         pages = [detail(world.fairness_key(name)) for name in ("flood", "small")]
 
         def waiting_after(*names: str) -> list[str]:
@@ -173,7 +173,7 @@ class TestKeyPage:
 
     def test_a_long_backlog_is_counted_on_its_own_page(self, world: World, viewer, monkeypatch):
         monkeypatch.setattr(statistics, "LONG_QUEUE", 1)
-        monkeypatch.setattr(statistics, "REST", 10**6)
+        monkeypatch.setattr(statistics, "CACHE_FACTOR", 10**6)
         monkeypatch.setattr(key_summary, "SHOWN_MAX", 1)
         for name in "aaabb":
             world.ready(fairness_key=name)
@@ -259,7 +259,7 @@ class TestTasks:
     @in_turn("inline_max", [1, search.INLINE_MAX])
     def test_the_filter_finds_old_tasks_behind_those_of_other_keys(self, viewer, monkeypatch, inline_max: int):
         monkeypatch.setattr(search, "INLINE_MAX", inline_max)
-        monkeypatch.setattr(paging, "LOOKED_MAX", 3)
+        monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 3)
         world, name = World(f.make_tenant()), f"old {inline_max}"
         failed, ready = world.failed(fairness_key=name), world.ready(fairness_key=name)
         for _ in range(4):

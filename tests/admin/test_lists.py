@@ -83,7 +83,7 @@ class TestPages:
         assert response.status_code == 302 and response["Location"].endswith("?e=1")
 
     def test_what_no_index_answers_is_looked_through_in_bounded_steps(self, world: World, viewer, monkeypatch):
-        monkeypatch.setattr(paging, "LOOKED_MAX", 4)
+        monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 4)
         rare = submit(world.tenant, priority=7)
         for _ in range(9):
             submit(world.tenant)

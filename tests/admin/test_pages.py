@@ -146,7 +146,7 @@ class TestStartPage:
         long_ago = now() - 60_000_000
         set_columns(second.task_id, updated_at=long_ago)
         assert first.task_id < second.task_id
-        assert index.attention.tasks_needing("DEAD").oldest_at == long_ago
+        assert index.attention.tasks_needing_attention("DEAD").oldest_at == long_ago
 
     def test_who_would_be_cut_off_is_said_before_a_credential_is_revoked(self, world: World, administrator):
         session = world.worker_session()
@@ -160,7 +160,7 @@ class TestStartPage:
     def test_counts_stop(self, world: World, monkeypatch):
         monkeypatch.setattr("tasks_app.domain.reports.attention.COUNTED_MAX", 1)
         world.failed(), world.failed(), world.failed()
-        need = index.attention.tasks_needing("DEAD")
+        need = index.attention.tasks_needing_attention("DEAD")
         assert need.count == 2 and need.count_text == "1+"
 
 
@@ -334,7 +334,7 @@ class TestJsonViewer:
         ],
     )
     def test_only_white_space_between_tokens_is_chosen_again(self, raw: str, shown: str):
-        assert json_viewer.laid_out(raw) == shown
+        assert json_viewer.pretty_print(raw) == shown
 
 
 def test_a_queue_page_says_what_its_head_waits_for(world: World, operator):

@@ -17,7 +17,7 @@ from tests.tasks_app.factories import make_tenant, submit
 
 def tie(client: Any, *worlds: World) -> None:
     applications = frozenset(world.tenant.application_id for world in worlds)
-    rights.tie(client.user.pk, client.user.username, applications, actor=SYSTEM)
+    rights.restrict_to_applications(client.user.pk, client.user.username, applications, actor=SYSTEM)
 
 
 def all_pages(client: Any, model: str, query: str) -> list[Any]:
@@ -31,7 +31,7 @@ def all_pages(client: Any, model: str, query: str) -> list[Any]:
 
 @pytest.mark.parametrize("oldest", ["0", "1"])
 def test_a_scan_of_several_namespaces_reads_only_their_tasks(world: World, viewer, monkeypatch, oldest):
-    monkeypatch.setattr(paging, "LOOKED_MAX", 3)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 3)
     second, foreign = World(make_tenant()), World(make_tenant())
     owners = [world, world, world, foreign, world, second, foreign, second, second, second]
     submitted = [(owner, owner.ready().task_id) for owner in owners]
@@ -46,7 +46,7 @@ def test_a_scan_of_several_namespaces_reads_only_their_tasks(world: World, viewe
 @pytest.mark.parametrize("oldest", ["0", "1"])
 @pytest.mark.parametrize("model", [Event, IdempotencyRecord, AuditEntry])
 def test_a_scan_stops_among_other_tenants_rows_without_revealing_them(world: World, viewer, monkeypatch, model, oldest):
-    monkeypatch.setattr(paging, "LOOKED_MAX", 3)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 3)
     foreign = World(make_tenant())
     for owner in (world, *[foreign] * 7, world):
         submit(owner.tenant)
@@ -76,7 +76,7 @@ def test_menu_badges_cost_the_same_for_any_number_of_namespaces(world: World, vi
     request = viewer.get(url("node_changelist")).wsgi_request
     for one in (world, *(World(make_tenant()) for _ in range(3))):
         one.failed()
-    index.forget_needs()
+    index.clear_attention_cache()
 
     with CaptureQueriesContext(connection) as queries:
         assert index.dead_badge(request) == "4"
@@ -84,7 +84,7 @@ def test_menu_badges_cost_the_same_for_any_number_of_namespaces(world: World, vi
 
 
 def test_a_filter_on_dead_letters_reads_a_bounded_number_of_them(world: World, viewer, monkeypatch):
-    monkeypatch.setattr(paging, "LOOKED_MAX", 2)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 2)
     dead = [world.failed().task_id for _ in range(3)]
     world.ready()
 

@@ -71,7 +71,7 @@ def test_a_key_prefix_finds_dead_letters_behind_hundreds_of_other_matches(
     world: World, viewer, monkeypatch, inline_max
 ):
     monkeypatch.setattr(search, "INLINE_MAX", inline_max)
-    monkeypatch.setattr(paging, "LOOKED_MAX", 30)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 30)
     failed, ready = world.failed(key="other"), world.ready()
     copies(ready, [f"order-{number}" for number in range(210)], first_at_us=now() - 2 * DAY_US)
     dead = copies(failed, [f"order-x{number}" for number in range(8)], first_at_us=now() - DAY_US)
@@ -85,7 +85,7 @@ def test_a_key_prefix_finds_dead_letters_behind_hundreds_of_other_matches(
 @pytest.mark.parametrize("query", ["?q=order-", "?q=order-&state__exact=READY", "?q=account"])
 def test_a_search_with_many_matches_reaches_each_of_them_once(world: World, viewer, monkeypatch, query: str):
     monkeypatch.setattr(search, "INLINE_MAX", 3)
-    monkeypatch.setattr(paging, "LOOKED_MAX", 7)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 7)
     monkeypatch.setattr(paging, "BATCH_ROWS", 2)
     monkeypatch.setattr(TaskAdmin, "list_per_page", 5)
     keyed, plain = world.ready(key="order-new", resource_key="account"), world.ready()
@@ -99,7 +99,7 @@ def test_a_search_with_many_matches_reaches_each_of_them_once(world: World, view
 @pytest.mark.parametrize("term", ["order-", "account"])
 def test_a_scan_for_many_matches_starts_at_the_newest_one(world: World, viewer, monkeypatch, term: str):
     monkeypatch.setattr(search, "INLINE_MAX", 2)
-    monkeypatch.setattr(paging, "LOOKED_MAX", 5)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 5)
     keyed, plain = world.ready(key="order-0", resource_key="account"), world.ready()
     later = copies(keyed, ["order-1", "order-2"], first_at_us=now() + 1_000_000)
     copies(plain, [f"refund-{number}" for number in range(9)], first_at_us=now() + DAY_US)
@@ -126,7 +126,7 @@ def test_the_page_says_how_it_interpreted_the_search_and_offers_the_alternatives
 
 
 def test_a_few_old_tasks_in_one_state_are_on_the_first_page(world: World, viewer, monkeypatch):
-    monkeypatch.setattr(paging, "LOOKED_MAX", 2)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 2)
     waiting = world.waiting()
     for _ in range(3):
         world.ready()
@@ -163,7 +163,7 @@ class TestPayloadSearch:
         assert found(operator, "?" + urlencode({"payload_text": value})) == [wanted]
 
     def test_it_covers_one_day_unless_a_range_is_given_and_says_so(self, world: World, operator, monkeypatch):
-        monkeypatch.setattr(paging, "LOOKED_MAX", 2)
+        monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 2)
         recent, old_at = world.ready(payload='"needle"'), now() - 3 * DAY_US
         (old,) = copies(recent, ["old"], first_at_us=old_at)
         response = operator.get(TASKS + "?payload_text=needle")

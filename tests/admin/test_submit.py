@@ -100,7 +100,9 @@ def test_a_restricted_operator_gets_only_their_own_queues_and_handlers(world: Wo
     other = f.make_tenant()
     f.submit(other, handler="theirs")
     world.ready(handler="ours")
-    rights.tie(operator.user.pk, operator.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM)
+    rights.restrict_to_applications(
+        operator.user.pk, operator.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM
+    )
 
     response = operator.post(PAGE, filled(operator, world, queue=other.queue_id))
 

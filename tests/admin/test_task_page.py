@@ -283,7 +283,7 @@ class TestWholeDocuments:
             assert operator.get(link).status_code == 404
 
     def test_a_string_that_is_cut_keeps_its_text(self):
-        assert json_viewer.laid_out('["a, b: {c') == '[\n  "a, b: {c'
+        assert json_viewer.pretty_print('["a, b: {c') == '[\n  "a, b: {c'
 
 
 def test_lists_learn_what_scheduled_tasks_wait_for_in_one_query(world: World):

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from django.core.cache import cache
 
-from tasks_app.admin.tenant_scope import NOBODYS
+from tasks_app.admin.tenant_scope import NO_TENANT
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
@@ -25,13 +25,15 @@ def other(world: World) -> World:
 
 
 def tied(client: Any, world: World) -> Any:
-    rights.tie(client.user.pk, client.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM)
+    rights.restrict_to_applications(
+        client.user.pk, client.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM
+    )
     cache.clear()
     return client
 
 
 def test_only_the_rows_of_orbit_itself_belong_to_no_tenant():
-    shared = {page.opts.model_name for page in pages() if page.tenant_path == NOBODYS}
+    shared = {page.opts.model_name for page in pages() if page.tenant_path == NO_TENANT}
     assert shared == {"node", "recoveryrun", "bulkoperation"}
 
 
@@ -40,7 +42,7 @@ def test_lists_and_rows_of_others_are_not_there(world: World, other: World, admi
     world.plan(), other.plan(), world.credential(), other.credential()
     client = tied(administrator, world)
     for page in pages():
-        if page.tenant_path == NOBODYS:
+        if page.tenant_path == NO_TENANT:
             continue
         shown = client.get(page.address("changelist"))
         for one in (other.tenant.application_id, other.tenant.namespace_id, other.tenant.queue_id, theirs.task_id):
@@ -99,7 +101,7 @@ def test_untied_they_see_all_again_and_each_change_is_in_the_trail(world: World,
     client = tied(viewer, world)
     theirs = other.ready()
     assert client.get(detail(theirs)).status_code == 302
-    rights.tie(client.user.pk, client.user.username, frozenset(), actor=SYSTEM)
+    rights.restrict_to_applications(client.user.pk, client.user.username, frozenset(), actor=SYSTEM)
     assert client.get(detail(theirs)).status_code == 200
     assert not OperatorTenant.objects.exists()
     assert len(rows_of("orbit_audit_entry", "action = 'operator.tie'")) == 2
@@ -119,7 +121,7 @@ def test_what_a_worker_holds_is_found_by_its_name_and_only_in_ones_own_tenants(w
 
 @pytest.mark.parametrize("query", [{"q": "queue.pause"}, {"actor_kind__exact": "USER"}])
 def test_what_a_person_did_is_found_behind_any_number_of_other_entries(world: World, operator, monkeypatch, query):
-    monkeypatch.setattr("tasks_app.admin.paging.LOOKED_MAX", 2)
+    monkeypatch.setattr("tasks_app.admin.paging.SCANNED_ROWS_MAX", 2)
     send(operator, "queue.pause", world.queue())
     for _ in range(5):
         world.ready()

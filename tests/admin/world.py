@@ -72,7 +72,7 @@ class World:
 
     def resumed(self) -> Any:
         """The next attempt of a task with recorded steps."""
-        offer = claim_one(self.tenant, knows_steps=True)
+        offer = claim_one(self.tenant, supports_steps=True)
         factories.start_knowing_steps(self.tenant, offer)
         return offer
 

@@ -11,7 +11,7 @@ COUNTS = "[data-orbit-counts]"
 @pytest.fixture(autouse=True)
 def long_queue(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(statistics, "LONG_QUEUE", 0)
-    monkeypatch.setattr(statistics, "REST", 0)
+    monkeypatch.setattr(statistics, "CACHE_FACTOR", 0)
     world.ready(fairness_key="customer:1")
 
 

@@ -21,7 +21,7 @@ def test_an_operator_finds_dead_letters_by_prefix_and_payload_and_exports_them(
     world: World, log_in, picture, monkeypatch
 ):
     monkeypatch.setattr(search, "INLINE_MAX", 2)
-    monkeypatch.setattr(paging, "LOOKED_MAX", 2)
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 2)
     for number in range(4):
         world.failed(key=f"order-{number}", payload=f'{{"customer": "customer-{number % 2}"}}')
     for number in range(4, 8):

@@ -77,15 +77,15 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "a task is shown to every tenant",
                 "another tenant's look",
                 f"{TASKS}/reads.py",
-                '"SELECT {_WHOLE} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"',
-                '"SELECT {_WHOLE} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND %s IS NOT NULL"',
+                '"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"',
+                '"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND %s IS NOT NULL"',
             ),
             Bug(
                 "the feed shows the newest event first",
                 "too late",
                 f"{TASKS}/event_feed.py",
-                "    placed = in_order(_unplaced(tx, namespace_id, SEQUENCE_BATCH))\n",
-                "    placed = in_order(_unplaced(tx, namespace_id, SEQUENCE_BATCH))[::-1]\n",
+                "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH))\n",
+                "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH))[::-1]\n",
             ),
             Bug(
                 "a reservation that comes back keeps its permit",
@@ -157,7 +157,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "who asked to cancel is forgotten when the worker is lost",
                 "although it was to be canceled|failed with REPORT_REFUSED",
                 "tasks_app/rules/endings.py",
-                "    if running.cancel_requested:\n        return Asked.CANCEL\n",
+                "    if running.cancel_requested:\n        return StopReason.CANCEL\n",
                 "",
             ),
             Bug(
@@ -183,8 +183,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "the feed keeps the newest event back",
                 "kept back [1-9]",
                 f"{TASKS}/event_feed.py",
-                "    placed = in_order(_unplaced(tx, namespace_id, SEQUENCE_BATCH))\n",
-                "    placed = in_order(_unplaced(tx, namespace_id, SEQUENCE_BATCH))[:-1]\n",
+                "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH))\n",
+                "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH))[:-1]\n",
             ),
         ],
     ),
@@ -331,10 +331,10 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "what was not answered in time is submitted again",
                 "was submitted 2 times",
                 "lifecycle_app/upstream/client.py",
-                "        return SubmitOutcome(judge_submit(answer)",
+                "        return SubmitOutcome(classify_submit(answer)",
                 '        if answer.fault == "TIMED_OUT":\n'
                 "            answer = self._call(request, content)\n"
-                "        return SubmitOutcome(judge_submit(answer)",
+                "        return SubmitOutcome(classify_submit(answer)",
             ),
             Bug(
                 "a report is acknowledged before its commit",

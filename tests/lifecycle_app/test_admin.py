@@ -19,12 +19,12 @@ from django.utils import translation
 from lifecycle_app.admin.decisions import DECISION_ACTIONS
 from lifecycle_app.admin.intents import OperationIntentAdmin
 from lifecycle_app.domain import operations, storage_nodes
-from lifecycle_app.domain.upkeep import away_storage_nodes
+from lifecycle_app.domain.upkeep import offline_storage_nodes
 from lifecycle_app.evidence import Kind, with_entry
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
 from tasks_app.admin.actions import AdminAction
-from tasks_app.admin.tenant_scope import NOBODYS
+from tasks_app.admin.tenant_scope import NO_TENANT
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tests.lifecycle_app.site import GID, Site, alive, failure, progress
@@ -126,14 +126,14 @@ class TestLooking:
         def away() -> tuple[int, bool]:
             page = text(client_of(user(superuser=True)).get(address, {"away": "1"}))
             assert ">here<" not in page
-            return away_storage_nodes(tenants).count, ">away<" in page
+            return offline_storage_nodes(tenants).count, ">away<" in page
 
         assert away() == (0, False)
         storage_nodes.disconnected(node)
         assert away() == (0, False)  # it may be restarting
         StorageNode.objects.update(disconnected_at=F("disconnected_at") - 61_000_000)
         assert away() == (1, True)
-        assert away_storage_nodes(frozenset({make_tenant().application_id})).count == 0
+        assert offline_storage_nodes(frozenset({make_tenant().application_id})).count == 0
         site.reconcile(GID, Decision.REASSIGN)
         assert site.report(here, progress(GID, operation_id, 4)) is AckResult.APPLIED
         assert away() == (0, False)
@@ -350,7 +350,7 @@ class TestTenants:
     @pytest.fixture(autouse=True)
     def tied_elsewhere(self, site: Site, operator: User) -> None:
         elsewhere = frozenset({make_tenant().application_id})
-        rights.tie(operator.pk, operator.username, elsewhere, actor=SYSTEM)
+        rights.restrict_to_applications(operator.pk, operator.username, elsewhere, actor=SYSTEM)
 
     def test_its_intents_and_decisions_are_not_there(self, site: Site, client, intent):
         assert f">{GID}<" not in text(client.get(reverse(LIST), {"waiting": "all"}))
@@ -365,7 +365,7 @@ class TestTenants:
     def test_a_page_that_omits_its_permission_check_can_do_no_harm(
         self, site: Site, client, intent, monkeypatch, decision
     ):
-        monkeypatch.setattr(OperationIntentAdmin, "tenant_path", NOBODYS)
+        monkeypatch.setattr(OperationIntentAdmin, "tenant_path", NO_TENANT)
         asked = site.play.asked()
         page = client.post(decide_address(intent, decision), form_of(intent))
         assert "no such operation" in text(page)

@@ -7,7 +7,7 @@ from django.db import InterfaceError, connection
 
 from lifecycle_app.domain import creation
 from lifecycle_app.states import Decision, IntentState
-from lifecycle_app.upstream.concurrency import UpstreamTurns
+from lifecycle_app.upstream.concurrency import UpstreamLimiter
 from tasks_app.errors import AlreadyExists, FailedPrecondition, QuotaExceeded, Unavailable, UpstreamFailed
 from tests.lifecycle_app.site import GID, Site
 from tests.support.in_turn import in_turn
@@ -68,8 +68,8 @@ class TestBounds:
     def test_a_slow_upstream_holds_a_bounded_number_of_threads_and_other_callers_are_refused_at_once(
         self, site: Site, monkeypatch
     ):
-        turns = UpstreamTurns(1, slow_seconds=0.05)
-        monkeypatch.setattr(creation, "upstream_turns", lambda: turns)
+        limiter = UpstreamLimiter(1, slow_seconds=0.05)
+        monkeypatch.setattr(creation, "upstream_limiter", lambda: limiter)
 
         def others() -> None:
             with pytest.raises(Unavailable):

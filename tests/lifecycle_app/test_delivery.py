@@ -144,7 +144,7 @@ class TestConnections:
         ghost, young, had = (site.connect(name) for name in ("a-ghost", "b-young", "c-had"))
         elsewhere = site.connect("d-elsewhere", owner=alive())
         StorageNode.objects.exclude(name="b-young").update(connected_at=F("connected_at") - 11_000_000)
-        storage_nodes.forget_ghosts(site.owner, [had])
+        storage_nodes.clear_stale_connections(site.owner, [had])
         connections = dict(StorageNode.objects.values_list("name", "connection_id"))
         assert connections == {
             "a-ghost": None, "b-young": young.connection_id, "c-had": had.connection_id,

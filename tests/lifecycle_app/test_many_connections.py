@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lifecycle_app.limits import FRAME_BYTES_MAX, HALF_FRAMES_BYTES_MAX
+from lifecycle_app.limits import FRAME_BYTES_MAX, PARTIAL_FRAMES_BYTES_MAX
 from tests.lifecycle_app.peers import greeting
 from tests.lifecycle_app.world import World
 from tests.support.server import ServerProcess
@@ -58,7 +58,7 @@ def test_five_hundred_connections_most_of_them_hostile(world: World):
         eventually(lambda: connected(world) >= SLOW_READERS + HONEST)
         # Half frames have one bound for all of them; a connection by itself costs little.
         grown = resident_bytes(orbit) - before
-        assert grown < 2 * HALF_FRAMES_BYTES_MAX + 500 * MIB // 8, f"{grown // MIB} MiB"
+        assert grown < 2 * PARTIAL_FRAMES_BYTES_MAX + 500 * MIB // 8, f"{grown // MIB} MiB"
         assert not any(node.seen("closed") for node in honest)
     for node in honest:
         node.disconnect()

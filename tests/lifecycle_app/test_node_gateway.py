@@ -350,7 +350,7 @@ class TestRoom:
             cursor.execute("ROLLBACK")
 
     def test_who_holds_the_most_of_half_frames_makes_room(self, running: RunningPart, monkeypatch: pytest.MonkeyPatch):
-        monkeypatch.setattr(limits, "HALF_FRAMES_BYTES_MAX", 2_500_000)
+        monkeypatch.setattr(limits, "PARTIAL_FRAMES_BYTES_MAX", 2_500_000)
         holders = [running.negotiated(f"holder {number}") for number in range(3)]
         for holder in holders:
             holder.send_raw(struct.pack(">BI", 12, FRAME_BYTES_MAX) + b" " * (FRAME_BYTES_MAX - 1))

@@ -1,17 +1,17 @@
 """The table of intent states, and its groups."""
 
 from lifecycle_app import limits
-from lifecycle_app.states import DECISIONS, MOVES, Decision, IntentState
+from lifecycle_app.states import DECISIONS, TRANSITIONS, Decision, IntentState
 
 S = IntentState
 
 
 def test_every_state_has_its_moves_and_its_decisions():
-    assert set(MOVES) == set(DECISIONS) == set(S)
+    assert set(TRANSITIONS) == set(DECISIONS) == set(S)
 
 
 def test_these_moves_are_legal_and_no_other():
-    assert {(before, after) for before, afters in MOVES.items() for after in afters} == {
+    assert {(before, after) for before, afters in TRANSITIONS.items() for after in afters} == {
         (S.RESERVED, S.SUBMITTING),
         (S.SUBMITTING, S.SUBMITTED),
         (S.SUBMITTING, S.UNKNOWN),
@@ -27,7 +27,7 @@ def test_nothing_leads_from_unknown_back_to_a_submit():
     reachable, front = set(), {S.UNKNOWN}
     while front:
         reachable |= front
-        front = {after for before in front - {S.DELETED} for after in MOVES[before]} - reachable
+        front = {after for before in front - {S.DELETED} for after in TRANSITIONS[before]} - reachable
     assert S.SUBMITTING not in reachable
     assert S.RESERVED not in reachable
 

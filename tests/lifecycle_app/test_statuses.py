@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from lifecycle_app.statuses import SHOWN, TEXTS, DisplayStatus, NodeStatus
+from lifecycle_app.statuses import DISPLAY_STATUSES, TEXTS, DisplayStatus, NodeStatus
 
 SEED = {
     "SUBMITTING": "提交中",
@@ -35,7 +35,7 @@ def test_every_status_has_both_texts(status):
     [(1, "DOWNLOADING"), (2, "WAITING_COMPRESSION"), (3, "COMPRESSING"), (4, "COMPLETE")],
 )
 def test_node_codes_are_the_old_ones(code, shown):
-    assert SHOWN[NodeStatus(code)] == shown
+    assert DISPLAY_STATUSES[NodeStatus(code)] == shown
 
 
 def test_the_texts_are_defined_in_one_place_only():

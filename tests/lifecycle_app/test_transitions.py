@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from lifecycle_app.domain import transitions
-from lifecycle_app.domain.transitions import IllegalMove, StaleGuard, Why
+from lifecycle_app.domain.transitions import AuditContext, IllegalMove, StaleGuard
 from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
@@ -17,12 +17,12 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tests.lifecycle_app.site import ACTOR, GID, Site
 
 S = IntentState
-WHY = Why(ACTOR, "operation.test")
+CONTEXT = AuditContext(ACTOR, "operation.test")
 Act = Callable[[Tx, OperationIntent], object]
 
 
 def deleting(tx: Tx, intent: OperationIntent) -> None:
-    transitions.move(tx, intent, S.DELETE_PENDING, WHY, delete_operation_id=ids.new_id(tx.now_us))
+    transitions.move(tx, intent, S.DELETE_PENDING, CONTEXT, delete_operation_id=ids.new_id(tx.now_us))
 
 
 def updating(tx: Tx, intent: OperationIntent) -> None:
@@ -30,7 +30,7 @@ def updating(tx: Tx, intent: OperationIntent) -> None:
 
 
 def releasing(tx: Tx, intent: OperationIntent) -> None:
-    transitions.release(tx, intent, WHY)
+    transitions.release(tx, intent, CONTEXT)
 
 
 def refused(site: Site, error: type[Exception], act: Act) -> None:
@@ -69,20 +69,20 @@ def test_a_row_that_shows_something_else_by_now_is_not_changed(site: Site):
     def late(tx: Tx, intent: OperationIntent) -> None:
         task = transitions.lock_task(intent)
         LifecycleTask.objects.filter(task_id=task.task_id).update(status=DisplayStatus.COMPRESSING.value)
-        transitions.show(tx, intent, task, DisplayStatus.DOWNLOADING)
+        transitions.set_status(tx, intent, task, DisplayStatus.DOWNLOADING)
 
     refused(site, StaleGuard, late)
 
 
-@pytest.mark.parametrize("act", ["release", "bury"])
+@pytest.mark.parametrize("act", ["release", "mark_deleted"])
 def test_a_row_that_is_gone_by_now_takes_nothing_with_it(site: Site, act: str):
     site.unknown(GID) if act == "release" else site.submitted(GID)
-    if act == "bury":
+    if act == "mark_deleted":
         site.delete(GID)
 
     def late(tx: Tx, intent: OperationIntent) -> None:
         LifecycleTask.objects.filter(task_id=intent.task_id).delete()
-        getattr(transitions, act)(tx, intent, WHY)
+        getattr(transitions, act)(tx, intent, CONTEXT)
 
     refused(site, StaleGuard, late)
 
@@ -90,7 +90,7 @@ def test_a_row_that_is_gone_by_now_takes_nothing_with_it(site: Site, act: str):
 def test_a_move_outside_the_table_is_refused(site: Site):
     site.submitted(GID)
     for to in (S.RESERVED, S.SUBMITTING, S.UNKNOWN, S.DELETED, S.SUBMITTED):
-        refused(site, IllegalMove, lambda tx, intent, to=to: transitions.move(tx, intent, to, WHY))
+        refused(site, IllegalMove, lambda tx, intent, to=to: transitions.move(tx, intent, to, CONTEXT))
 
 
 def test_what_is_certain_is_not_released(site: Site):

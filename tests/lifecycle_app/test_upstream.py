@@ -283,7 +283,7 @@ class TestAnotherSubject:
         with serving(f'{{"gid": 7, "operation_id": {named}}}'.encode()) as upstream:
             looked_up = upstream.adapter.lookup(7)
         assert looked_up.found
-        assert looked_up.is_of_another(OPERATION_ID) is another
+        assert looked_up.is_other_generation(OPERATION_ID) is another
 
 
 class Answering:

@@ -5,24 +5,24 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lifecycle_app.upstream.concurrency import UpstreamTurns
+from lifecycle_app.upstream.concurrency import UpstreamLimiter
 from tasks_app.errors import Unavailable
 
 LONG_SECONDS = 60.0
 
 
 def test_a_quick_upstream_is_waited_for():
-    turns = UpstreamTurns(1, slow_seconds=LONG_SECONDS, wait_seconds_max=LONG_SECONDS)
+    limiter = UpstreamLimiter(1, slow_seconds=LONG_SECONDS, wait_seconds_max=LONG_SECONDS)
     order: list[str] = []
 
     def second() -> None:
         coming.set()
-        with turns.turn():
+        with limiter.slot():
             order.append("second")
 
     coming = threading.Event()
     with ThreadPoolExecutor(1) as pool:
-        with turns.turn():
+        with limiter.slot():
             waiting = pool.submit(second)
             assert coming.wait(10)
             order.append("first")
@@ -32,23 +32,23 @@ def test_a_quick_upstream_is_waited_for():
 
 def test_nobody_waits_for_a_slow_one():
     """A thread that waits is lost to every other request, as much as one that calls."""
-    turns = UpstreamTurns(2, slow_seconds=0, wait_seconds_max=LONG_SECONDS)
-    with turns.turn(), turns.turn():
+    limiter = UpstreamLimiter(2, slow_seconds=0, wait_seconds_max=LONG_SECONDS)
+    with limiter.slot(), limiter.slot():
         for _ in range(3):
-            with pytest.raises(Unavailable), turns.turn():
+            with pytest.raises(Unavailable), limiter.slot():
                 pass
-    with turns.turn(), turns.turn():  # what was refused holds no place
+    with limiter.slot(), limiter.slot():  # what was refused holds no place
         pass
 
 
 def test_the_wait_has_an_end_however_quick_the_others_are():
-    turns = UpstreamTurns(1, slow_seconds=LONG_SECONDS, wait_seconds_max=0)
-    with turns.turn(), pytest.raises(Unavailable), turns.turn():
+    limiter = UpstreamLimiter(1, slow_seconds=LONG_SECONDS, wait_seconds_max=0)
+    with limiter.slot(), pytest.raises(Unavailable), limiter.slot():
         pass
 
 
 def test_a_call_that_fails_gives_its_place_back():
-    turns = UpstreamTurns(1, slow_seconds=0)
+    limiter = UpstreamLimiter(1, slow_seconds=0)
     for _ in range(2):
-        with pytest.raises(ZeroDivisionError), turns.turn():
+        with pytest.raises(ZeroDivisionError), limiter.slot():
             raise ZeroDivisionError

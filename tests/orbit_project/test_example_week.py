@@ -56,7 +56,7 @@ def test_a_week_holds_together_and_has_what_an_operator_meets(database: None):
     call_command("orbit_check", stdout=checked)
     assert "everything holds" in checked.getvalue()
     assert Task.objects.count() == 2000
-    assert attention.tasks_needing("UNKNOWN").count and attention.tasks_needing("DEAD").count
+    assert attention.tasks_needing_attention("UNKNOWN").count and attention.tasks_needing_attention("DEAD").count
     assert attention.starving().count
     assert attention.full_queues().count and attention.paused_queues().count and attention.silent_nodes().count
     assert set(Task.objects.values_list("state", flat=True)) == set(TaskState)

@@ -13,7 +13,7 @@ from django.db.backends.utils import CursorWrapper
 from django.test import override_settings
 from django.utils import timezone
 
-from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving import outboxes
 from orbit_sdk import AlreadyExists, ApiError, FailedPrecondition, InvalidRequest, PermissionDenied, SubmitTask
 from orbit_sdk.contrib.django import outbox, relay
@@ -55,7 +55,7 @@ def world(request: pytest.FixtureRequest) -> World:
             lambda: signals_in(orbit),
         )
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    place = OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
     signaled = Event.objects.filter(type="SIGNALED").order_by("revision")
     return World(
         outboxes.Outbox(place).send,

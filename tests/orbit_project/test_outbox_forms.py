@@ -3,7 +3,7 @@
 import pytest
 from django.conf import settings
 
-from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django import outbox
@@ -16,7 +16,7 @@ from tests.tasks_app.factories import make_tenant
 @pytest.mark.django_db(transaction=True)
 def test_an_earlier_key_is_accepted_for_the_same_call_only() -> None:
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    node = Outbox(OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url))
+    node = Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url))
     call = {"args": [1], "kwargs": {"b": 0.5}, "priority": 57}
     low = {**call, "priority": -57}
     for key, payload, level in (("same", call, 5), ("other", low, 0)):

@@ -13,7 +13,7 @@ from django.db import connection
 from django.db.backends.utils import CursorWrapper
 from django.utils import timezone
 
-from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving import outbox_bursts, outbox_rotation, outboxes
 from orbit_sdk import Debounce, SubmitTask
 from orbit_sdk.contrib.django import bursts, key_rotation, outbox, outbox_batches, relay
@@ -98,7 +98,7 @@ def node_relays(monkeypatch: pytest.MonkeyPatch) -> Relays:
         cancellation.cancel(operator_of(namespace.namespace_id), task_id, revision=revision, reason=None, actor=SYSTEM)
 
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    place = OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
     unfinished = Task.objects.filter(namespace=namespace, finished_at=None)
     relays = Relays(
         new=lambda: outboxes.Outbox(place).send,

@@ -11,7 +11,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from orbit_project.config.database_urls import parse_database_url
-from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving import outbox_forms, outbox_wakeups, outboxes
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django import outbox, priorities, relay, wakeups
@@ -36,7 +36,7 @@ def send(request: pytest.FixtureRequest, transactional_db: None) -> SendBatch:
         return relay.Relay(orbit).run_once
     tenant = make_tenant(queue={"max_unfinished": QUEUE_LIMIT})
     namespace = Namespace.objects.select_related("application").get(namespace_id=tenant.namespace_id)
-    place = OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
     return outboxes.Outbox(place).send
 
 
@@ -133,7 +133,7 @@ def test_a_commit_wakes_the_node(transactional_db: None, monkeypatch: pytest.Mon
     sent = threading.Event()
     monkeypatch.setattr(outboxes.Outbox, "send", lambda self: sent.set())
     keys = map(str, itertools.count())
-    loop = outboxes.loop_for(OutboxPlace("shop/live", settings.ORBIT.database_url))
+    loop = outboxes.loop_for(OutboxConfig("shop/live", settings.ORBIT.database_url))
 
     loop.start()
     try:

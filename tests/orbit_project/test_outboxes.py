@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.database_urls import parse_database_url
-from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving import outboxes
 from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import SubmitTask
@@ -31,7 +31,7 @@ PLACE = "mysql://shop:hunter2@db/shop"
 @pytest.mark.django_db(transaction=True)
 def test_what_a_project_committed_becomes_one_task_and_what_cannot_be_is_refused() -> None:
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    place = OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
     with transaction.atomic():
         outbox.submit("good", SubmitTask("made with its first task", "h", {"n": Decimal("1.10")}))
         outbox.submit("bad", SubmitTask("made with its first task", "h", None, priority=99))
@@ -63,7 +63,7 @@ def test_the_setting_names_a_namespace_and_a_database() -> None:
 @pytest.fixture
 def node(transactional_db: None) -> Outbox:
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    return Outbox(OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url))
+    return Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url))
 
 
 def write(key: str, *, priority: int | None = None, queue: str = "work") -> None:
@@ -157,7 +157,7 @@ def test_a_relative_sqlite_path_starts_at_the_working_directory_unless_the_packa
             database.execute(f"CREATE VIEW location AS SELECT '{name}'")
 
     with override_settings(BASE_DIR=tmp_path / "package", DATA_DIR=tmp_path / "working"):
-        node = Outbox(OutboxPlace("shop/live", parse_database_url("sqlite:///shop.sqlite3")))
+        node = Outbox(OutboxConfig("shop/live", parse_database_url("sqlite:///shop.sqlite3")))
 
     with closing(node._databases["default"]):
         assert node.execute("SELECT * FROM location") == [(directories[0],)]

@@ -11,7 +11,7 @@ import MySQLdb
 import pytest
 
 from orbit_project.config.database_urls import parse_database_url
-from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import Outbox
 from tasks_app.models import Namespace, Task
 from tests.support.api import Api, task_request
@@ -156,7 +156,7 @@ def test_an_outbox_is_sent_from_a_server_that_logs_statements(url: str, administ
         " VALUES ('one', 'one', %s, 'PENDING', 0, '', '', '', '2000-01-01', '2000-01-01', '2000-01-01')",
         [request],
     )
-    outbox = Outbox(OutboxPlace(f"{namespace.application.name}/{namespace.name}", parse_database_url(url)))
+    outbox = Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", parse_database_url(url)))
 
     with global_setting(administrator, "binlog_format", "STATEMENT"):
         outbox.send()

@@ -7,7 +7,7 @@ import pytest
 
 from orbit_sdk import App, BatchItem, Config, ConfigError, Debounce, InvalidRequest, OrbitClient, chain
 from orbit_sdk.app.schedules import app_schedules
-from orbit_sdk.encoding.typed_json import Misfit, read
+from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from tests.sdk.fake_api import QUEUE, FakeApi, a_task, accepted_object, batch_item
@@ -74,7 +74,7 @@ def test_a_stored_request_is_read_back_unchanged(debounce: Debounce) -> None:
 
 @pytest.mark.parametrize("wrong", [{"wait_ms": 0}, {"wait_ms": 1.5}, {"wait_ms": 10**30}, {"wait": 5}, {"key": None}])
 def test_a_wrong_stored_debounce_is_named(wrong: dict[str, Any]) -> None:
-    with pytest.raises(Misfit, match=r"^task\.debounce"):
+    with pytest.raises(TypeMismatch, match=r"^task\.debounce"):
         read(SubmitTask, {**a_task().members(), "debounce": {"key": "k", "wait_ms": 5, **wrong}}, "task")
 
 

@@ -1,7 +1,7 @@
 """The limits of a gather that waits for room in a queue. `real/test_steps.py` tests the wait itself."""
 
 from orbit_sdk import App, BatchItemError, Config, QueueFull
-from orbit_sdk.worker.handling.gather_parts import GatherParts, has_room_for, new_part
+from orbit_sdk.worker.handling.gather_parts import GatherParts, fits_step_limits, new_part
 
 
 def children(positions):
@@ -20,8 +20,8 @@ def test_parts_keep_the_position_of_each_child():
 def test_a_part_never_takes_the_space_that_the_gather_needs():
     part = new_part("parent", "order", children(range(10_000)))
 
-    assert [has_room_for(part, {}, count) for count in (13_000, 20_000)] == [True, False]
-    assert not has_room_for(new_part("parent", "order", children([0])), dict.fromkeys(map(str, range(998))), 2)
+    assert [fits_step_limits(part, {}, count) for count in (13_000, 20_000)] == [True, False]
+    assert not fits_step_limits(new_part("parent", "order", children([0])), dict.fromkeys(map(str, range(998))), 2)
 
 
 def test_a_replay_that_fills_the_queue_itself_does_not_wait(orbit):

@@ -49,7 +49,7 @@ def test_words_are_the_servers(name: str) -> None:
 
 
 def test_ends_are_the_servers() -> None:
-    assert {str(state) for state in states.ENDS} == {state.value for state in server_states.ENDS}
+    assert {str(state) for state in states.ENDS} == {state.value for state in server_states.FINAL_STATES}
 
 
 def test_the_coroutine_client_has_every_action_and_awaits_all_but_the_lists() -> None:

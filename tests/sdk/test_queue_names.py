@@ -16,7 +16,7 @@ from orbit_sdk import (
     Worker,
     chain,
 )
-from orbit_sdk.client.queue_names import make_missing_queues, with_asked_names
+from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from tests.sdk.fake_api import OTHER, QUEUE, FakeApi, a_task, accepted_object, batch_item, failure, queue_object
 
 ADVICE = "'later' cannot be looked up, because the credential lacks the permission queues:read. Use a credential"
@@ -24,7 +24,7 @@ ADVICE = "'later' cannot be looked up, because the credential lacks the permissi
 
 def test_a_denied_lookup_names_the_permission(api: FakeApi) -> None:
     api.always = lambda seen: failure(403, "PERMISSION_DENIED")
-    credentials = with_asked_names(Credentials(api.url, "token"))
+    credentials = with_queue_lookup(Credentials(api.url, "token"))
 
     with pytest.raises(InvalidRequest, match=ADVICE):
         credentials.queue_id("later")

@@ -363,7 +363,7 @@ def test_a_node_that_is_away_while_outcomes_are_read_costs_the_parent_no_attempt
 def test_children_of_unknown_outcome_are_submitted_again_for_a_limited_time(
     seconds: float, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publishing, "REPEAT_SECONDS", seconds)
+    monkeypatch.setattr(publishing, "RETRY_SECONDS", seconds)
     orbit, worker, task_id = in_memory()
     worker.handler("order", steps=True)(lambda ctx, payload: ctx.gather([ctx.child("photo", 1), ctx.child("photo", 2)]))
     orbit.unknown_next_commit()

@@ -20,7 +20,7 @@ from orbit_sdk import (
     Unauthenticated,
 )
 from orbit_sdk.client import rotation
-from orbit_sdk.client.queue_names import make_missing_queues, with_asked_names
+from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.tasks.schedules import Schedule, ScheduleSync
@@ -195,7 +195,7 @@ def test_the_clients_credentials_follow_the_file_and_still_look_up_queues(
 
 
 def test_a_queue_lookup_uses_the_new_token(api: FakeApi, credentials: Credentials, tmp_path: Path) -> None:
-    asking = with_asked_names(credentials)
+    asking = with_queue_lookup(credentials)
     write_file(tmp_path, token="new")
 
     assert asking.queue_id("later") == OTHER

@@ -38,10 +38,10 @@ from tasks_app.domain.tenants.applications import NamespaceSettings
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.rules.attempt_items import (
     Answer,
+    AttemptRef,
     Claimant,
     ErrorReport,
     FinishItem,
-    Held,
     RenewItem,
     Result,
     Starter,
@@ -282,14 +282,14 @@ def order(
     handlers: Sequence[str] = ("h",),
     resource_keys: bool = True,
     session_id: str | None = None,
-    knows_steps: bool = False,
+    supports_steps: bool = False,
     **more: Any,
 ) -> ClaimRequest:
     known = {
         (row.handler, bool(row.with_steps)): row.handler_ref
         for row in rows_of("orbit_handler", "namespace_id = %s", [tenant.namespace_id])
     }
-    lines = [(name, recorded) for name in handlers for recorded in (False, True)[: 1 + knows_steps]]
+    lines = [(name, recorded) for name in handlers for recorded in (False, True)[: 1 + supports_steps]]
     claimant = Claimant(
         application_id=tenant.application_id,
         namespace_id=tenant.namespace_id,
@@ -317,10 +317,10 @@ def claim_one(tenant: Tenant, **more: Any) -> Offer:
     return outcome.offers[0]
 
 
-def held(offer: Offer, **changes: Any) -> Held:
+def held(offer: Offer, **changes: Any) -> AttemptRef:
     """The attempt as its holder names it."""
     assert offer.task.attempt_id is not None
-    named = Held(offer.task.task_id, offer.task.attempt_id, offer.task.fencing_token, offer.task.namespace_id)
+    named = AttemptRef(offer.task.task_id, offer.task.attempt_id, offer.task.fencing_token, offer.task.namespace_id)
     return replace(named, **changes)
 
 
@@ -337,7 +337,7 @@ def start_all(tenant: Tenant, offers: Sequence[Offer], **changes: Any) -> list[R
 
 
 def start_knowing_steps(tenant: Tenant, *offers: Offer) -> list[Result]:
-    return attempts.start([StartItem(held(offer), starter(tenant, knows_steps=True)) for offer in offers])
+    return attempts.start([StartItem(held(offer), starter(tenant, supports_steps=True)) for offer in offers])
 
 
 def run_one(tenant: Tenant, **more: Any) -> Offer:

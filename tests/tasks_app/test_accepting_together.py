@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tasks_app.databases.transactions import give_up_at
+from tasks_app.databases.transactions import transaction_deadline
 from tasks_app.domain.tasks import batches, duplicates, submission
 from tasks_app.domain.tasks.batches import ItemResult, Verdict
 from tasks_app.domain.tasks.submission import Submission
@@ -174,7 +174,7 @@ def test_what_breaks_the_transaction_is_found_and_the_others_are_accepted(tenant
 def test_a_key_that_somebody_holds_stops_its_item_and_none_before_it(tenant: Tenant):
     f.submit(tenant, key=KEYS[2])
     ends_at = time.monotonic() + 2
-    with holding("orbit_idempotency_record", "idempotency_key = %s", [KEYS[2]]), give_up_at(ends_at):
+    with holding("orbit_idempotency_record", "idempotency_key = %s", [KEYS[2]]), transaction_deadline(ends_at):
         wanted = submissions(tenant, *KEYS[:4])
         results = batches.accept_all(tenant.principal, wanted, is_over=lambda: time.monotonic() >= ends_at)
     assert verdicts(results) == ["NEW", "NEW", "UNKNOWN", "NOT_ATTEMPTED"]

@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import attempts, children, reads, replays, wait_reasons
-from tasks_app.domain.tasks.children import Parents
+from tasks_app.domain.tasks.children import ParentWaker
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.reconciliation import Decision
@@ -25,9 +25,9 @@ from tests.tasks_app.factories import SAFE_AT_ONCE, Tenant
 
 
 @pytest.fixture
-def parents(database: None) -> Iterator[Parents]:
+def parents(database: None) -> Iterator[ParentWaker]:
     """What the maintenance of a node runs; it has begun to listen."""
-    made = Parents()
+    made = ParentWaker()
     made.step()
     yield made
     hints._listeners.clear()
@@ -52,11 +52,11 @@ def families(tenant: Tenant, count: int) -> list[tuple[Offer, Offer]]:
     return list(zip(running[:count], running[count:], strict=True))
 
 
-def test_a_parent_comes_back_with_the_last_child_however_it_ended(tenant: Tenant, parents: Parents):
+def test_a_parent_comes_back_with_the_last_child_however_it_ended(tenant: Tenant, parents: ParentWaker):
     parent_id, (first, second, third) = family(tenant, 3)
     f.finish(second)
     f.finish(first, Report.FAILED)
-    assert parents.news.is_set()
+    assert parents.wakeup.is_set()
     parents.step()
     assert f.state(parent_id) is TaskState.SCHEDULED
     f.finish(third)
@@ -65,7 +65,7 @@ def test_a_parent_comes_back_with_the_last_child_however_it_ended(tenant: Tenant
 
 
 @pytest.mark.parametrize("end", ["canceled", "expired"])
-def test_a_child_that_never_ran_has_ended_too(tenant: Tenant, parents: Parents, end: str):
+def test_a_child_that_never_ran_has_ended_too(tenant: Tenant, parents: ParentWaker, end: str):
     parent = f.running(tenant, retry=SAFE_AT_ONCE)
     child_id = f.submit_child(tenant, parent, expires_in_ms=60_000)
     f.wait(parent, children=True)
@@ -88,18 +88,18 @@ def test_a_sweep_finds_the_parent_after_a_missed_notification(tenant: Tenant):
     parent_id, running = family(tenant, 2)
     for offer in running:
         f.finish(offer)
-    deaf = Parents()
+    deaf = ParentWaker()
     deaf.step()
     deaf.step()
     assert f.state(parent_id) is TaskState.READY
 
 
-def test_an_unknown_child_keeps_its_parent_waiting_and_is_named(tenant: Tenant, parents: Parents):
+def test_an_unknown_child_keeps_its_parent_waiting_and_is_named(tenant: Tenant, parents: ParentWaker):
     parent_id, (first, second) = family(tenant, 2)
     f.finish(first)
     f.finish(second, Report.UNKNOWN, error_code="X", error_message="x")
     parents.step()
-    why = wait_reasons.why(parent_id)
+    why = wait_reasons.explain(parent_id)
     assert why is not None and why.reason is wait_reasons.Reason.WAITS
     assert why.detail == {"children_left": 1, "unknown_children": [second.task.task_id]}
     f.reconcile(tenant, second, Decision.SUCCEEDED)
@@ -107,7 +107,7 @@ def test_an_unknown_child_keeps_its_parent_waiting_and_is_named(tenant: Tenant, 
     assert f.state(parent_id) is TaskState.READY
 
 
-def test_a_replayed_child_is_a_child_of_the_same_parent(tenant: Tenant, parents: Parents):
+def test_a_replayed_child_is_a_child_of_the_same_parent(tenant: Tenant, parents: ParentWaker):
     parent_id, (first, second) = family(tenant, 2)
     f.finish(first, Report.FAILED)
     again = replays.replay(tenant.principal, first.task.task_id, key="again").task_id
@@ -131,7 +131,7 @@ def test_a_child_is_replayed_without_a_parent_once_that_has_ended(tenant: Tenant
     assert f.row(again).parent_task_id is None
 
 
-def test_the_end_of_a_child_takes_no_more_statements_than_any_other(tenant: Tenant, parents: Parents):
+def test_the_end_of_a_child_takes_no_more_statements_than_any_other(tenant: Tenant, parents: ParentWaker):
     _, (child, _) = family(tenant, 2)
     counts = []
     for offer in (f.running(tenant), child):
@@ -141,7 +141,7 @@ def test_the_end_of_a_child_takes_no_more_statements_than_any_other(tenant: Tena
     assert counts[0] == counts[1]
 
 
-def test_a_child_that_ends_before_the_newest_one_leaves_its_parent_alone(tenant: Tenant, parents: Parents):
+def test_a_child_that_ends_before_the_newest_one_leaves_its_parent_alone(tenant: Tenant, parents: ParentWaker):
     _, (first, *_) = family(tenant, 3)
     f.finish(first)
     with CaptureQueriesContext(connection) as queries:
@@ -171,12 +171,12 @@ def test_a_family_with_a_task_out_of_scope_is_left_alone(tenant: Tenant):
 
 @pytest.mark.mariadb_only("on SQLite one writer is let in at a time")
 def test_two_last_children_that_end_at_the_same_moment_bring_the_parent_back(
-    tenant: Tenant, parents: Parents, monkeypatch: pytest.MonkeyPatch
+    tenant: Tenant, parents: ParentWaker, monkeypatch: pytest.MonkeyPatch
 ):
     """200 times: each child ends in a thread of its own, and a third looks after the parents all the while. The sweep
     is not needed: it would hide a parent that nobody was told of."""
     parents._overdue = list
-    monkeypatch.setattr(children, "TOGETHER_SECONDS", 0)
+    monkeypatch.setattr(children, "HINT_BATCH_SECONDS", 0)
     couples, ready, over = families(tenant, 200), threading.Barrier(2), threading.Event()
 
     def finish(which: int) -> None:
@@ -186,8 +186,8 @@ def test_two_last_children_that_end_at_the_same_moment_bring_the_parent_back(
 
     def look() -> None:
         while not over.is_set():
-            if parents.news.wait(0.01):
-                parents.news.clear()
+            if parents.wakeup.wait(0.01):
+                parents.wakeup.clear()
                 parents.step()
 
     looking = beside(look)

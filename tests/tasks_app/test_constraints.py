@@ -16,7 +16,7 @@ from django.db import IntegrityError, models, transaction
 from tasks_app import limits
 from tasks_app import models as orbit
 from tasks_app.databases.transactions import violated
-from tasks_app.states import ENDS
+from tasks_app.states import FINAL_STATES
 from tests.support.in_turn import in_turn
 
 AT = 1_800_000_000_000_000
@@ -198,7 +198,7 @@ BROKEN: dict[str, list[Row]] = {
     "task_attempt_id_iff_leased": exactly_in(("RESERVED", "RUNNING"), "attempt_id", an_id(6)),
     "task_session_iff_leased": exactly_in(("RESERVED", "RUNNING"), "session_id", an_id(7)),
     "task_started_at_iff_running": exactly_in(("RUNNING",), "started_at", AT),
-    "task_finished_at_iff_ended": exactly_in(ENDS, "finished_at", AT),
+    "task_finished_at_iff_ended": exactly_in(FINAL_STATES, "finished_at", AT),
     "task_visible_at_iff_yielded": [{"lane": 3}, {"visible_at": AT}, {"state": "SCHEDULED", "visible_at": AT}],
     "task_lane_fits_state": [
         {"lane": 4},
@@ -208,7 +208,9 @@ BROKEN: dict[str, list[Row]] = {
     ],
     "task_keyed_lane_needs_resource": [{"lane": 1}, {"lane": 2}],
     "task_ready_with_resource_is_not_open": [{"resource_id": 1, "lane": 0}],
-    "task_cancel_requested_only_once_started": only_in(("RUNNING", "UNKNOWN", *ENDS), "cancel_requested_at", AT),
+    "task_cancel_requested_only_once_started": only_in(
+        ("RUNNING", "UNKNOWN", *FINAL_STATES), "cancel_requested_at", AT
+    ),
     "task_result_only_when_succeeded": only_in(("SUCCEEDED",), "result", "1"),
     "task_error_code_iff_error": [{"error": "{}"}, {"error_code": "X"}],
     "task_failed_has_error": [{**FAILED, "error": None, "error_code": None}],

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks import attempts, children, replays, submission
-from tasks_app.domain.tasks.children import Parents
+from tasks_app.domain.tasks.children import ParentWaker
 from tasks_app.domain.upkeep import checks, retention, row_checks
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, InvalidArgument, PermissionDenied, QueueFull
 from tasks_app.models import Burst
@@ -196,7 +196,7 @@ def test_a_parent_is_woken_when_its_last_child_is_replaced_by_a_task_of_another(
     child = debounced(tenant, **f.child_of(parent))
     assert f.wait(parent, children=True).state is TaskState.SCHEDULED
     new = debounced(tenant)
-    Parents().step()
+    ParentWaker().step()
     assert f.state(parent) is TaskState.READY
     assert (f.state(child), successors(child)) == (TaskState.CANCELED, [new])
 

@@ -7,7 +7,7 @@ import pytest
 
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Asked, Report
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Report, StopReason
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
@@ -18,21 +18,21 @@ S = TaskState
 BROKEN = "BROKEN"  # the worker's own error
 # What is asked of the attempt, and what is reported; then state and error code of a SAFE and of a NEVER task.
 CELLS = [
-    (Asked.NOTHING, Report.SUCCEEDED, (S.SUCCEEDED, None), (S.SUCCEEDED, None)),
-    (Asked.NOTHING, Report.FAILED, (S.SCHEDULED, BROKEN), (S.FAILED, BROKEN)),
-    (Asked.NOTHING, Report.LEASE_ENDED, (S.SCHEDULED, WORKER_LOST), (S.UNKNOWN, None)),
-    (Asked.CANCEL, Report.SUCCEEDED, (S.SUCCEEDED, None), (S.SUCCEEDED, None)),
-    (Asked.CANCEL, Report.FAILED, (S.FAILED, BROKEN), (S.FAILED, BROKEN)),
-    (Asked.CANCEL, Report.CANCELED, (S.CANCELED, None), (S.CANCELED, None)),
-    (Asked.CANCEL, Report.LEASE_ENDED, (S.CANCELED, None), (S.UNKNOWN, None)),
-    (Asked.DEADLINE, Report.SUCCEEDED, (S.SUCCEEDED, None), (S.SUCCEEDED, None)),
-    (Asked.DEADLINE, Report.FAILED, (S.FAILED, BROKEN), (S.FAILED, BROKEN)),
-    (Asked.DEADLINE, Report.CANCELED, (S.EXPIRED, None), (S.EXPIRED, None)),
-    (Asked.DEADLINE, Report.LEASE_ENDED, (S.EXPIRED, None), (S.UNKNOWN, None)),
-    (Asked.ATTEMPT_TIMEOUT, Report.SUCCEEDED, (S.SUCCEEDED, None), (S.SUCCEEDED, None)),
-    (Asked.ATTEMPT_TIMEOUT, Report.FAILED, (S.SCHEDULED, BROKEN), (S.FAILED, BROKEN)),
-    (Asked.ATTEMPT_TIMEOUT, Report.CANCELED, (S.SCHEDULED, ATTEMPT_TIMEOUT), (S.FAILED, ATTEMPT_TIMEOUT)),
-    (Asked.ATTEMPT_TIMEOUT, Report.LEASE_ENDED, (S.SCHEDULED, ATTEMPT_TIMEOUT), (S.UNKNOWN, ATTEMPT_TIMEOUT)),
+    (StopReason.NOTHING, Report.SUCCEEDED, (S.SUCCEEDED, None), (S.SUCCEEDED, None)),
+    (StopReason.NOTHING, Report.FAILED, (S.SCHEDULED, BROKEN), (S.FAILED, BROKEN)),
+    (StopReason.NOTHING, Report.LEASE_ENDED, (S.SCHEDULED, WORKER_LOST), (S.UNKNOWN, None)),
+    (StopReason.CANCEL, Report.SUCCEEDED, (S.SUCCEEDED, None), (S.SUCCEEDED, None)),
+    (StopReason.CANCEL, Report.FAILED, (S.FAILED, BROKEN), (S.FAILED, BROKEN)),
+    (StopReason.CANCEL, Report.CANCELED, (S.CANCELED, None), (S.CANCELED, None)),
+    (StopReason.CANCEL, Report.LEASE_ENDED, (S.CANCELED, None), (S.UNKNOWN, None)),
+    (StopReason.DEADLINE, Report.SUCCEEDED, (S.SUCCEEDED, None), (S.SUCCEEDED, None)),
+    (StopReason.DEADLINE, Report.FAILED, (S.FAILED, BROKEN), (S.FAILED, BROKEN)),
+    (StopReason.DEADLINE, Report.CANCELED, (S.EXPIRED, None), (S.EXPIRED, None)),
+    (StopReason.DEADLINE, Report.LEASE_ENDED, (S.EXPIRED, None), (S.UNKNOWN, None)),
+    (StopReason.ATTEMPT_TIMEOUT, Report.SUCCEEDED, (S.SUCCEEDED, None), (S.SUCCEEDED, None)),
+    (StopReason.ATTEMPT_TIMEOUT, Report.FAILED, (S.SCHEDULED, BROKEN), (S.FAILED, BROKEN)),
+    (StopReason.ATTEMPT_TIMEOUT, Report.CANCELED, (S.SCHEDULED, ATTEMPT_TIMEOUT), (S.FAILED, ATTEMPT_TIMEOUT)),
+    (StopReason.ATTEMPT_TIMEOUT, Report.LEASE_ENDED, (S.SCHEDULED, ATTEMPT_TIMEOUT), (S.UNKNOWN, ATTEMPT_TIMEOUT)),
 ]
 
 
@@ -44,14 +44,14 @@ def end(offer: Offer, report: Report) -> None:
 
 
 @in_turn(("asked", "report", "safe", "never"), CELLS)
-def test_every_cell_of_the_table(tenant: Tenant, asked: Asked, report: Report, safe: tuple, never: tuple):
+def test_every_cell_of_the_table(tenant: Tenant, asked: StopReason, report: Report, safe: tuple, never: tuple):
     for retry, (state, code) in ((RetryPolicy.safe(initial_backoff_ms=600_000), safe), (NEVER, never)):
         offer = f.running(tenant, retry=retry, expires_in_ms=3_600_000, attempt_timeout_ms=60_000)
-        if asked is Asked.CANCEL:
+        if asked is StopReason.CANCEL:
             f.cancel(tenant, offer)
-        elif asked is Asked.DEADLINE:
+        elif asked is StopReason.DEADLINE:
             f.pass_deadline(offer)
-        elif asked is Asked.ATTEMPT_TIMEOUT:
+        elif asked is StopReason.ATTEMPT_TIMEOUT:
             f.pass_attempt_timeout(offer)
         end(offer, report)
         task, (attempt,), lost = f.row(offer), f.attempts_of(offer), report is Report.LEASE_ENDED

@@ -6,25 +6,34 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.rules.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Asked, Ending, Report, Running, asked_of, ending_of
+from tasks_app.rules.endings import (
+    ATTEMPT_TIMEOUT,
+    WORKER_LOST,
+    Ending,
+    Report,
+    Running,
+    StopReason,
+    ending_of,
+    stop_reason,
+)
 from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.states import MOVES, AttemptState, RetryMode, TaskState
+from tasks_app.states import TRANSITIONS, AttemptState, RetryMode, TaskState
 
 NOW = 1_800_000_000_000_000
 MAX_LOSSES = 3
 SAFE = RetryPolicy.safe(max_attempts=5)
 
 
-def running(*, retry: RetryPolicy = SAFE, asked: Asked = Asked.NOTHING, **values: object) -> Running:
+def running(*, retry: RetryPolicy = SAFE, asked: StopReason = StopReason.NOTHING, **values: object) -> Running:
     """The first attempt of five of a task of which `asked` is asked at NOW; both limits lie in the future otherwise."""
     row = Running(
         retry=retry,
         attempts=1,
         max_attempts=retry.max_attempts,
         losses=0,
-        deadline_at=NOW if asked is Asked.DEADLINE else NOW + 3_600_000_000,
-        attempt_timeout_at=NOW if asked is Asked.ATTEMPT_TIMEOUT else NOW + 60_000_000,
-        cancel_requested=asked is Asked.CANCEL,
+        deadline_at=NOW if asked is StopReason.DEADLINE else NOW + 3_600_000_000,
+        attempt_timeout_at=NOW if asked is StopReason.ATTEMPT_TIMEOUT else NOW + 60_000_000,
+        cancel_requested=asked is StopReason.CANCEL,
     )
     return replace(row, **values)
 
@@ -36,20 +45,20 @@ def end(row: Running, report: Report, random_unit: float = 0.5, **retry: object)
 @pytest.mark.parametrize(
     ("asked", "state"),
     [
-        (Asked.NOTHING, TaskState.SCHEDULED),
-        (Asked.ATTEMPT_TIMEOUT, TaskState.SCHEDULED),
-        (Asked.CANCEL, TaskState.CANCELED),
-        (Asked.DEADLINE, TaskState.EXPIRED),
+        (StopReason.NOTHING, TaskState.SCHEDULED),
+        (StopReason.ATTEMPT_TIMEOUT, TaskState.SCHEDULED),
+        (StopReason.CANCEL, TaskState.CANCELED),
+        (StopReason.DEADLINE, TaskState.EXPIRED),
     ],
 )
-def test_a_task_that_waits_may_be_stopped_at_that_moment(asked: Asked, state: TaskState):
+def test_a_task_that_waits_may_be_stopped_at_that_moment(asked: StopReason, state: TaskState):
     ending = end(running(asked=asked), Report.WAITING)
     assert (ending.state, ending.attempt_state, ending.retry_at) == (state, AttemptState.WAITING, None)
 
 
-@pytest.mark.parametrize("asked", list(Asked))
+@pytest.mark.parametrize("asked", list(StopReason))
 @pytest.mark.parametrize("retry", [SAFE, NEVER], ids=["SAFE", "NEVER"])
-def test_a_lease_that_ends_counts_a_loss_and_a_report_does_not(asked: Asked, retry: RetryPolicy):
+def test_a_lease_that_ends_counts_a_loss_and_a_report_does_not(asked: StopReason, retry: RetryPolicy):
     row = running(retry=retry, asked=asked, losses=1)
     assert end(row, Report.LEASE_ENDED).losses == 2
     assert [end(row, report).losses for report in Report if report is not Report.LEASE_ENDED] == [1] * 5
@@ -59,8 +68,8 @@ def test_a_failure_that_is_not_retryable_is_final():
     assert end(running(), Report.FAILED, retryable=False).state is TaskState.FAILED
 
 
-@pytest.mark.parametrize("asked", [Asked.NOTHING, Asked.ATTEMPT_TIMEOUT])
-def test_a_failure_of_the_last_attempt_is_final(asked: Asked):
+@pytest.mark.parametrize("asked", [StopReason.NOTHING, StopReason.ATTEMPT_TIMEOUT])
+def test_a_failure_of_the_last_attempt_is_final(asked: StopReason):
     assert end(running(asked=asked, attempts=4), Report.FAILED).state is TaskState.SCHEDULED
     assert end(running(asked=asked, attempts=5), Report.FAILED).state is TaskState.FAILED
 
@@ -88,21 +97,21 @@ def test_a_lost_start_is_final_when_the_attempts_are_used_up():
 
 @pytest.mark.parametrize("report", [Report.CANCELED, Report.LEASE_ENDED])
 def test_a_timed_out_last_attempt_fails_as_attempt_timeout(report: Report):
-    ending = end(running(asked=Asked.ATTEMPT_TIMEOUT, attempts=5), report)
+    ending = end(running(asked=StopReason.ATTEMPT_TIMEOUT, attempts=5), report)
     assert (ending.state, ending.error_code) == (TaskState.FAILED, ATTEMPT_TIMEOUT)
 
 
 def test_where_several_conditions_hold_cancel_comes_before_deadline_before_time_out():
     row = running(cancel_requested=True, deadline_at=NOW, attempt_timeout_at=NOW)
-    assert asked_of(row, NOW) is Asked.CANCEL
-    assert asked_of(replace(row, cancel_requested=False), NOW) is Asked.DEADLINE
-    assert asked_of(replace(row, cancel_requested=False, deadline_at=NOW + 1), NOW) is Asked.ATTEMPT_TIMEOUT
-    assert asked_of(running(deadline_at=None, attempt_timeout_at=None), NOW) is Asked.NOTHING
+    assert stop_reason(row, NOW) is StopReason.CANCEL
+    assert stop_reason(replace(row, cancel_requested=False), NOW) is StopReason.DEADLINE
+    assert stop_reason(replace(row, cancel_requested=False, deadline_at=NOW + 1), NOW) is StopReason.ATTEMPT_TIMEOUT
+    assert stop_reason(running(deadline_at=None, attempt_timeout_at=None), NOW) is StopReason.NOTHING
 
 
 def test_a_limit_has_passed_at_its_very_instant_and_not_before():
-    assert asked_of(running(deadline_at=NOW), NOW - 1) is Asked.NOTHING
-    assert asked_of(running(deadline_at=NOW), NOW) is Asked.DEADLINE
+    assert stop_reason(running(deadline_at=NOW), NOW - 1) is StopReason.NOTHING
+    assert stop_reason(running(deadline_at=NOW), NOW) is StopReason.DEADLINE
 
 
 rows = st.builds(
@@ -121,17 +130,17 @@ rows = st.builds(
 @given(rows, st.sampled_from(Report), st.floats(0, 1), st.booleans(), st.none() | st.integers(0, 10_000))
 def test_whatever_the_row_and_the_report_the_promises_hold(row, report, random_unit, retryable, retry_after_ms):
     ending = end(row, report, random_unit, retryable=retryable, retry_after_ms=retry_after_ms)
-    asked = asked_of(row, NOW)
+    asked = stop_reason(row, NOW)
     if ending.invalid:
-        unasked = (report, asked) == (Report.CANCELED, Asked.NOTHING)
+        unasked = (report, asked) == (Report.CANCELED, StopReason.NOTHING)
         assert unasked or (row.has_open_step and report in (Report.SUCCEEDED, Report.WAITING))
         return
-    assert ending.state in MOVES[TaskState.RUNNING]
+    assert ending.state in TRANSITIONS[TaskState.RUNNING]
     if report is Report.SUCCEEDED:
         assert ending.state is TaskState.SUCCEEDED
     if ending.retry_at is not None:
         assert row.retry.mode == RetryMode.SAFE
-        assert asked not in (Asked.CANCEL, Asked.DEADLINE)
+        assert asked not in (StopReason.CANCEL, StopReason.DEADLINE)
         assert row.attempts < row.max_attempts
         assert NOW <= ending.retry_at
         assert row.deadline_at is None or ending.retry_at < row.deadline_at

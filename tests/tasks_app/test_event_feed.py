@@ -11,7 +11,7 @@ from tasks_app import ids
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import event_feed
-from tasks_app.domain.tasks.event_feed import _Unplaced, has_news, head_position, in_order, read_feed, sequence
+from tasks_app.domain.tasks.event_feed import _Unsequenced, has_new_events, head_position, in_order, read_feed, sequence
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event
 from tests.tasks_app import factories as f
@@ -136,7 +136,9 @@ def test_the_end_of_a_batch_does_not_tear_a_task_apart(tenant: Tenant, monkeypat
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 4), st.integers(1, 6)), max_size=30))
 def test_order_is_by_time_and_within_a_task_by_revision(raw: list[tuple[int, int, int]]) -> None:
-    events = [_Unplaced(at, f"{number:032x}", str(task), revision) for number, (at, task, revision) in enumerate(raw)]
+    events = [
+        _Unsequenced(at, f"{number:032x}", str(task), revision) for number, (at, task, revision) in enumerate(raw)
+    ]
     placed = in_order(reversed(events))
     assert sorted(placed, key=repr) == sorted(events, key=repr)
     assert placed == in_order(events), "the order does not depend on how they came"
@@ -187,14 +189,14 @@ def test_a_reader_that_is_behind_gives_no_positions(tenant: Tenant) -> None:
 
 
 def test_has_news_until_everything_was_read(tenant: Tenant) -> None:
-    assert not has_news(tenant.namespace_id, after=0)
+    assert not has_new_events(tenant.namespace_id, after=0)
     write_events(tenant, 2)
-    assert has_news(tenant.namespace_id, after=0)
+    assert has_new_events(tenant.namespace_id, after=0)
     _, end = read_all(tenant.principal)
-    assert not has_news(tenant.namespace_id, after=end)
-    assert has_news(tenant.namespace_id, after=end - 1)
+    assert not has_new_events(tenant.namespace_id, after=end)
+    assert has_new_events(tenant.namespace_id, after=end - 1)
     write_events(tenant, 1)
-    assert has_news(tenant.namespace_id, after=end)
+    assert has_new_events(tenant.namespace_id, after=end)
 
 
 def test_deleted_events_leave_gaps_that_nobody_minds(tenant: Tenant) -> None:
@@ -224,7 +226,7 @@ def test_looking_for_events_without_a_position_sorts_nothing(tenant: Tenant) -> 
     read_all(tenant.principal)
     write_events(tenant, 200)
     with statements() as seen:
-        run_transaction(lambda tx: event_feed._unplaced(tx, tenant.namespace_id, 50))
+        run_transaction(lambda tx: event_feed._unsequenced(tx, tenant.namespace_id, 50))
     plans = [" ".join(plan_of(sql, params)) for sql, params in seen if "orbit_event" in sql]
     seek = (
         ("event_position_unique", "const,const") if connection.vendor == "mysql" else ("namespace_id=? AND position=?",)

@@ -29,7 +29,7 @@ def run(order: str | None) -> subprocess.CompletedProcess[str]:
 
 def test_without_an_order_a_point_is_an_empty_function():
     assert run(None).stdout.split() == ["0", "1", "2", "3"]
-    assert crash_points.point is crash_points._absent
+    assert crash_points.point is crash_points._noop
 
 
 @pytest.mark.parametrize("count", [1, 3])

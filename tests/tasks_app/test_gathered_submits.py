@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tasks_app.domain.tasks import gathered_submits
-from tasks_app.domain.tasks.gathered_submits import accept_with_others
+from tasks_app.domain.tasks.gathered_submits import accept_batched
 from tasks_app.domain.tasks.submission import Accepted
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f
@@ -19,7 +19,7 @@ from tests.tasks_app.test_submission_races import kind
 
 
 def accept(tenant: Tenant, key: str, **fields: Any) -> Accepted:
-    return accept_with_others(tenant.principal, f.submission_of(tenant, key, **fields))
+    return accept_batched(tenant.principal, f.submission_of(tenant, key, **fields))
 
 
 def told(actors: list[Actor]) -> list[str]:

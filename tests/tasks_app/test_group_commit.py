@@ -113,7 +113,7 @@ async def test_lane_borrows_from_its_second_pool_when_its_own_thread_is_stuck(un
     own, others = BoundedPool("own", threads=1, waiting_max=10), BoundedPool("others", threads=1, waiting_max=10)
     lane = Batcher(in_thread(unit), pools=[own, others], items_max=10, requests_max=10, wait_seconds=0.02)
     stuck, second = await begun(lane, unit, [1]), await begun(lane, unit, [2])
-    assert (own.figures().running, others.figures().running) == (1, 1)
+    assert (own.stats().running, others.stats().running) == (1, 1)
     unit.gate.set()
     await asyncio.gather(stuck, second)
 

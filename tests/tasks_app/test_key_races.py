@@ -87,7 +87,7 @@ def test_one_key_for_replays_of_different_tasks_at_once_replays_one(tenant: Tena
 def test_one_bulk_replay_sent_many_times_at_once_gets_the_same_receipts(tenant: Tenant):
     sources = failed_tasks(tenant, 3)
     f.change_queue(tenant, max_unfinished=3)
-    order = replays.SelectionOrder(tenant.queue_id)
+    order = replays.ReplayCriteria(tenant.queue_id)
     answers = at_once(partial(replays.replay_many, tenant.principal, order, key="k", is_over=lambda: False))
     expected = [(source, f.row(source).replayed_as) for source in sources]
     for answer in answers:
@@ -96,7 +96,7 @@ def test_one_bulk_replay_sent_many_times_at_once_gets_the_same_receipts(tenant: 
 
 def test_one_key_for_bulk_replays_of_different_queues_at_once_selects_once(tenant: Tenant):
     replay = partial(replays.replay_many, tenant.principal, key="k", is_over=lambda: False)
-    assert conflicts(together([partial(replay, replays.SelectionOrder(tenant.queue())) for _ in range(4)])) == 3
+    assert conflicts(together([partial(replay, replays.ReplayCriteria(tenant.queue())) for _ in range(4)])) == 3
 
 
 def test_one_trigger_sent_many_times_at_once_fires_once(tenant: Tenant):

@@ -74,7 +74,7 @@ def test_a_long_queue_keeps_its_counts_for_a_while_but_not_its_settings(
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(statistics, "LONG_QUEUE", 0)
-    monkeypatch.setattr(statistics, "REST", 10**9)
+    monkeypatch.setattr(statistics, "CACHE_FACTOR", 10**9)
     submit_keys(tenant, "a")
     queue = Queue.objects.get(pk=tenant.queue_id)
     keys.busiest(queue, 1)

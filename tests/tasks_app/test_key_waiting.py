@@ -7,7 +7,7 @@ import pytest
 
 from tasks_app.domain.reports import attention, starvation, statistics
 from tasks_app.domain.tasks import wait_reasons
-from tasks_app.domain.tasks.wait_reasons import Reason, Waiting, why
+from tasks_app.domain.tasks.wait_reasons import Reason, Waiting, explain
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant, make_tenant
 from tests.tasks_app.test_claim_cost import assert_not_more, work_of
@@ -38,8 +38,8 @@ def test_a_paused_key_is_named_even_if_no_worker_is_connected(tenant: Tenant, mo
     monkeypatch.setattr(wait_reasons, "_workers_of", lambda namespace_id: [])
     held, other = f.submit(tenant, fairness_key="a"), f.submit(tenant, fairness_key="b")
     f.set_key(tenant, "a", paused=True)
-    assert why(held) == Waiting(Reason.KEY_PAUSED, {"fairness_key": "a"})
-    assert why(other).reason is Reason.NO_COMPATIBLE_WORKER
+    assert explain(held) == Waiting(Reason.KEY_PAUSED, {"fairness_key": "a"})
+    assert explain(other).reason is Reason.NO_COMPATIBLE_WORKER
 
 
 def test_a_key_at_its_limit_says_how_many_run(tenant: Tenant):
@@ -47,9 +47,9 @@ def test_a_key_at_its_limit_says_how_many_run(tenant: Tenant):
     f.reserved(tenant, fairness_key="a")
     task_id = f.submit(tenant, fairness_key="a")
     f.change_queue(tenant, key_max_running=1)
-    assert why(task_id) == Waiting(Reason.KEY_LIMIT, {"fairness_key": "a", "running": 2, "max_running": 1})
+    assert explain(task_id) == Waiting(Reason.KEY_LIMIT, {"fairness_key": "a", "running": 2, "max_running": 1})
     f.set_key(tenant, "a", max_running=3)
-    assert why(task_id).reason is Reason.BEHIND_OTHERS
+    assert explain(task_id).reason is Reason.BEHIND_OTHERS
 
 
 @pytest.mark.parametrize("use_start", [f.running, f.reserved])
@@ -57,7 +57,7 @@ def test_a_key_without_starts_says_when_it_has_the_next(use_start: Callable[...,
     f.change_queue(tenant, key_start_rate=(1, HOUR_MS))
     began_at = f.now()
     use_start(tenant, fairness_key="a")
-    waiting = why(f.submit(tenant, fairness_key="a"))
+    waiting = explain(f.submit(tenant, fairness_key="a"))
     assert (waiting.reason, waiting.detail["fairness_key"]) == (Reason.KEY_START_RATE, "a")
     assert began_at <= waiting.detail["next_at"] - HOUR_MS * 1000 <= f.now()
 
@@ -66,8 +66,8 @@ def test_only_tasks_of_the_same_key_are_ahead(tenant: Tenant):
     f.submit_many(tenant, 3, fairness_key="flood")
     keyless = f.submit_many(tenant, 3)
     keyed = f.submit_many(tenant, 2, fairness_key="a")
-    assert why(keyed[1]).detail == {"ahead": 1, "more": False, "scope": "key", "fairness_key": "a"}
-    assert why(keyless[2]).detail == {"ahead": 2, "more": False, "scope": "key"}
+    assert explain(keyed[1]).detail == {"ahead": 1, "more": False, "scope": "key", "fairness_key": "a"}
+    assert explain(keyless[2]).detail == {"ahead": 2, "more": False, "scope": "key"}
 
 
 @pytest.mark.parametrize("hold", [{"paused": True}, {"max_running": 1}, {"start_rate": (1, HOUR_MS)}])

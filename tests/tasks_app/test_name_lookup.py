@@ -16,7 +16,7 @@ from lifecycle_app.upstream.client import HttpUpstream, Prepared, SubmitResult
 from tasks_app.errors import UpstreamFailed
 from tasks_app.limits import NAME_LOOKUPS_MAX
 from tasks_app.outbound import name_lookup
-from tasks_app.outbound.http_call import Answer, CallFault, call_once
+from tasks_app.outbound.http_call import CallFault, CallResult, call_once
 from tests.lifecycle_app.test_upstream import Answering, answer_of
 from tests.support.waiting import eventually
 
@@ -35,7 +35,7 @@ print(answer.fault, answer.status, answer.elapsed_ms < 5000)
 """
 
 
-def call(url: str, timeout_ms: int = 300) -> Answer:
+def call(url: str, timeout_ms: int = 300) -> CallResult:
     return call_once("POST", url, timeout_ms=timeout_ms, body_bytes_max=1000)
 
 

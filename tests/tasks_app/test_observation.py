@@ -97,7 +97,7 @@ def test_a_long_scan_is_followed_by_a_long_pause(monkeypatch):
     monkeypatch.setattr(observation, "_observe", lambda before: replace(real(before), seconds=7.0))
     observation.observe_if_due()
     (row,) = factories.rows_of("orbit_observation")
-    assert row.due_at - now() > (7 * observation.REST_FACTOR - 10) * factories.SECOND
+    assert row.due_at - now() > (7 * observation.PAUSE_RATIO - 10) * factories.SECOND
 
 
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
@@ -272,7 +272,7 @@ def test_what_waits_for_a_person_is_counted_by_kind(tenant: Tenant):
     factories.pause(tenant)
     look_again()
     found = by("kind", scrape()["orbit_needs_person"])
-    assert set(found) == set(observation.NEEDS) >= {"unknown_operations", "silent_workers", "dead_letters"}
+    assert set(found) == set(observation.ATTENTION_KINDS) >= {"unknown_operations", "silent_workers", "dead_letters"}
     assert (found["unknown_tasks"], found["paused_queues"]) == (1, 1)
     assert sum(found.values()) == 2
 

@@ -225,7 +225,7 @@ def test_many_nodes_fire_once(tenant: Tenant):
 def test_a_node_that_comes_second_to_a_firing_has_nothing_to_complain_about(tenant: Tenant, monkeypatch):
     """It found no receipt of the instant, and waits for the plan while the first one accepts the task."""
     failed: list[Exception] = []
-    monkeypatch.setattr(telemetry, "set_aside", lambda kind, error, **names: failed.append(error))
+    monkeypatch.setattr(telemetry, "due_change_failed", lambda kind, error, **names: failed.append(error))
     plan = make(tenant)
     come_due(plan)
     second: list[Actor] = []
@@ -350,7 +350,7 @@ def test_an_unknown_outcome_is_asked_again_with_the_same_identity(tenant: Tenant
 
 def test_plans_that_fail_do_not_hold_the_others_up_however_many_they_are(tenant: Tenant, monkeypatch):
     failed: list[str] = []
-    monkeypatch.setattr(telemetry, "set_aside", lambda kind, error, **names: failed.append(names["plan_id"]))
+    monkeypatch.setattr(telemetry, "due_change_failed", lambda kind, error, **names: failed.append(names["plan_id"]))
     broken, sound = [make(tenant, f"broken {n}") for n in range(5)], make(tenant, "sound")
     at = come_due(sound)
     for plan in broken:

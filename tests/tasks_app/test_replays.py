@@ -10,7 +10,7 @@ import pytest
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.replays import ReplayedItem, SelectionOrder
+from tasks_app.domain.tasks.replays import ReplayCriteria, ReplayedItem
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.errors import (
     AlreadyExists,
@@ -183,7 +183,7 @@ def test_many_keys_at_once_make_one_task_and_name_it(tenant: Tenant) -> None:
 
 
 def replay_many(tenant: Tenant, *, key: str = "all", stop_after: int = 500, **order: Any) -> list[ReplayedItem]:
-    asked, wanted = itertools.count(), SelectionOrder(tenant.queue_id, **order)
+    asked, wanted = itertools.count(), ReplayCriteria(tenant.queue_id, **order)
     return replays.replay_many(tenant.principal, wanted, key=key, is_over=lambda: next(asked) >= stop_after)
 
 

@@ -113,7 +113,7 @@ def test_steps_waits_and_family_ties_go_with_their_task(tenant: Tenant, in_days)
     factories.wait(parent, children=True)
     in_days(31, prune)
     assert count("orbit_task") == 2, "the parent may read the child's result again"
-    finish(run_one(tenant, knows_steps=True))
+    finish(run_one(tenant, supports_steps=True))
     in_days(62, prune)
     assert [rows_of(table) for table in ("orbit_task", "orbit_step", "orbit_wait", "orbit_child")] == [[]] * 4
 
@@ -181,7 +181,7 @@ def test_a_receipt_answers_after_its_task_was_pruned(tenant: Tenant, in_days) ->
 
 def test_frozen_selections_go_with_the_receipts(tenant: Tenant, in_days) -> None:
     finished(tenant, Report.FAILED)
-    order = replays.SelectionOrder(tenant.queue_id, limit=5)
+    order = replays.ReplayCriteria(tenant.queue_id, limit=5)
     replays.replay_many(tenant.principal, order, key="all", is_over=lambda: False)
     finish(run_one(tenant))
     where = f"operation = '{Operation.TASKS_REPLAY.value}'"
@@ -409,13 +409,13 @@ def test_a_statement_is_as_large_as_fits_into_half_of_the_time_that_is_left() ->
 
 @pytest.mark.parametrize(("worked", "rests"), [(0.0, 0.01), (0.05, 0.2), (10.0, 2.0)])
 def test_rests_four_times_as_long_as_it_worked(worked: float, rests: float) -> None:
-    assert retention.rest_seconds(worked) == rests
+    assert retention.pause_seconds(worked) == rests
 
 
 def test_the_loop_does_one_batch_at_a_time_and_rests_after_each(tenant: Tenant) -> None:
     old_tasks(tenant, 250)
     rests: list[float] = []
-    loop = Retention(rest=rests.append)
+    loop = Retention(sleep=rests.append)
     steps = 0
     while loop.step():
         steps += 1
@@ -426,7 +426,7 @@ def test_the_loop_does_one_batch_at_a_time_and_rests_after_each(tenant: Tenant) 
 
 def test_the_loop_restarts_after_a_failure(tenant: Tenant, monkeypatch) -> None:
     old_tasks(tenant, 3)
-    loop = Retention(rest=lambda seconds: None)
+    loop = Retention(sleep=lambda seconds: None)
     with monkeypatch.context() as patch:
         patch.setattr(retention, "reading", lambda: (_ for _ in ()).throw(RuntimeError("the database is away")))
         with pytest.raises(RuntimeError):

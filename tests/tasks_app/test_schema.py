@@ -8,7 +8,7 @@ from django.db import IntegrityError, connection, models
 
 from tasks_app.fields import AsciiField, DigestField, ExactTextField, InstantField, LongTextField
 from tasks_app.models import Application, Handler, IdempotencyRecord, Namespace, Plan, Queue, ResourceKey, Task
-from tasks_app.states import ENDS
+from tasks_app.states import FINAL_STATES
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import Tenant, now, row, submit
 from tests.tasks_app.test_constraints import AT, RESERVED, RUNNING, STATES, an_id, insert, inserted
@@ -161,7 +161,7 @@ D, L, V = AT + 7, AT + 5, AT + 3  # deadline, lease, visible
         ({**RUNNING, "lease_until": L}, L),
         # What runs is told of its deadline and may report: only its lease, which ends with the grace, is waited for.
         ({**RUNNING, "lease_until": L, "deadline_at": AT}, L),
-        *(({**STATES[state], "deadline_at": D}, None) for state in ("UNKNOWN", *sorted(ENDS))),
+        *(({**STATES[state], "deadline_at": D}, None) for state in ("UNKNOWN", *sorted(FINAL_STATES))),
     ],
 )  # fmt: skip
 def test_wake_at_is_when_maintenance_must_check_the_task(database: None, changes: dict[str, Any], wake_at: int | None):

@@ -27,7 +27,7 @@ def test_a_task_that_records_steps_is_not_slowed_down(tenant: Tenant):
     for number in range(12):
         f.step(offer, f"gather {number}")
         assert f.wait(offer, children=True).state is TaskState.READY
-        offer = f.claim_one(tenant, knows_steps=True)
+        offer = f.claim_one(tenant, supports_steps=True)
         f.start_knowing_steps(tenant, offer)
 
 

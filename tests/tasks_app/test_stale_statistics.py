@@ -127,7 +127,7 @@ def run_tasks(tenant, tasks):
     for offer in waiting:
         f.expire_lease(offer)
     f.sweep()
-    again = f.claim(tenant, limit=BATCH, knows_steps=True).offers
+    again = f.claim(tenant, limit=BATCH, supports_steps=True).offers
     assert [len(result.steps) for result in f.start_knowing_steps(tenant, *again)] == [1] * len(waiting)
     attempts.finish([f.report_of(offer) for offer in again])
 
@@ -136,7 +136,7 @@ def run_family(tenant):
     parent = f.running(tenant)
     task_ids = f.submit_many(tenant, BATCH, **f.child_of(parent))
     f.wait(parent, children=True)
-    wait_reasons.why(f.id_of(parent))
+    wait_reasons.explain(f.id_of(parent))
     descendants.count_unfinished(f.id_of(parent))
     page, _ = reads.page(tenant.principal, reads.TaskFilter(parent_task_id=f.id_of(parent)), limit=BATCH, before=None)
     assert len(page) == BATCH

@@ -49,7 +49,7 @@ def test_only_the_states_that_are_asked_for_are_counted(tenant: Tenant):
 
 def test_a_long_queue_is_counted_once_for_everybody_who_asks(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(statistics, "LONG_QUEUE", 1)
-    monkeypatch.setattr(statistics, "REST", 1e9)
+    monkeypatch.setattr(statistics, "CACHE_FACTOR", 1e9)
 
     def ready() -> int:
         return statistics.of_queue(tenant.principal, tenant.queue_id).counts["READY"]
@@ -61,7 +61,7 @@ def test_a_long_queue_is_counted_once_for_everybody_who_asks(tenant: Tenant, mon
     factories.submit(tenant)
     assert ready() == 2
 
-    monkeypatch.setattr(statistics, "REST", 0)
+    monkeypatch.setattr(statistics, "CACHE_FACTOR", 0)
     statistics._long_queues.clear()
     assert ready() == 3
     factories.submit(tenant)

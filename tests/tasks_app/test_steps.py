@@ -24,7 +24,7 @@ RECORDED, ALREADY, LOST = Answer.RECORDED, Answer.ALREADY, Answer.LOST
 
 def next_attempt(tenant: Tenant) -> tuple[Offer, Result]:
     """Claimed and started by a worker that knows steps."""
-    offer = f.claim_one(tenant, knows_steps=True)
+    offer = f.claim_one(tenant, supports_steps=True)
     return offer, f.start_knowing_steps(tenant, offer)[0]
 
 
@@ -57,7 +57,7 @@ def test_only_workers_that_know_steps_are_offered_a_task_that_has_some(tenant: T
     f.finish(offer, Report.FAILED, retry_after_ms=0)
     if event is DONE:
         assert f.claim_ids(tenant) == []
-    assert f.claim_ids(tenant, knows_steps=event is DONE) == [offer.task.task_id]
+    assert f.claim_ids(tenant, supports_steps=event is DONE) == [offer.task.task_id]
 
 
 def test_a_repeat_is_recognised_and_whatever_contradicts_the_record_is_a_conflict(tenant: Tenant):
@@ -130,7 +130,7 @@ def test_steps_that_do_not_fit_alongside_others_into_one_answer_wait_for_another
         offer = f.running(tenant, retry=SAFE_AT_ONCE)
         f.step(offer, "a", DONE, text)
         f.finish(offer, Report.FAILED, retry_after_ms=0)
-    offers = f.claim(tenant, limit=2, knows_steps=True).offers
+    offers = f.claim(tenant, limit=2, supports_steps=True).offers
     answers = f.start_knowing_steps(tenant, *offers)
     assert sorted(answer.answer.value for answer in answers) == ["LIMITED", "STARTED"]
     _, started = next_attempt(tenant)

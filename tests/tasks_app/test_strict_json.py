@@ -210,7 +210,7 @@ def test_members_and_elements_know_their_places():
     assert items[0].members()["task"].members()["retry"].members()["mode"].path == "items[0].task.retry.mode"
     assert items[1].members()["a b"].path == 'items[1]["a b"]'
     assert root.members()["a.b"].elements()[0].path == '["a.b"][0]'
-    assert root.members()["a.b"].elements()[0].truth is True
+    assert root.members()["a.b"].elements()[0].boolean is True
 
 
 json_text = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)

@@ -22,7 +22,7 @@ from tasks_app.errors import (
 )
 from tasks_app.models import Operation
 from tasks_app.runtime.hints import Hint, HintKind
-from tasks_app.states import ENDS, Action, TaskState
+from tasks_app.states import FINAL_STATES, Action, TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.conftest import Points
@@ -95,7 +95,7 @@ def test_the_second_submission_with_the_same_key_gets_the_first_receipt_and_writ
         assert second.task is None
 
 
-@pytest.mark.parametrize("state", sorted(ENDS | {TaskState.RUNNING, TaskState.UNKNOWN}))
+@pytest.mark.parametrize("state", sorted(FINAL_STATES | {TaskState.RUNNING, TaskState.UNKNOWN}))
 def test_whatever_became_of_the_task_its_key_gives_the_original_receipt(tenant: Tenant, state: TaskState):
     """Sidekiq 6890: a key always leads to a receipt that can be read."""
     task = f.row(f.in_state(tenant, state, key="k"))
@@ -198,11 +198,11 @@ def test_a_lowered_limit_takes_nothing_away_and_holds_for_new_ones(tenant: Tenan
         f.submit(tenant)
 
 
-@pytest.mark.parametrize("state", sorted(ENDS | {TaskState.RUNNING, TaskState.UNKNOWN}))
+@pytest.mark.parametrize("state", sorted(FINAL_STATES | {TaskState.RUNNING, TaskState.UNKNOWN}))
 def test_every_end_makes_room_and_what_runs_or_is_unknown_does_not(tenant: Tenant, state: TaskState):
     f.change_queue(tenant, max_unfinished=1)
     f.in_state(tenant, state)
-    with nullcontext() if state in ENDS else pytest.raises(QueueFull):
+    with nullcontext() if state in FINAL_STATES else pytest.raises(QueueFull):
         f.submit(tenant)
 
 

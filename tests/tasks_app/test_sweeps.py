@@ -47,7 +47,7 @@ def test_what_is_not_due_is_left_alone(tenant: Tenant):
 def test_local_workers_get_a_task_that_another_node_made_ready(
     tenant: Tenant, told: list[Hint], monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(sweep_batches, "AHEAD_US", 60 * f.SECOND)
+    monkeypatch.setattr(sweep_batches, "LOOKAHEAD_US", 60 * f.SECOND)
     task_id = f.submit(tenant, delay_ms=500)
     sweeps.sweep_due()
     with monkeypatch.context() as other_node:
@@ -223,7 +223,9 @@ def break_row(task_id: str) -> None:
 
 def test_a_row_that_fails_is_set_aside_and_reported_and_everything_else_continues(tenant: Tenant, monkeypatch):
     told: list[dict[str, object]] = []
-    monkeypatch.setattr(telemetry, "set_aside", lambda kind, error, **facts: told.append({"kind": kind, **facts}))
+    monkeypatch.setattr(
+        telemetry, "due_change_failed", lambda kind, error, **facts: told.append({"kind": kind, **facts})
+    )
     broken, *sound = due(tenant, 3) + due(make_tenant())
     break_row(broken)
     assert sweeps.sweep_due().changed == 3

@@ -40,8 +40,8 @@ def test_no_more_transactions_run_at_once_than_there_are_threads(gate: threading
     for number in range(6):
         pool.submit(lambda number=number: (running.append(number), gate.wait(10)))  # type: ignore[misc]
     eventually(lambda: len(running) == 2)
-    assert pool.figures().running == 2
-    assert pool.figures().waiting == 4
+    assert pool.stats().running == 2
+    assert pool.stats().waiting == 4
     assert not pool.is_idle_for()
 
 
@@ -51,17 +51,17 @@ def test_full_queue_refuses_instead_of_growing(gate: threading.Event) -> None:
         pool.submit(lambda: gate.wait(10))
     with pytest.raises(PoolSaturated):
         pool.submit(lambda: None)
-    eventually(lambda: pool.figures().saturation == 2.0)
+    eventually(lambda: pool.stats().saturation == 2.0)
 
 
 def test_saturation_grows_from_0_over_1_to_2(gate: threading.Event) -> None:
     pool = BoundedPool("p", threads=2, waiting_max=2)
-    assert pool.figures().saturation == 0
+    assert pool.stats().saturation == 0
     seen = []
     for _ in range(4):
         pool.submit(lambda: gate.wait(10))
-        eventually(lambda: pool.figures().waiting == max(0, pool.figures().running + pool.figures().waiting - 2))
-        seen.append(pool.figures().saturation)
+        eventually(lambda: pool.stats().waiting == max(0, pool.stats().running + pool.stats().waiting - 2))
+        seen.append(pool.stats().saturation)
     assert seen == [0.5, 1.0, 1.5, 2.0]
 
 
@@ -117,7 +117,7 @@ def test_a_throttled_caller_has_fewer_threads_for_requests_only(gate: threading.
     load = Load(throttled=frozenset({"a"}))
     pool = BoundedPool("p", threads=8, waiting_max=20, billed_as=use, load=load)
     units = [pool.submit(lambda: gate.wait(30), key="a") for _ in range(10)]
-    assert pool.figures().running == threads
+    assert pool.stats().running == threads
     gate.set()
     assert all(unit.result(10) for unit in units)
     eventually(lambda: ("a", use) in [one[:2] for one in list(load.processor_times)])
@@ -129,7 +129,7 @@ def test_transactions_of_one_key_that_hang_leave_a_thread_to_others(gate: thread
         pool.submit(lambda: gate.wait(30), key="a")
     assert pool.submit(lambda: "done", key="b").result(10) == "done"
     assert pool.submit(lambda: "done").result(10) == "done"  # the node's own work
-    assert pool.figures().running == 3
+    assert pool.stats().running == 3
     assert (pool.is_idle_for("a"), pool.is_idle_for("b")) == (False, True)
 
 
@@ -138,7 +138,7 @@ def test_flood_of_one_key_is_refused_while_others_find_a_place(gate: threading.E
     with pytest.raises(PoolSaturated):
         for _ in range(20):
             pool.submit(lambda: gate.wait(30), key="a")
-    assert pool.figures().waiting == 14
+    assert pool.stats().waiting == 14
     other = pool.submit(lambda: "done", key="b")
     gate.set()
     assert other.result(10) == "done"

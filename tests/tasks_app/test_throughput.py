@@ -17,7 +17,7 @@ HOUR, DAY, WEEK = PERIODS
 
 @pytest.fixture(autouse=True)
 def nothing_counted() -> None:
-    tallies.taken()
+    tallies.drain()
 
 
 def move(minutes: int) -> None:
@@ -98,10 +98,10 @@ def test_cleanup_is_behind_only_a_day_after_a_span_has_expired(tenant: Tenant):
 
 
 def test_waits_are_distinguished_by_their_classes():
-    numbers = [0] * tallies.NUMBERS
+    numbers = [0] * tallies.COUNTERS_PER_KEY
     numbers[5 + 2] = 90  # of 100 to 300 ms
     numbers[5 + 5] = 10  # of 3 to 10 s
-    figures = Figures(1).with_more(numbers)
+    figures = Figures(1).plus(numbers)
     assert 100 < (figures.waited_ms(50) or 0) < 300
     assert 3000 < (figures.waited_ms(95) or 0) < 10_000
     assert Figures(1).waited_ms(50) is None

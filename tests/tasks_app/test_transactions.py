@@ -13,8 +13,8 @@ import pytest
 from django.db import InterfaceError, OperationalError, close_old_connections, connection
 
 from tasks_app.databases import transactions
-from tasks_app.databases.time_limits import long_statements, notice_silence
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, give_up_at, reading, run_transaction
+from tasks_app.databases.time_limits import enable_keepalive, long_statements
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, run_transaction, transaction_deadline
 from tasks_app.models import Queue
 from tasks_app.observability.telemetry import COMMITS_UNKNOWN, DATABASE_RETRIES
 from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
@@ -242,9 +242,9 @@ def lock_wait_seconds() -> int:
 
 def test_a_lock_is_awaited_until_the_caller_gives_up_and_the_next_one_as_usual(tenant: Tenant):
     usual = lock_wait_seconds()
-    with give_up_at(time.monotonic()):
+    with transaction_deadline(time.monotonic()):
         assert lock_wait_seconds() == 1
-        with give_up_at(time.monotonic() + 3600):
+        with transaction_deadline(time.monotonic() + 3600):
             assert lock_wait_seconds() == 1
     assert lock_wait_seconds() == usual > 1
 
@@ -412,7 +412,7 @@ def test_a_database_that_stays_away_is_reported_at_once(tenant: Tenant, proxy: M
             run_transaction(run)
     finally:
         proxy.refuse(False)
-    assert transactions.is_away(told.value)
+    assert transactions.is_database_unavailable(told.value)
     assert len(runs) == 1, "the second try finds no connection"
     assert keys() == []
 
@@ -558,7 +558,7 @@ def test_a_connection_that_took_the_last_file_descriptor_is_watched_for_silence(
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as line:
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, before[1]))
         try:
-            notice_silence(line.fileno())
+            enable_keepalive(line.fileno())
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, before)
         assert line.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == (sys.platform == "linux")

@@ -13,7 +13,7 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard
 from tasks_app.rules.endings import Report
-from tasks_app.states import MOVES, Lane, TaskState
+from tasks_app.states import TRANSITIONS, Lane, TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import NEVER, SAFE, Tenant
 
@@ -33,7 +33,7 @@ LEGAL = {
 
 
 def test_the_table_of_moves_is_the_documented_one():
-    assert {before: set(after) for before, after in MOVES.items()} == {
+    assert {before: set(after) for before, after in TRANSITIONS.items()} == {
         S(before): {S(word) for word in after.split()} for before, after in LEGAL.items()
     }
 
@@ -93,7 +93,7 @@ CASES = [
 
 def test_every_legal_move_has_an_action():
     with_steps = {(S.UNKNOWN, S.CANCELED)}  # in test_steps.py
-    legal = {(before, after) for before, moves in MOVES.items() for after in moves}
+    legal = {(before, after) for before, moves in TRANSITIONS.items() for after in moves}
     assert {(before, after) for before, _, after, _ in CASES} | with_steps == legal
 
 
@@ -114,7 +114,7 @@ def test_an_action_moves_the_task_and_leaves_its_event(
 def test_an_illegal_move_raises_and_changes_nothing(tenant: Tenant, before: TaskState):
     task_id = f.id_of(f.in_state(tenant, before))
     with f.nothing_changes():
-        for after in set(S) - MOVES[before]:
+        for after in set(S) - TRANSITIONS[before]:
             with pytest.raises(IllegalMove, match=f"{before} -> {after}"):
                 run_transaction(lambda tx, to=after: Ledger(tx).move(lock_own(tx, tenant.principal, task_id), to))
 

@@ -15,9 +15,9 @@ pytestmark = pytest.mark.main_job
 def test_the_charts_count_no_retry_for_a_task_that_did_not_run(tenant: Tenant):
     f.submit(tenant, retry=f.SAFE)
     ahead = f.claim_one(tenant, starter=f.starter(tenant), starts_ahead=True)
-    tallies.taken()
+    tallies.drain()
 
     assert attempts.release([f.held(ahead, unsent=True)])[0].answer is Answer.RELEASED
 
     retried = tallies.COUNTED.index(EventType.RETRY_SCHEDULED)
-    assert sum(numbers[retried] for numbers in tallies.taken().values()) == 0
+    assert sum(numbers[retried] for numbers in tallies.drain().values()) == 0

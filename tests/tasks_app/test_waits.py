@@ -30,7 +30,7 @@ def test_a_waiting_task_holds_nothing_and_comes_back_when_its_time_has_come(tena
     assert [attempt.state for attempt in f.attempts_of(task_id)] == ["WAITING"]
     other = f.running(tenant, retry=SAFE_AT_ONCE, resource_key="printer")
     f.finish(other)
-    why = wait_reasons.why(task_id)
+    why = wait_reasons.explain(task_id)
     assert why is not None and why.reason is wait_reasons.Reason.WAITS and set(why.detail) == {"until"}
     f.come_due(task_id)
     assert f.claim_ids(tenant) == [task_id]

@@ -207,7 +207,7 @@ def test_a_node_that_was_away_for_long_writes_nothing_over_the_other(tenant: Ten
 
     def another_takes_over() -> None:
         end(tenant)
-        time_passes(webhook_deliveries.HELD_SECONDS)
+        time_passes(webhook_deliveries.LEASE_SECONDS)
         deliver_due()
 
     points.once("webhook.sent", another_takes_over)
@@ -264,7 +264,7 @@ def test_a_target_that_never_answers_holds_up_no_other_tenant(tenant: Tenant, re
         task_id = end(healthy)
         eventually(lambda: served() and sent(receiver) == [task_id])
         assert len(dead.got) < webhook_deliveries.THREADS
-    eventually(lambda: deliveries._pool.figures().running == 0)
+    eventually(lambda: deliveries._pool.stats().running == 0)
     deliveries._pool.close(wait_seconds=10)
 
 

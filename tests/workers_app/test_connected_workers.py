@@ -43,6 +43,6 @@ def test_who_takes_no_offers_is_no_worker(tenant: Tenant):
 
 def test_waiting_tasks_are_explained_by_the_sessions_of_their_namespace(tenant: Tenant):
     task_id = factories.submit(tenant)
-    assert wait_reasons.why(task_id).reason is Reason.NO_COMPATIBLE_WORKER
+    assert wait_reasons.explain(task_id).reason is Reason.NO_COMPATIBLE_WORKER
     session(tenant)
-    assert wait_reasons.why(task_id).reason is Reason.BEHIND_OTHERS
+    assert wait_reasons.explain(task_id).reason is Reason.BEHIND_OTHERS

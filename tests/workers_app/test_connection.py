@@ -27,7 +27,7 @@ SESSION, HANDLER = "5" * 32, Capability("echo", "v1")
 LEASE_END = 2_000_000_000_000_000
 
 
-class Outlet:
+class Transport:
     """What the worker would read."""
 
     def __init__(self) -> None:
@@ -73,12 +73,12 @@ def commit_queues() -> Queues:
 
 
 @pytest.fixture
-def outlet() -> Outlet:
-    return Outlet()
+def transport() -> Transport:
+    return Transport()
 
 
 @pytest.fixture
-async def accepted(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
+async def accepted(commit_queues: Queues, transport: Transport) -> WorkerConnection:
     """A connection whose handshake is done."""
     principal = SimpleNamespace(
         policy=Policy.AGED, namespace_id="n", application_id="a", credential_id="c", queue_scope=None
@@ -90,7 +90,7 @@ async def accepted(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
         node_id="here", commit_queues=commit_queues, dispatcher=dispatcher, clock=DatabaseClock(), load=Load(),
         take_over=lambda session_id, connection: None, forget=lambda connection: None, is_draining=False,
     )  # fmt: skip
-    made = WorkerConnection(connection_id="e" * 32, principal=principal, address="", outlet=outlet, node=node)  # type: ignore[arg-type]
+    made = WorkerConnection(connection_id="e" * 32, principal=principal, address="", transport=transport, node=node)  # type: ignore[arg-type]
     made.opened()
     return made
 
@@ -120,16 +120,16 @@ async def drain(connection: WorkerConnection, *offers: Offer) -> None:
 
 
 async def test_hello_that_comes_when_the_node_has_begun_to_drain_is_no_protocol_error(
-    accepted: WorkerConnection, outlet: Outlet
+    accepted: WorkerConnection, transport: Transport
 ) -> None:
     accepted._node.is_draining = True
     await accepted.received(json.dumps(hello()))
     await settled()
-    assert (outlet.types, outlet.closed_with) == (["welcome", "drain"], None)
+    assert (transport.types, transport.closed_with) == (["welcome", "drain"], None)
 
 
 async def test_drain_ends_when_what_a_late_claim_brought_has_gone_back(
-    connection: WorkerConnection, commit_queues: Queues, outlet: Outlet
+    connection: WorkerConnection, commit_queues: Queues, transport: Transport
 ) -> None:
     await drain(connection, offer("1"))
     connection.session.offers.deliver([offer("2")])  # the claim was under way when the worker asked for its end
@@ -138,24 +138,24 @@ async def test_drain_ends_when_what_a_late_claim_brought_has_gone_back(
     assert (first, late) == (["1" * 32], ["2" * 32])
     first_commits.set()
     await settled()
-    assert outlet.types == ["welcome", "offer", "draining"]
+    assert transport.types == ["welcome", "offer", "draining"]
     late_commits.set()
     await settled()
-    assert outlet.types == ["welcome", "offer", "draining", "drained"]
-    assert outlet.closed_with == 1000
+    assert transport.types == ["welcome", "offer", "draining", "drained"]
+    assert transport.closed_with == 1000
 
 
 async def test_drained_never_comes_before_draining(
-    connection: WorkerConnection, commit_queues: Queues, outlet: Outlet
+    connection: WorkerConnection, commit_queues: Queues, transport: Transport
 ) -> None:
     await drain(connection, offer("1"))
     ((_, commits),) = commit_queues.releases
     connection.session.tick(LEASE_END)  # the reservation runs out while it is being given back
     await settled()
-    assert "drained" not in outlet.types
+    assert "drained" not in transport.types
     commits.set()
     await settled()
-    assert [kind for kind in outlet.types if kind.startswith("drain")] == ["draining", "drained"]
+    assert [kind for kind in transport.types if kind.startswith("drain")] == ["draining", "drained"]
 
 
 @pytest.mark.parametrize(
@@ -169,17 +169,17 @@ async def test_drained_never_comes_before_draining(
     ],
 )
 async def test_worker_is_asked_to_repeat_exactly_what_may_succeed_later(
-    connection: WorkerConnection, commit_queues: Queues, outlet: Outlet, error: Exception, code: str
+    connection: WorkerConnection, commit_queues: Queues, transport: Transport, error: Exception, code: str
 ) -> None:
     commit_queues.fails_with = error
     release = {"type": "release", "seq": 7, "items": [{"attempt_id": "1" * 32, "fencing_token": "1"}]}
     await connection.received(json.dumps(release))
     await settled()
-    assert [(frame["re"], frame["code"]) for frame in outlet.frames if frame["type"] == "error"] == [(7, code)]
+    assert [(frame["re"], frame["code"]) for frame in transport.frames if frame["type"] == "error"] == [(7, code)]
 
 
 async def test_a_start_that_could_not_be_sent_goes_back(
-    connection: WorkerConnection, commit_queues: Queues, outlet: Outlet
+    connection: WorkerConnection, commit_queues: Queues, transport: Transport
 ) -> None:
     """The worker is gone, or drains, by the time that the claim has started something for it."""
     await drain(connection)
@@ -187,11 +187,11 @@ async def test_a_start_that_could_not_be_sent_goes_back(
     await settled()
     ((released, _),) = commit_queues.releases
     assert released == ["1" * 32]
-    assert "offer" not in outlet.types
+    assert "offer" not in transport.types
     assert connection.session.held.running == 0
 
 
-async def test_only_an_offer_that_was_sent_is_revoked(connection, commit_queues, outlet):
+async def test_only_an_offer_that_was_sent_is_revoked(connection, commit_queues, transport):
     offers = connection.session.offers
     offers.deliver([offer("1")])
     await settled()
@@ -202,8 +202,8 @@ async def test_only_an_offer_that_was_sent_is_revoked(connection, commit_queues,
     commits.set()
     await settled()
     assert released == ["2" * 32, "1" * 32]
-    assert (outlet.types, outlet.closed_with) == (["welcome", "offer", "drain", "revoke", "error"], 1012)
-    assert outlet.frames[3]["attempt_id"] == "1" * 32
+    assert (transport.types, transport.closed_with) == (["welcome", "offer", "drain", "revoke", "error"], 1012)
+    assert transport.frames[3]["attempt_id"] == "1" * 32
 
 
 async def test_a_message_from_before_a_lost_lease_does_not_show_that_the_worker_is_alive(connection):

@@ -21,7 +21,7 @@ def tail(tenant: Tenant) -> EventTail:
 def news(tail: EventTail) -> list[tuple[HintKind, str]]:
     events, now_us = tail.read()
     assert now_us > 0
-    return [(hint.kind, hint.task_id) for hint in tail.news(events)]
+    return [(hint.kind, hint.task_id) for hint in tail.to_hints(events)]
 
 
 def test_acceptance_elsewhere_is_work(tail: EventTail, tenant: Tenant) -> None:
@@ -52,14 +52,14 @@ def test_an_overloaded_node_still_sees_an_event_that_was_committed_late(tenant: 
 
 def test_commits_of_this_process_are_left_out(tail: EventTail, tenant: Tenant) -> None:
     task_id = factories.submit(tenant)
-    tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))
+    tail.record_local(Hint(HintKind.WORK_ADDED, task_id=task_id))
     assert news(tail) == []
 
 
 def test_end_elsewhere_of_a_task_that_was_accepted_here_frees_permits(tail: EventTail, tenant: Tenant) -> None:
     """A worker here may wait for just that permit."""
     task_id = factories.submit(tenant)
-    tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))
+    tail.record_local(Hint(HintKind.WORK_ADDED, task_id=task_id))
     offer = factories.run_one(tenant)
     factories.finish(offer)
     assert (HintKind.PERMIT_FREED, task_id) in news(tail)
@@ -75,7 +75,7 @@ def test_immediate_retry_elsewhere_frees_permits(tail: EventTail, tenant: Tenant
 
 def test_permit_that_was_freed_elsewhere_names_its_application(tail: EventTail, tenant: Tenant) -> None:
     factories.finish(factories.running(tenant))
-    freed = [hint for hint in tail.news(tail.read()[0]) if hint.kind is HintKind.PERMIT_FREED]
+    freed = [hint for hint in tail.to_hints(tail.read()[0]) if hint.kind is HintKind.PERMIT_FREED]
     assert [hint.application_id for hint in freed] == [tenant.application_id]
 
 
@@ -83,7 +83,7 @@ def test_end_that_this_process_committed_is_left_out(tail: EventTail, tenant: Te
     factories.submit(tenant)
     offer = factories.run_one(tenant)
     news(tail)
-    stop = subscribe(tail.own)
+    stop = subscribe(tail.record_local)
     factories.finish(offer)
     stop()
     assert news(tail) == []
@@ -93,8 +93,8 @@ def test_cancel_is_announced_even_for_a_task_that_this_process_touched(tail: Eve
     """A task started here a moment ago may be canceled on another node while a worker of ours holds it."""
     task_id = factories.submit(tenant)
     factories.run_one(tenant)
-    tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))
-    tail.own(Hint(HintKind.TASK_CHANGED, task_id=task_id, detail="RUNNING"))
+    tail.record_local(Hint(HintKind.WORK_ADDED, task_id=task_id))
+    tail.record_local(Hint(HintKind.TASK_CHANGED, task_id=task_id, detail="RUNNING"))
     factories.cancel(tenant, task_id)
     assert news(tail) == [(HintKind.CANCEL_REQUESTED, task_id)]
 
@@ -102,10 +102,10 @@ def test_cancel_is_announced_even_for_a_task_that_this_process_touched(tail: Eve
 def test_reservation_that_was_canceled_elsewhere_is_reported_with_its_reason(tail: EventTail, tenant: Tenant) -> None:
     task_id = factories.submit(tenant)
     factories.claim_one(tenant)
-    tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))
+    tail.record_local(Hint(HintKind.WORK_ADDED, task_id=task_id))
     factories.cancel(tenant, task_id)
     events, _ = tail.read()
-    revoked = [hint.detail for hint in tail.news(events) if hint.kind is HintKind.ATTEMPT_REVOKED]
+    revoked = [hint.detail for hint in tail.to_hints(events) if hint.kind is HintKind.ATTEMPT_REVOKED]
     assert revoked == ["CANCELED"]
 
 
@@ -114,5 +114,5 @@ def test_a_node_keeps_nothing_of_the_tasks_that_it_touched_a_while_ago(monkeypat
     monkeypatch.setattr("workers_app.event_tail.time.monotonic", lambda: clock[0])
     for number in range(100):
         clock[0] += 1
-        tail.own(Hint(HintKind.WORK_ADDED, task_id=str(number)))
+        tail.record_local(Hint(HintKind.WORK_ADDED, task_id=str(number)))
     assert len(tail._own) <= 2

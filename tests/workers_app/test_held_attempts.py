@@ -82,10 +82,10 @@ def test_dropped_attempt_is_never_due() -> None:
 def test_clock_never_runs_early() -> None:
     """A reading is older than the moment it is noted: the latest of them counts, until it is old itself."""
     clock = DatabaseClock()
-    clock.note(1_000 * S)
+    clock.sync(1_000 * S)
     first = clock.now_us()
     assert first >= 1_000 * S
-    clock.note(999 * S)  # came back late: says less than what is known
+    clock.sync(999 * S)  # came back late: says less than what is known
     assert clock.now_us() >= first
-    clock.note(2_000 * S)
+    clock.sync(2_000 * S)
     assert clock.now_us() >= 2_000 * S

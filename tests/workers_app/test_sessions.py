@@ -231,9 +231,9 @@ def test_what_was_reserved_for_the_old_connection_after_the_takeover_goes_back(t
 
 def test_announcement_of_another_connection_changes_nothing(tenant: Tenant) -> None:
     opened = open_session(tenant)
-    sessions.announce(opened.session_id, "d" * 32, capacity=0, draining=True)
+    sessions.update_capacity(opened.session_id, "d" * 32, capacity=0, draining=True)
     assert (row(opened.session_id).capacity, row(opened.session_id).draining) == (4, False)
-    sessions.announce(opened.session_id, "c" * 32, capacity=0, draining=True)
+    sessions.update_capacity(opened.session_id, "c" * 32, capacity=0, draining=True)
     assert (row(opened.session_id).capacity, row(opened.session_id).draining) == (0, True)
 
 

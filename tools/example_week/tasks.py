@@ -21,7 +21,7 @@ from tasks_app.ids import id_floor
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.models import ActorKind, Operation
 from tasks_app.observability.tallies import Tallies, count_in
-from tasks_app.states import ENDS, LEASED, AttemptState, EventType, Lane, Policy, RetryMode, TaskState
+from tasks_app.states import FINAL_STATES, LEASED, AttemptState, EventType, Lane, Policy, RetryMode, TaskState
 from tools.example_week.tenants import CUSTOMERS, ERRORS, FULL, OTHER_ERROR, PAUSED, STARVING, TENANTS, Line, Tenant
 
 S = TaskState
@@ -257,7 +257,7 @@ class TaskMaker:
         safe = task.starts > 1 or (state is not S.UNKNOWN and task.number % 3 == 0)
         is_leased, is_running = state in LEASED, state is S.RUNNING
         started_at = task.events[-1][0] if is_running else None
-        ended_at = next((at for at, _, entered, _ in task.events if entered in ENDS), None)
+        ended_at = next((at for at, _, entered, _ in task.events if entered in FINAL_STATES), None)
         cents = f"{task.number % 90000 // 100}.{task.number % 100:02d}"
         rows, customer = self._made.rows, _customer(task)
         rows["orbit_task"].append((
@@ -283,7 +283,7 @@ class TaskMaker:
             self.new_id(accepted_at), place.namespace_id, ActorKind.CREDENTIAL.value, place.credential_id,
             Operation.TASK_SUBMIT.value, "task", task.task_id, None, None, None, 1, None, accepted_at,
         ))  # fmt: skip
-        if state not in ENDS:
+        if state not in FINAL_STATES:
             for owner in (place.queue_id, place.application_id):
                 self._made.unfinished[owner] += 1
                 self._made.running[owner] += is_leased

@@ -17,8 +17,8 @@ from tasks_app.instants import US_PER_MS
 from tasks_app.rules import attempt_items
 from tasks_app.rules.attempt_items import (
     Answer,
+    AttemptRef,
     FinishItem,
-    Held,
     Item,
     RenewItem,
     Result,
@@ -65,7 +65,7 @@ class AttemptMessages:
             self._note_start(item.held, result)
         return results
 
-    def _note_start(self, held: Held, result: Result) -> None:
+    def _note_start(self, held: AttemptRef, result: Result) -> None:
         lease_until = result.lease_until
         if result.answer is not Answer.STARTED or lease_until is None:
             self._forget(held)
@@ -226,7 +226,7 @@ class AttemptMessages:
         results = iter(await queue.run(valid, application_id=self.principal.application_id) if valid else ())
         return [refusal or next(results) for refusal in refusals]
 
-    def _forget(self, held: Held, *, running: bool | None = None) -> None:
+    def _forget(self, held: AttemptRef, *, running: bool | None = None) -> None:
         """Drops an attempt whose fencing token the database no longer accepts.
 
         A message with another token says nothing about the attempt that is held here. Neither does a message for a

@@ -24,8 +24,8 @@ from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.rules.attempt_items import (
     UNKNOWN_TASK,
     Answer,
+    AttemptRef,
     FinishItem,
-    Held,
     Item,
     RenewItem,
     Result,
@@ -140,7 +140,7 @@ def _with_task_lookup(action: Callable[[Sequence[T]], list[Result]]) -> Transact
 
 def _with_tasks(items: Sequence[T]) -> Sequence[T]:
     """Looks up the tasks of attempts that their connection does not hold. Unknown attempts are answered LOST."""
-    unknown: dict[tuple[str, frozenset[str] | None], list[Held]] = defaultdict(list)
+    unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)
     for item in items:
         for held in item.attempts:
             if held.task_id == UNKNOWN_TASK:

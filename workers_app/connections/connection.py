@@ -36,7 +36,7 @@ class State(Enum):
     CLOSED = auto()  # The server has decided to close, and the socket has disconnected.
 
 
-class Outlet(Protocol):
+class Transport(Protocol):
     """The socket. Both methods wait while the peer is not reading, and are safe to call after the close."""
 
     async def send(self, text: str) -> None: ...
@@ -59,12 +59,14 @@ class Node(Services, Protocol):
 class WorkerConnection:
     """One WebSocket connection of a worker. `principal` is the credential that authenticated its HTTP request."""
 
-    def __init__(self, *, connection_id: str, principal: Principal, address: str, outlet: Outlet, node: Node) -> None:
+    def __init__(
+        self, *, connection_id: str, principal: Principal, address: str, transport: Transport, node: Node
+    ) -> None:
         self.connection_id = connection_id
         self.principal = principal
         self.session: Session | None = None  # Set by `hello`.
         self._address = address
-        self._outlet = outlet
+        self._transport = transport
         self._node = node
         self._state = State.OPEN
         self._background = Background()
@@ -139,7 +141,7 @@ class WorkerConnection:
 
     async def _begin_session(self, hello: client_messages.Hello, opened: sessions.OpenedSession) -> None:
         node, principal = self._node, self.principal
-        node.clock.note(opened.now_us)
+        node.clock.sync(opened.now_us)
         session = self.session = Session(hello, opened, connection=self, node=node)
         node.take_over(opened.session_id, self)
         telemetry.session_opened(
@@ -156,7 +158,7 @@ class WorkerConnection:
             await session.offers.start()
 
     async def send(self, text: str) -> None:
-        await self._outlet.send(text)
+        await self._transport.send(text)
 
     def end(self, code: CloseCode, reason: str, *, in_reply_to: int | None = None) -> None:
         """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers.
@@ -178,7 +180,7 @@ class WorkerConnection:
             await asyncio.wait(self._answering, timeout=CLOSE_WAIT_SECONDS)
         if code in closing.ERROR_CODES:
             await self.send(server_messages.error(code=closing.ERROR_CODES[code], message=reason, re=in_reply_to))
-        await self._outlet.close(code, reason)
+        await self._transport.close(code, reason)
 
     async def lost(self) -> None:
         """Handles the disconnect, and removes the connection from the node."""

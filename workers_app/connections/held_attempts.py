@@ -12,7 +12,7 @@ from itertools import count, takewhile
 from typing import Self
 
 from tasks_app.domain.tasks.rows import TaskRow
-from tasks_app.rules.attempt_items import Held
+from tasks_app.rules.attempt_items import AttemptRef
 from tasks_app.states import TaskState
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
@@ -60,9 +60,9 @@ class HeldAttempt:
             is_delivered=is_delivered,
         )
 
-    def as_held(self, namespace_id: str) -> Held:
+    def as_held(self, namespace_id: str) -> AttemptRef:
         """Identifies the attempt for a release. A running attempt is released only if its offer was never sent."""
-        return Held(self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running)
+        return AttemptRef(self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running)
 
 
 class HeldAttempts:
@@ -83,7 +83,7 @@ class HeldAttempts:
     def get(self, attempt_id: str) -> HeldAttempt | None:
         return self._attempts.get(attempt_id)
 
-    def find(self, held: Held) -> HeldAttempt | None:
+    def find(self, held: AttemptRef) -> HeldAttempt | None:
         """The attempt, if it is held with the same fencing token."""
         attempt = self._attempts.get(held.attempt_id)
         return attempt if attempt is not None and attempt.fencing_token == held.fencing_token else None

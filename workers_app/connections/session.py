@@ -65,7 +65,7 @@ class Session:
             clock=node.clock,
             load=node.load,
             principal=principal,
-            starter=Starter(principal.credential_id, self.session_id, hello.worker_name, knows_steps=hello.steps),
+            starter=Starter(principal.credential_id, self.session_id, hello.worker_name, supports_steps=hello.steps),
             connection_id=connection.connection_id,
         )
         self.offers = Offers(
@@ -163,7 +163,7 @@ class Session:
         capacity, draining = self.offers.capacity.slots, self.drains.has_begun
         self._background.spawn(
             self._in_db_thread(
-                lambda: sessions.announce(self.session_id, connection_id, capacity=capacity, draining=draining)
+                lambda: sessions.update_capacity(self.session_id, connection_id, capacity=capacity, draining=draining)
             )
         )
 

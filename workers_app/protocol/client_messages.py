@@ -20,9 +20,9 @@ from tasks_app.rules import attempt_items
 from tasks_app.rules.attempt_items import (
     NO_TOKEN,
     UNKNOWN_TASK,
+    AttemptRef,
     ErrorReport,
     FinishItem,
-    Held,
     Item,
     RenewItem,
     StepItem,
@@ -245,14 +245,14 @@ def _items(
 # -- Fast path for common items
 
 
-def _fast_held(value: Any, members: frozenset[str], *optional: str) -> Held | None:
+def _fast_held(value: Any, members: frozenset[str], *optional: str) -> AttemptRef | None:
     if type(value) is not dict or value.keys() - optional != members:
         return None
     attempt_id, token = value["attempt_id"], value["fencing_token"]
     if not is_id(attempt_id) or type(token) is not str:
         return None
     number = _token(token)
-    return None if number == NO_TOKEN else Held(UNKNOWN_TASK, attempt_id, number, "")
+    return None if number == NO_TOKEN else AttemptRef(UNKNOWN_TASK, attempt_id, number, "")
 
 
 def _fast_bare_item(value: Any) -> Item | None:
@@ -288,9 +288,9 @@ def _fast_finish_item(value: Any) -> FinishItem | None:
 # -- Full validation
 
 
-def _held(fields: Fields) -> Held:
+def _held(fields: Fields) -> AttemptRef:
     attempt_id, token = _text(fields.required_node("attempt_id")), _text(fields.required_node("fencing_token"))
-    return Held(UNKNOWN_TASK, attempt_id[:_ECHO_LENGTH_MAX], _token(token) if is_id(attempt_id) else NO_TOKEN, "")
+    return AttemptRef(UNKNOWN_TASK, attempt_id[:_ECHO_LENGTH_MAX], _token(token) if is_id(attempt_id) else NO_TOKEN, "")
 
 
 def _token(text: str) -> int:

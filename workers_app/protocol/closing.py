@@ -18,8 +18,7 @@ class CloseCode(IntEnum):
     NODE_FULL = 4429
 
 
-# The `code` of the `error` message sent before a close. 4403 has two, because a queue in another namespace is reported
-# as not found.
+# The `code` of the `error` message sent before a close.
 ERROR_CODES: Final[dict[CloseCode, str]] = {
     CloseCode.TOO_LARGE: "PAYLOAD_TOO_LARGE",
     CloseCode.NODE_RESTARTS: "NODE_RESTARTS",

@@ -37,8 +37,8 @@ ANSWERS: Final[dict[str, str]] = {
     "release": "released",
     "log": "logged",
 }
-UNASKED: Final = ("offer", "revoke", "cancel", "node_drain", "drained", "node_error")
-SERVER_MESSAGES: Final = (*ANSWERS.values(), *UNASKED)
+UNSOLICITED: Final = ("offer", "revoke", "cancel", "node_drain", "drained", "node_error")
+SERVER_MESSAGES: Final = (*ANSWERS.values(), *UNSOLICITED)
 
 
 def worker_schema() -> Schema:
@@ -74,7 +74,7 @@ def worker_asyncapi() -> Schema:
         },
         operations={
             **{f"receive_{name}": _receive(name) for name in ANSWERS},
-            **{f"send_{name}": {"action": "send", **asyncapi.on("server", name)} for name in UNASKED},
+            **{f"send_{name}": {"action": "send", **asyncapi.on("server", name)} for name in UNSOLICITED},
         },
         credential="A credential with `workers:connect` and `workers:consume`, sent in the handshake.",
         messages={name: _message(name) for name in (*ANSWERS, *SERVER_MESSAGES)},

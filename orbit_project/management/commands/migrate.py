@@ -10,7 +10,7 @@ from django.core.management.commands.migrate import Command as DjangoMigrate
 from django.db import OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from tasks_app.databases.assertions import require_sound
+from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.migration_lock import MigrationLockTimeout, migration_lock
 from tasks_app.databases.storage_engines import convert_to_innodb, tables_without_innodb
 from tasks_app.databases.time_limits import long_statements
@@ -20,7 +20,7 @@ class Command(DjangoMigrate):
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Checks the database first, because Django's system checks use it and new tables inherit its character set."""
         try:
-            require_sound(connections[options["database"]], before_migration=True)
+            require_supported_database(connections[options["database"]], before_migration=True)
         except (ImproperlyConfigured, OperationalError) as error:
             raise CommandError(f"the database cannot be used: {error}") from error
         return super().execute(*args, **options)

@@ -28,7 +28,7 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connection
 
-from orbit_project.config.traces import start_if_wanted
+from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.roles import ROLES, compose
 from tasks_app.domain import audit
@@ -61,11 +61,11 @@ class Command(BaseCommand):
             _set_up(setup)
         connection.close()
         try:
-            start_if_wanted()
+            start_tracing_if_enabled()
         except CommandError as error:  # The OTEL_ variables may be meant for the project alone.
             self.stderr.write(f"the node does not export traces: {error}")
         listener = socket.socket(fileno=setup["listener"])
-        compose(ROLES, is_one_of_several=False).run(listener, drain_seconds=DRAIN_SECONDS, on_ready=parent.report_ready)
+        compose(ROLES, is_multiprocess=False).run(listener, drain_seconds=DRAIN_SECONDS, on_ready=parent.report_ready)
 
 
 def _set_up(setup: dict[str, Any]) -> None:

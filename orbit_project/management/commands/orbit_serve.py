@@ -13,11 +13,11 @@ from django.db import OperationalError, connection
 
 from orbit_project.config.configuration import NODE_ID_LENGTH_MAX, PROCESS_LENGTH, PROCESSES_MAX, ConfigurationError
 from orbit_project.config.setting_values import Address, parse_address
-from orbit_project.config.traces import start_if_wanted
+from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.serving.processes.handover import Receiver
 from orbit_project.serving.processes.supervisor import Supervisor
 from orbit_project.serving.roles import ROLES, compose, parse_roles
-from tasks_app.databases.assertions import require_sound
+from tasks_app.databases.assertions import require_supported_database
 from tasks_app.runtime import readiness
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
@@ -86,8 +86,8 @@ class Command(BaseCommand):
         return min(cores, PROCESSES_MAX)
 
     def _run(self, source: socket.socket | Receiver, roles: tuple[str, ...], drain_timeout: float) -> None:
-        start_if_wanted()
-        node = compose(roles, is_one_of_several=isinstance(source, Receiver))
+        start_tracing_if_enabled()
+        node = compose(roles, is_multiprocess=isinstance(source, Receiver))
         node.run(source, drain_seconds=drain_timeout, on_ready=self._print_ready)
 
     def _supervise(self, listener: socket.socket, roles: tuple[str, ...], drain_timeout: float, processes: int) -> None:
@@ -113,7 +113,7 @@ class Command(BaseCommand):
     def _check_database(self) -> None:
         """Rejects a database with unsafe settings. If it is unreachable, the node starts and `/readyz` reports that."""
         try:
-            require_sound(connection)
+            require_supported_database(connection)
             for problem in filter(None, readiness.findings().values()):
                 self.stderr.write(f"not ready yet: {problem}")
         except ImproperlyConfigured as error:

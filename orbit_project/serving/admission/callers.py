@@ -69,7 +69,7 @@ class Callers:
         else:
             telemetry.caller_unknown(error)  # the request itself will get the database error
         if application is not None:
-            self._cache[digest] = application, time.monotonic() + server_limits.CALLER_KNOWN_SECONDS
+            self._cache[digest] = application, time.monotonic() + server_limits.CALLER_CACHE_SECONDS
             if len(self._cache) > server_limits.CALLERS_KNOWN_MAX:
                 self._cache.popitem(last=False)
         for callback in self._pending_lookups.pop(digest):

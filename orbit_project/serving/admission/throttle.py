@@ -28,12 +28,12 @@ from orbit_project.serving import server_limits, telemetry
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
-LOOK_SECONDS: Final = 0.05
+CHECK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01
 VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
 LATE_WINDOW_CHECKS: Final = 5  # an occasional stall is not an overload
 AVERAGE_SECONDS: Final = 2.5
-REMEMBERED_LOOKS: Final = 200  # counted in checks, not seconds, so that a node remembers its callers after a freeze
+RETENTION_CHECKS: Final = 200  # counted in checks, not seconds, so that a node remembers its callers after a freeze
 
 # Shares are processor time in pool threads. The event loop spends about as much again on the same work.
 HALF: Final = 0.5
@@ -126,7 +126,7 @@ class Throttle:
             if self.load.is_heavy:
                 if not account.flooding_checks:
                     telemetry.flooding(caller)
-                account.flooding_checks = REMEMBERED_LOOKS
+                account.flooding_checks = RETENTION_CHECKS
             raise PoolSaturated("the caller is throttled")
         queue[work] = body_bytes
         telemetry.throttled(caller, kind.value, is_first=not account.is_reported)
@@ -154,16 +154,16 @@ class Throttle:
         try:
             while True:
                 began = time.monotonic()
-                await asyncio.sleep(LOOK_SECONDS)
-                self.look(time.monotonic() - began, queued=api_pool.figures().waiting)
+                await asyncio.sleep(CHECK_SECONDS)
+                self.adjust_share(time.monotonic() - began, queued=api_pool.stats().waiting)
         finally:
             self.share = math.inf
             self._publish()
 
-    def look(self, seconds: float, *, queued: int = 0) -> None:
+    def adjust_share(self, seconds: float, *, queued: int = 0) -> None:
         """Accounts for the `seconds` since the last check and sets the share. `queued` requests wait for a thread."""
         self._update_usage(decay=math.exp(-min(seconds, AVERAGE_SECONDS) / AVERAGE_SECONDS))
-        is_late = seconds > LOOK_SECONDS + LATE_SECONDS
+        is_late = seconds > CHECK_SECONDS + LATE_SECONDS
         is_overloaded = is_late and self._checks_on_time < LATE_WINDOW_CHECKS
         self._checks_on_time = 0 if is_late else self._checks_on_time + 1
         tenants = {caller for (caller, _), account in self._accounts.items() if account.is_tenant}
@@ -174,7 +174,7 @@ class Throttle:
         elif waiting >= FLOOD_WAITING:
             share = equal
         else:
-            share = min(self.share, HALF) * 0.5 ** ((seconds - LOOK_SECONDS) // VERY_LATE_SECONDS)
+            share = min(self.share, HALF) * 0.5 ** ((seconds - CHECK_SECONDS) // VERY_LATE_SECONDS)
         busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal)}
         throttling_helps = bool(tenants - busy) and len(tenants | busy) > 1
         self.share = max(share, equal) if throttling_helps and share < 1 else math.inf
@@ -194,7 +194,7 @@ class Throttle:
             account.idle_checks += 1
             account.flooding_checks = max(0, account.flooding_checks - 1)
             account.is_reported &= self.share < math.inf
-            if account.idle_checks > REMEMBERED_LOOKS and account.timer is None:
+            if account.idle_checks > RETENTION_CHECKS and account.timer is None:
                 del self._accounts[name]
         while self.load.processor_times:
             caller, use, seconds = self.load.processor_times.popleft()

@@ -24,9 +24,9 @@ from orbit_project.serving.server_limits import LISTEN_BACKLOG
 from orbit_project.serving.stop_signals import on_stop_signal
 
 ACCEPTS_AT_ONCE = 64
-LOOK_SECONDS = 5.0
+CHECK_SECONDS = 5.0
 # counted in checks, not seconds, so that suspending the machine does not get processes killed
-LOOKS_IN_SILENCE_MAX = 12
+MISSED_CHECKS_MAX = 12
 STABLE_RUN_SECONDS = 60.0
 RESTART_SECONDS_MAX = 30.0
 
@@ -127,10 +127,10 @@ class Supervisor:
     async def _watch(self) -> None:
         """Kills hung processes. They would keep their connections, and a health check on the port would miss them."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(CHECK_SECONDS)
             for sender, process in self._children.items():
                 sender.checks_since_report += sender.is_ready
-                if sender.checks_since_report > LOOKS_IN_SILENCE_MAX:
+                if sender.checks_since_report > MISSED_CHECKS_MAX:
                     telemetry.process_hangs(pid=process.pid)
                     _signal(process, signal.SIGKILL)
 

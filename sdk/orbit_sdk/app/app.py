@@ -15,7 +15,7 @@ from orbit_sdk.app.schedules import app_schedules, app_source
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import look_up_queue, with_asked_names
+from orbit_sdk.client.queue_names import look_up_queue, with_queue_lookup
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, Credentials
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import AlreadyExists, ConfigError, NotFound
@@ -87,7 +87,7 @@ class App:
         with self._lock:
             if self._client is None:
                 credentials = self.config.credentials or Credentials.from_env()
-                self._client = OrbitClient.from_credentials(with_asked_names(credentials))
+                self._client = OrbitClient.from_credentials(with_queue_lookup(credentials))
             return self._client
 
     @property

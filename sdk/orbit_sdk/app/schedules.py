@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.tasks.schedules import Schedule, naming_task
+from orbit_sdk.tasks.schedules import Schedule, task_name_in_errors
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
@@ -33,7 +33,7 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[Schedule]:
 
 
 def _request_of(task: AppTask[Any, Any]) -> SubmitTask:
-    with naming_task(task.name):
+    with task_name_in_errors(task.name):
         return task.request()
 
 

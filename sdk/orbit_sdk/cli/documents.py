@@ -14,7 +14,7 @@ from orbit_sdk.cli.session import session
 from orbit_sdk.cli.times import as_rfc3339
 from orbit_sdk.encoding.json_files import BOM, decode_file, parse_document
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
-from orbit_sdk.encoding.typed_json import Misfit, read
+from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask
 
@@ -127,7 +127,7 @@ def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
         members["available_at"] = as_rfc3339(members["available_at"])
     try:
         return cast(SubmitTask, read(SubmitTask, members, place))
-    except Misfit as error:
+    except TypeMismatch as error:
         raise BadParameter(str(error)) from None
 
 

@@ -11,10 +11,10 @@ from typing import Any, TextIO, TypeVar
 from rich.console import Console
 from rich.text import Text
 
-from orbit_sdk.cli.tables import cell_text, laid_out
+from orbit_sdk.cli.tables import cell_text, render_table
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import with_asked_names
+from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
@@ -58,7 +58,7 @@ class Session:
     @cached_property
     def credentials(self) -> Credentials:
         """The credentials from the environment. Unknown queue names are looked up in Orbit."""
-        return with_asked_names(Credentials.from_env(), timeout=self.timeout)
+        return with_queue_lookup(Credentials.from_env(), timeout=self.timeout)
 
     def queue_name(self, queue_id: str) -> str:
         """The name of a queue for display, or its id if the credential cannot find it out."""
@@ -107,7 +107,7 @@ class Session:
         if self.json:
             self.show_json(data)
         elif self.console.is_terminal:
-            self.console.print(laid_out(headers, rows, width=self.console.width))
+            self.console.print(render_table(headers, rows, width=self.console.width))
         else:
             for row in [headers, *rows]:
                 print("\t".join(map(cell_text, row)))

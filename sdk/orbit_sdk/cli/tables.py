@@ -23,7 +23,7 @@ def cell_text(value: object) -> str:
     return escape_line(str(value).replace("\t", " ").replace("\n", " "))
 
 
-def laid_out(headers: Sequence[str], rows: Iterable[Sequence[object]], *, width: int) -> RenderableType:
+def render_table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, width: int) -> RenderableType:
     """The rows for a terminal of `width` columns. A cell of Chinese text takes two columns a character."""
     texts = [[cell_text(cell) for cell in row] for row in rows]
     if not texts:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from orbit_sdk.client.repeating import Script
-from orbit_sdk.encoding.typed_json import Misfit, read
+from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import Answer, post, without_none
 from orbit_sdk.errors import UnverifiableResponse
 from orbit_sdk.models.cancellations import CancelResult
@@ -30,6 +30,6 @@ def cancel_all_pages(document: Mapping[str, Any]) -> Script[CancelResult]:
 def _read_page(answer: Answer) -> tuple[CancelResult, str | None]:
     try:
         page = read(CancelResult, answer.data, "data")
-    except Misfit as error:
+    except TypeMismatch as error:
         raise UnverifiableResponse(str(error)) from None
     return page, answer.member("next_cursor", str | None)

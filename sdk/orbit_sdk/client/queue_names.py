@@ -11,7 +11,7 @@ from orbit_sdk.credentials import Credentials, LookupDenied, QueueNames
 from orbit_sdk.errors import AlreadyExists, InvalidRequest, OrbitError, PermissionDenied
 
 
-def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:
+def with_queue_lookup(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:
     """A copy of `credentials` that looks up unknown queue names in Orbit.
 
     The lookup needs `queues:read`, and uses the token that the credentials file has at that time.

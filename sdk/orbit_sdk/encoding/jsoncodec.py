@@ -251,7 +251,7 @@ def _key(key: object) -> str:
     return _ENCODER.encode(key)
 
 
-def place_of_fault(value: Any) -> str:
+def invalid_value_path(value: Any) -> str:
     """The path of the first value that `encode` rejects, such as `payload.lines[3].at`. Empty for the root."""
     place = ""
     for _ in range(DEPTH_MAX):

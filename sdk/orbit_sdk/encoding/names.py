@@ -9,7 +9,7 @@ from decimal import Decimal
 from functools import partial
 from typing import Annotated, Any
 
-from orbit_sdk.encoding.typed_json import Misfit, ReadBy
+from orbit_sdk.encoding.typed_json import ReadBy, TypeMismatch
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import NAME_LENGTH_MAX
 
@@ -24,7 +24,7 @@ def is_id(text: object) -> bool:
 
 def _matching(pattern: re.Pattern[str], description: str, value: object) -> str:
     if not isinstance(value, str) or pattern.fullmatch(value) is None:
-        raise Misfit(f"must be {description}")
+        raise TypeMismatch(f"must be {description}")
     return value
 
 

@@ -28,7 +28,7 @@ from orbit_sdk.errors import ConfigError
 Reader = Callable[[Any], Any]
 
 
-class Misfit(ValueError):
+class TypeMismatch(ValueError):
     """A value does not have the expected type."""
 
     def __init__(self, reason: str, place: str = "") -> None:
@@ -36,9 +36,9 @@ class Misfit(ValueError):
         self.place = place
         super().__init__(f"{place} {reason}".lstrip())
 
-    def within(self, place: str) -> Misfit:
+    def within(self, place: str) -> TypeMismatch:
         """The same error, with `place` put in front of its path."""
-        return Misfit(self.reason, place + self.place)
+        return TypeMismatch(self.reason, place + self.place)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,15 +60,15 @@ class RawModel(Model):
 
 
 def read(annotation: Any, value: Any, place: str) -> Any:
-    """Convert `value` to the annotated type. Raises Misfit with the path of the invalid value."""
+    """Convert `value` to the annotated type. Raises TypeMismatch with the path of the invalid value."""
     try:
         return _cached_reader(annotation)(value)
-    except Misfit as error:
+    except TypeMismatch as error:
         raise error.within(place) from None
 
 
 def reader_of(annotation: Any) -> Reader:
-    """A function that turns a decoded value into `annotation`, or raises Misfit.
+    """A function that turns a decoded value into `annotation`, or raises TypeMismatch.
 
     Raises ConfigError for an annotation that a value cannot be checked against.
     """
@@ -114,7 +114,7 @@ def _unchanged(value: Any) -> Any:
 
 def _instance(kind: Any, description: str, value: Any) -> Any:
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-        raise Misfit(f"must be {description}")
+        raise TypeMismatch(f"must be {description}")
     return value
 
 
@@ -129,7 +129,7 @@ def _float(value: Any) -> float:
     except OverflowError:
         number = math.inf
     if math.isinf(number):
-        raise Misfit("is too large for a float")
+        raise TypeMismatch("is too large for a float")
     return number
 
 
@@ -142,7 +142,7 @@ def _instant(value: Any) -> datetime:
     try:
         return parse_instant(text)
     except ValueError as error:
-        raise Misfit(str(error)) from None
+        raise TypeMismatch(str(error)) from None
 
 
 _PLAIN: Mapping[Any, Reader] = {
@@ -166,12 +166,12 @@ def _enum(kind: type[StrEnum], value: Any) -> StrEnum:
     try:
         return kind(value)
     except ValueError:
-        raise Misfit(f"must be {' or '.join(kind)}, not {value!r}") from None
+        raise TypeMismatch(f"must be {' or '.join(kind)}, not {value!r}") from None
 
 
 def _literal(choices: tuple[Any, ...], value: Any) -> Any:
     if not any(value == choice and type(value) is type(choice) for choice in choices):
-        raise Misfit(f"must be one of {', '.join(map(repr, choices))}")
+        raise TypeMismatch(f"must be one of {', '.join(map(repr, choices))}")
     return value
 
 
@@ -184,14 +184,14 @@ def _elements(readers: Iterable[Reader], value: Any) -> list[Any]:
     try:
         for reader, element in zip(readers, elements, strict=False):
             found.append(reader(element))
-    except Misfit as error:
+    except TypeMismatch as error:
         raise error.within(f"[{len(found)}]") from None
     return found
 
 
 def _tuple(readers: list[Reader], any_length: bool, value: Any) -> tuple[Any, ...]:
     if not any_length and len(_array(value)) != len(readers):
-        raise Misfit(f"must have {len(readers)} elements")
+        raise TypeMismatch(f"must have {len(readers)} elements")
     return tuple(_elements(cycle(readers), value))
 
 
@@ -200,7 +200,7 @@ def _values(members: Mapping[str, Any], reader_for: Callable[[str], Reader]) -> 
     try:
         for name, one in members.items():
             found[name] = reader_for(name)(one)
-    except Misfit as error:
+    except TypeMismatch as error:
         raise error.within(f".{name}") from None
     return found
 
@@ -214,9 +214,9 @@ def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
     for option in options:
         try:
             return option(value)
-        except Misfit as error:
+        except TypeMismatch as error:
             reasons.append(str(error))
-    raise Misfit("; or ".join(reasons))
+    raise TypeMismatch("; or ".join(reasons))
 
 
 _OBJECTS: dict[Any, Reader] = {}
@@ -236,18 +236,18 @@ def _object(annotation: Any) -> Reader:
     def read(value: Any) -> Any:
         members = _members(value)
         if not required <= members.keys():
-            raise Misfit("is missing", f".{min(required - members.keys())}")
+            raise TypeMismatch("is missing", f".{min(required - members.keys())}")
         if is_model:
             members = {
                 name: one for name, one in members.items() if name in readers and (one is not None or name in required)
             }
         elif not members.keys() <= readers.keys():
-            raise Misfit("is not a known field", f".{min(members.keys() - readers.keys())}")
+            raise TypeMismatch("is not a known field", f".{min(members.keys() - readers.keys())}")
         given = _values(members, readers.__getitem__)
         try:
             return make(**given, raw=value) if has_raw else make(**given)
         except (TypeError, ValueError) as error:  # its own __post_init__ refuses it
-            raise Misfit(f"is invalid: {error}") from error
+            raise TypeMismatch(f"is invalid: {error}") from error
 
     _OBJECTS[annotation] = read
     try:
@@ -280,4 +280,4 @@ def _pydantic(model: Any, value: Any) -> Any:
     try:
         return model.model_validate(value)
     except ValueError as error:  # pydantic's ValidationError is one
-        raise Misfit(f"is invalid: {error}") from error
+        raise TypeMismatch(f"is invalid: {error}") from error

@@ -13,9 +13,9 @@ from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 from orbit_sdk.encoding.instants import format_instant
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, place_of_fault
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, invalid_value_path
 from orbit_sdk.encoding.names import is_id
-from orbit_sdk.encoding.typed_json import Misfit, Model, read
+from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
 from orbit_sdk.limits import BODY_BYTES_MAX, WAIT_MS_MAX
 
@@ -62,7 +62,7 @@ class Answer:
         """That member of the data, read as the type `kind`. Raises UnverifiableResponse."""
         try:
             return read(kind, read(dict, self.data, "data").get(name), f"data.{name}")
-        except Misfit as error:
+        except TypeMismatch as error:
             raise UnverifiableResponse(str(error)) from None
 
 
@@ -118,7 +118,7 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     if 200 <= status < 300 and "data" in envelope and "error" not in envelope:
         return Answer(status=status, request_id=request_id, data=envelope["data"])
     if status >= 400 and "data" not in envelope:
-        with suppress(Misfit):
+        with suppress(TypeMismatch):
             refusal = read(Refusal, envelope.get("error"), "error")
             raise api_error(status=status, request_id=request_id, server_url=response.server_url, **vars(refusal))
     raise UnverifiableResponse("the body does not match the status", status=status, request_id=request_id)
@@ -189,7 +189,7 @@ def post(
     try:
         body = encode(document)
     except InvalidJson as error:
-        place = place_of_fault(document)
+        place = invalid_value_path(document)
         raise InvalidRequest(place, str(error) if place else f"the request {error}") from None
     if len(body) > bytes_max:
         raise InvalidRequest("", f"the request has {len(body)} bytes; at most {bytes_max} are allowed")

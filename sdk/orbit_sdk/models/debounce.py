@@ -7,7 +7,7 @@ from typing import Any
 
 from orbit_sdk import limits
 from orbit_sdk.encoding.names import checked_duration, checked_name, string_or_function
-from orbit_sdk.encoding.typed_json import Misfit, read
+from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError, InvalidRequest
 
@@ -60,10 +60,10 @@ class _Document:
 
 
 def read_debounce(value: Any) -> Debounce:
-    """The reverse of `Debounce.as_json`. Raises Misfit."""
+    """The reverse of `Debounce.as_json`. Raises TypeMismatch."""
     document: _Document = read(_Document, value, "")
     try:
         max_wait = None if document.max_wait_ms is None else document.max_wait_ms * _MILLISECOND
         return Debounce(document.key, document.wait_ms * _MILLISECOND, max_wait)
     except (ConfigError, OverflowError) as error:
-        raise Misfit(f"is invalid: {error}") from None
+        raise TypeMismatch(f"is invalid: {error}") from None

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Annotated, Any
 
 from orbit_sdk.encoding.names import Id, Revision
-from orbit_sdk.encoding.typed_json import Misfit, Model, RawModel, ReadBy, read
+from orbit_sdk.encoding.typed_json import Model, RawModel, ReadBy, TypeMismatch, read
 from orbit_sdk.models.tasks import Waiting
 from orbit_sdk.states import RetryPriority, TaskState
 
@@ -66,7 +66,7 @@ def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:
     try:
         found = {key(name): number for name, number in read(dict[str, int], value, "").items()}
     except ValueError as error:
-        raise Misfit(f"is invalid: {error}") from None
+        raise TypeMismatch(f"is invalid: {error}") from None
     return dict(sorted(found.items(), reverse=True)) if key is int else found
 
 

@@ -25,12 +25,12 @@ def for_each_call(calls: Calls, prepare: Callable[[Sequence[Any], Mapping[str, A
         try:
             prepared.append(prepare(*_arguments(call)))
         except Exception as error:
-            name_call(error, index)
+            prefix_call_index(error, index)
             raise
     return prepared
 
 
-def name_call(error: Exception, index: int) -> None:
+def prefix_call_index(error: Exception, index: int) -> None:
     """Begin the error's message with the position of the call that caused it."""
     error.args = (f"calls[{index}]: {error}",)
 
@@ -59,7 +59,7 @@ def submit_many(
             try:
                 accepted.append(outcome or _submit_with_backoff(submit_one, item, seconds))
             except OrbitError as error:
-                name_call(error, len(accepted))
+                prefix_call_index(error, len(accepted))
                 error.add_note("Orbit accepted every earlier call, and may have accepted some later ones.")
                 raise
     return accepted
@@ -75,7 +75,7 @@ def _checked_sizes(client: OrbitClient, items: Sequence[BatchItem]) -> list[int]
             if first_with_key.setdefault(item.key, item) != item:
                 raise InvalidRequest("key", f"{item.key!r} is also the key of an earlier call with different content")
         except InvalidRequest as error:
-            name_call(error, index)
+            prefix_call_index(error, index)
             raise
     return sizes
 

@@ -46,7 +46,7 @@ class Schedule:
 
 
 @contextmanager
-def naming_task(name: str) -> Iterator[None]:
+def task_name_in_errors(name: str) -> Iterator[None]:
     """Put the task's name into an error in its options. One such error keeps all schedules from being synced."""
     try:
         yield

@@ -13,7 +13,7 @@ from typing import Any
 
 from orbit_sdk import limits
 from orbit_sdk.encoding.instants import seconds_of
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, place_of_fault
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
@@ -161,7 +161,7 @@ def report_of_result(result: Any) -> Report:
     try:
         text = encode_text(result, level=_RESULT_LEVEL)
     except InvalidJson as error:
-        place = place_of_fault(result)
+        place = invalid_value_path(result)
         message = f"the result cannot be sent: {place + ': ' if place else ''}{error}"
         return failure("INVALID_RESULT", message, retryable=False)
     except Exception as error:  # raised by the result's own methods, such as `items`
@@ -199,7 +199,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
         if isinstance(error.__cause__, Fail) and (details_of_cause := _details(error.__cause__.details)) is not None:
             known["details"] = decode(details_of_cause, numbers=Numbers.LITERAL)
         if with_traceback and error.__cause__ is not None:
-            known["traceback"] = cut_traceback(error.__cause__)
+            known["traceback"] = truncated_traceback(error.__cause__)
         code, message = _clean_code(error.code), clean_message(error.message)
         return Report("UNKNOWN", code=code, message=message, details=_details(known or None))
     if isinstance(error, Retry):
@@ -209,7 +209,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
     if isinstance(error, Fail):
         return failure(error.code, error.message, details=error.details, retryable=error.retryable)
     code = type(error).__name__
-    details = {"traceback": cut_traceback(error)} if with_traceback else None
+    details = {"traceback": truncated_traceback(error)} if with_traceback else None
     # A failed child and a time-out are recorded as steps: a retry would fail in the same way.
     return failure(code, text_of(error), details=details, retryable=not isinstance(error, ChildFailed | WaitTimeout))
 
@@ -255,7 +255,7 @@ def clean_message(message: object) -> str:
     return text if len(text) <= limits.ERROR_MESSAGE_LENGTH_MAX else text[: limits.ERROR_MESSAGE_LENGTH_MAX - 1] + "…"
 
 
-def cut_traceback(error: BaseException) -> str:
+def truncated_traceback(error: BaseException) -> str:
     """The traceback, without the SDK's own frames at its start, cut to its last 16 KiB."""
     frames = error.__traceback__
     while frames is not None and frames.tb_next is not None and frames.tb_frame.f_code.co_filename.startswith(_PACKAGE):

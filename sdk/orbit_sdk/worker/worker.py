@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any, Self, TypeVar
 
-from orbit_sdk.client.queue_names import with_asked_names
+from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.credentials import Credentials, UnknownQueue
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
@@ -313,7 +313,7 @@ def _with_name_of(credentials: Credentials, queue: str) -> Credentials:
     with suppress(UnknownQueue):
         credentials.queue_id(queue, place="queues")
         return credentials
-    with_lookup = with_asked_names(credentials)
+    with_lookup = with_queue_lookup(credentials)
     try:
         with_lookup.queue_id(queue, place="queues")
     except InvalidRequest:

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import Words
+from tasks_app.admin.actions import StrOrPromise
 from tasks_app.domain.reports.throughput import Figures, Overview
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, to_datetime
-from tasks_app.observability.tallies import WAITS_UP_TO_MS
+from tasks_app.observability.tallies import WAIT_BUCKETS_MS
 from tasks_app.states import EventType
 
 NO_VALUE: Final = "–"
@@ -75,7 +75,7 @@ def wait_text(waited_ms: int | None) -> str:
     """Formats a percentile. The histogram's last bucket has no upper bound, so its value is only a minimum."""
     if waited_ms is None:
         return NO_VALUE
-    return "> 2.7 h" if waited_ms >= WAITS_UP_TO_MS[-1] else short_duration(waited_ms)
+    return "> 2.7 h" if waited_ms >= WAIT_BUCKETS_MS[-1] else short_duration(waited_ms)
 
 
 def short_duration(ms: float) -> str:
@@ -112,7 +112,7 @@ def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
 
 
 def _chart(
-    name: str, title: Words, subtitle: Words, found: Overview, series: list[Series], **options: Any
+    name: str, title: StrOrPromise, subtitle: StrOrPromise, found: Overview, series: list[Series], **options: Any
 ) -> dict[str, Any]:
     data = {
         "times": [at // US_PER_MS for at, _figures in found.points],

@@ -10,10 +10,10 @@ from django.urls import reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import Words, operator_of_request
+from tasks_app.admin.actions import StrOrPromise, operator_of_request
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
-from tasks_app.domain.reports.attention import only_of
+from tasks_app.domain.reports.attention import filter_by_tenants
 from tasks_app.models import Application, Credential, EventHead, Namespace, Queue, Task
 from tasks_app.states import Action, TaskState
 
@@ -38,8 +38,8 @@ ORBIT_CREDENTIALS_FILE=orbit.credentials.json python worker.py"""
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    title: Words
-    text: Words
+    title: StrOrPromise
+    text: StrOrPromise
     is_done: bool
     is_possible: bool  # the objects that it needs exist
     address: str | None = None  # None if the step has no form, or the operator lacks the permission
@@ -124,8 +124,8 @@ def _steps_of(operator: Operator) -> list[Step]:
 def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:
     """The objects that the steps refer to: those of a waiting task, or else the newest one and its owners."""
     own = operator.application_ids
-    application = only_of(Application.objects.order_by("-pk"), "application_id", own).first()
-    namespace = only_of(Namespace.objects.order_by("-pk"), "application_id", own).first()
+    application = filter_by_tenants(Application.objects.order_by("-pk"), "application_id", own).first()
+    namespace = filter_by_tenants(Namespace.objects.order_by("-pk"), "application_id", own).first()
     queue = _queues_of(operator).order_by("-unfinished", "-pk").first()
     newest_id = max((found.pk for found in (application, namespace, queue) if found), default=None)  # IDs sort by time
     if queue and (queue.unfinished or queue.pk == newest_id):
@@ -157,7 +157,7 @@ def is_new(operator: Operator) -> bool:
 
 
 def _queues_of(operator: Operator) -> QuerySet[Queue]:
-    return only_of(Queue.objects.all(), "application_id", operator.application_ids)
+    return filter_by_tenants(Queue.objects.all(), "application_id", operator.application_ids)
 
 
 def _worker_credentials(queue: Queue | None) -> QuerySet[Credential]:

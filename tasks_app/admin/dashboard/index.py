@@ -11,7 +11,7 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import Words
+from tasks_app.admin.actions import StrOrPromise
 from tasks_app.admin.columns import relative_time
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.dashboard.overview import overview
@@ -19,7 +19,7 @@ from tasks_app.admin.dashboard.trend import current_trend
 from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports import attention
-from tasks_app.domain.reports.attention import Need, Tenants
+from tasks_app.domain.reports.attention import AttentionSummary, Tenants
 from tasks_app.instants import to_datetime
 
 CACHE_SECONDS: Final = 2
@@ -32,12 +32,12 @@ class Tile:
     """One kind of problem. `find` counts it, and `right` is the permission needed to see it."""
 
     name: str
-    title: Words
-    find: Callable[[Tenants], Need]
+    title: StrOrPromise
+    find: Callable[[Tenants], AttentionSummary]
     url_name: str
     query: str
     right: str
-    explanation: Words
+    explanation: StrOrPromise
 
 
 _tiles: dict[str, Tile] = {}
@@ -45,13 +45,13 @@ _tiles: dict[str, Tile] = {}
 
 def add_tile(
     name: str,
-    title: Words,
-    find: Callable[[Tenants], Need],
+    title: StrOrPromise,
+    find: Callable[[Tenants], AttentionSummary],
     model: str,
     query: str = "",
     url: str = "",
     *,
-    explanation: Words = "",
+    explanation: StrOrPromise = "",
 ) -> None:
     """Adds a tile for users who may view `model` ("app.model"). It links to that list, or to the URL named `url`."""
     app, model_name = model.split(".")
@@ -98,7 +98,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     return context
 
 
-def _shown(tile: Tile, need: Need, now_us: int) -> dict[str, Any]:
+def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
     def age(at_us: int | None) -> str:
         return "" if at_us is None else relative_time(to_datetime(at_us), now_us)
 
@@ -117,7 +117,7 @@ def _shown(tile: Tile, need: Need, now_us: int) -> dict[str, Any]:
     }
 
 
-def badge_of(name: str, find: Callable[[Tenants], Need] | None = None) -> Callable[[HttpRequest], str]:
+def badge_of(name: str, find: Callable[[Tenants], AttentionSummary] | None = None) -> Callable[[HttpRequest], str]:
     """Returns a callback for a menu badge: the tile's count, or "" if it is zero.
 
     Every page shows the badges, so `find` can replace the tile's function with one that only counts.
@@ -130,21 +130,21 @@ def badge_of(name: str, find: Callable[[Tenants], Need] | None = None) -> Callab
     return count
 
 
-unknown_badge = badge_of("unknown", partial(attention.count_needing, "UNKNOWN"))
-dead_badge = badge_of("dead", partial(attention.count_needing, "DEAD"))
+unknown_badge = badge_of("unknown", partial(attention.count_needing_attention, "UNKNOWN"))
+dead_badge = badge_of("dead", partial(attention.count_needing_attention, "DEAD"))
 
 
-def forget_needs() -> None:
+def clear_attention_cache() -> None:
     """Clears the cached counts, so that the next page reflects an operator's change."""
     cache.delete(_CACHE_KEY)
 
 
-def tile_result(name: str, request: HttpRequest) -> Need:
+def tile_result(name: str, request: HttpRequest) -> AttentionSummary:
     """Returns what the named tile finds in the user's applications. The result is cached for `CACHE_SECONDS`."""
     return _cached(name, _tiles[name].find, request)
 
 
-def _cached(name: str, find: Callable[[Tenants], Need], request: HttpRequest) -> Need:
+def _cached(name: str, find: Callable[[Tenants], AttentionSummary], request: HttpRequest) -> AttentionSummary:
     tenants = application_ids(request)
     cached = cache.get(_CACHE_KEY) or {}
     found_at, need = cached.get((name, tenants), (0.0, None))

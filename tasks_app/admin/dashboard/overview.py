@@ -10,9 +10,9 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import Words
+from tasks_app.admin.actions import StrOrPromise
 from tasks_app.admin.dashboard.charts import COLUMNS, COUNTS, NO_VALUE, cells, charts, wait_text
-from tasks_app.admin.tenant_scope import application_ids, only_own
+from tasks_app.admin.tenant_scope import application_ids, filter_by_tenant
 from tasks_app.domain.reports import attention, throughput
 from tasks_app.domain.reports.throughput import Figures, Line
 from tasks_app.ids import is_id
@@ -48,9 +48,9 @@ class Selection:
 
 @dataclass(frozen=True)
 class Stat:
-    label: Words
+    label: StrOrPromise
     value: str
-    note: Words
+    note: StrOrPromise
     address: str = ""
 
 
@@ -85,13 +85,13 @@ def _selection(request: HttpRequest) -> Selection:
     rows: QuerySet[Any] = Queue.objects.all() if query.get("queue") else Application.objects.all()
     scope_id = query.get("queue") or query.get("application")
     # MariaDB refuses to compare an id column with non-ASCII text, so only well-formed ids are looked up.
-    scope = only_own(request, rows.filter(pk=scope_id), "application_id").first() if is_id(scope_id) else None
+    scope = filter_by_tenant(request, rows.filter(pk=scope_id), "application_id").first() if is_id(scope_id) else None
     return Selection(period, by, scope)
 
 
 def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
     """Sums the queues' counters, so that no task has to be read."""
-    queues = only_own(request, Queue.objects.all(), "application_id")
+    queues = filter_by_tenant(request, Queue.objects.all(), "application_id")
     if selection.application_id:
         queues = queues.filter(application_id=selection.application_id)
     if selection.queue_id:
@@ -106,7 +106,7 @@ def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
 
 
 def _period_stats(selection: Selection, total: Line) -> list[Stat]:
-    def count(event: EventType, note: Words) -> Stat:
+    def count(event: EventType, note: StrOrPromise) -> Stat:
         return Stat(COUNTS[event], f"{total.now.count_of(event):,}", note)
 
     def compared(event: EventType) -> Stat:

@@ -64,7 +64,7 @@ def _add(operator: Operator, target: None, data: FormData) -> Outcome:
     _("Your changes apply to future runs. Tasks that were already submitted do not change."),
     right=Right.EDIT_PLAN,
     form=plan_forms.EditPlanForm,
-    fits=lambda plan: plan.source is None,
+    applies_to=lambda plan: plan.source is None,
     seen=_revision,
     template="plan_form.html",
 )
@@ -93,7 +93,7 @@ def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     "pause",
     _("Pause"),
     _("The plan submits no tasks until you resume it. Runs that are due during the pause are never submitted."),
-    fits=lambda plan: not plan.paused,
+    applies_to=lambda plan: not plan.paused,
     seen=_pause_state,
     is_dangerous=True,
 )
@@ -106,7 +106,7 @@ def _pause(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     "resume",
     _("Resume"),
     _("The plan continues at its next scheduled time."),
-    fits=lambda plan: plan.paused,
+    applies_to=lambda plan: plan.paused,
     seen=_pause_state,
 )
 def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:

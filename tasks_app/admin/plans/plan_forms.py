@@ -20,7 +20,7 @@ from tasks_app.admin.task_actions.task_forms import (
     handler_versions,
     suggest_handlers,
 )
-from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import PlanDefinition, read_definition
@@ -122,7 +122,7 @@ class PlanForm(ScheduleForm, ActionForm):
 
     def prepare(self) -> None:
         self.fields["queue"] = fields.queue(self.request)
-        known = only_own(self.request, Handler.objects.all(), "namespace_id")
+        known = filter_by_tenant(self.request, Handler.objects.all(), "namespace_id")
         if self.target is not None:
             known = known.filter(namespace_id=self.target.namespace_id)
         self.suggestions = suggest_handlers(self.fields["handler"], known)

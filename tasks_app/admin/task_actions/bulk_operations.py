@@ -17,8 +17,8 @@ from django.utils.translation import gettext_noop
 from tasks_app.admin import columns, error_messages
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.dashboard.index import forget_needs
-from tasks_app.admin.tenant_scope import NOBODYS, application_ids
+from tasks_app.admin.dashboard.index import clear_attention_cache
+from tasks_app.admin.tenant_scope import NO_TENANT, application_ids
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import NotFound
@@ -39,7 +39,7 @@ gettext_noop("somebody dismissed or changed the task after it was selected")  # 
 
 @admin.register(BulkOperation)
 class BulkOperationAdmin(OrbitModelAdmin):
-    tenant_path = NOBODYS  # an operation can span tenants; see `get_queryset`
+    tenant_path = NO_TENANT  # an operation can span tenants; see `get_queryset`
     list_display = ("shown_action", "shown_progress", "shown_refused", "shown_user", "shown_reason", "shown_created")
     list_filter = ("verb",)
     search_fields = ("=bulk_id", "=actor")
@@ -99,7 +99,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
         try:
             if request.method == "POST":
                 progress = bulk.run(operator, bulk_id, is_over=lambda: time.monotonic() >= until)
-                forget_needs()
+                clear_attention_cache()
             else:
                 progress = bulk.get(operator, bulk_id)
         except NotFound:

@@ -81,7 +81,7 @@ class CancelForm(ReasonForm):
     _("Cancel task"),
     _("A waiting task is canceled immediately. A running task is asked to stop, and may still finish."),
     form=CancelForm,
-    fits=_is_cancelable,
+    applies_to=_is_cancelable,
 )
 def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)
@@ -116,7 +116,7 @@ class CancelChildrenForm(ReasonForm):
     _("Cancel child tasks"),
     _("Waiting child tasks are canceled immediately. Running ones are asked to stop. This task does not change."),
     form=CancelChildrenForm,
-    fits=_can_cancel_only_children,
+    applies_to=_can_cancel_only_children,
 )
 def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)

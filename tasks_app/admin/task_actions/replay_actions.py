@@ -28,8 +28,8 @@ ACTIONS = AdminActions(seen=seen_state)
 class EditingReplay(AdminAction):
     """A replay with edited data. It needs its own right, and those to replay and to read the data that it shows."""
 
-    def is_open_to(self, operator: Operator) -> bool:
-        return super().is_open_to(operator) and operator.may(Right.REPLAY) and operator.may(Right.READ_PAYLOAD)
+    def is_allowed_for(self, operator: Operator) -> bool:
+        return super().is_allowed_for(operator) and operator.may(Right.REPLAY) and operator.may(Right.READ_PAYLOAD)
 
 
 def _is_replayable(task: Task) -> bool:
@@ -43,7 +43,7 @@ def _is_replayable(task: Task) -> bool:
     right=Right.REPLAY,
     form=ActionForm,
     # A single click must not repeat a step that may have taken effect.
-    fits=lambda task: is_dead_letter(task) and task.retry_mode == RetryMode.SAFE and task.steps != Steps.OPEN,
+    applies_to=lambda task: is_dead_letter(task) and task.retry_mode == RetryMode.SAFE and task.steps != Steps.OPEN,
     is_at_once=True,
 )
 def _retry(operator: Operator, task: Task, data: FormData) -> Outcome:
@@ -64,7 +64,7 @@ def _can_be_undone(task: Task) -> bool:
     _("Cancels the new task before it starts."),
     right=Right.REPLAY,
     form=ActionForm,
-    fits=_can_be_undone,
+    applies_to=_can_be_undone,
     seen=lambda task: "",
     is_at_once=True,
 )
@@ -79,7 +79,7 @@ def _undo_retry(operator: Operator, task: Task, data: FormData) -> Outcome:
     _("Runs this task again as a new task, with the same queue and payload. This task keeps its state and history."),
     right=Right.REPLAY,
     form=ReplayForm,
-    fits=_is_replayable,
+    applies_to=_is_replayable,
 )
 def _replay_unchanged(operator: Operator, task: Task, data: FormData) -> Outcome:
     return _replay(operator, task, data)
@@ -122,7 +122,7 @@ ACTIONS += [
         right=Right.SUBMIT_TASK,
         run=_edit_and_replay,
         form=EditAndReplayForm,
-        fits=_is_replayable,
+        applies_to=_is_replayable,
         seen=seen_state,
     ),
     EditingReplay(
@@ -135,7 +135,7 @@ ACTIONS += [
         right=Right.RECONCILE,
         run=_correct_signal,
         form=CorrectSignalForm,
-        fits=lambda task: _is_replayable(task) and task.steps != Steps.NONE and bool(Records(task.pk).signals()),
+        applies_to=lambda task: _is_replayable(task) and task.steps != Steps.NONE and bool(Records(task.pk).signals()),
         seen=seen_state,
     ),
 ]
@@ -146,7 +146,7 @@ ACTIONS += [
     _("Dismiss"),
     _("Removes this task from the dead letters without running it. The task and its error are kept."),
     right=Right.DISMISS,
-    fits=is_dead_letter,
+    applies_to=is_dead_letter,
     is_dangerous=True,
 )
 def _dismiss(operator: Operator, task: Task, data: FormData) -> Outcome:

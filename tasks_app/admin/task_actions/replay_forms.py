@@ -10,7 +10,7 @@ from unfold.widgets import UnfoldBooleanWidget
 
 from tasks_app import limits
 from tasks_app.admin import fields
-from tasks_app.admin.actions import ReasonForm, Words
+from tasks_app.admin.actions import ReasonForm, StrOrPromise
 from tasks_app.admin.task_actions.task_forms import BoundedJson, check_priority, listed, open_step, sentences
 from tasks_app.domain.tasks.children import is_flow
 from tasks_app.domain.tasks.inheritance import Records
@@ -93,8 +93,10 @@ class ReplayForm(ReasonForm):
         else:
             field.required = True
 
-    def _step_choices(self, records: Records) -> list[tuple[str, Words]]:
-        choices: list[tuple[str, Words]] = [(StepChoice.KEEP.value, _("Keep them. Completed steps do not run again."))]
+    def _step_choices(self, records: Records) -> list[tuple[str, StrOrPromise]]:
+        choices: list[tuple[str, StrOrPromise]] = [
+            (StepChoice.KEEP.value, _("Keep them. Completed steps do not run again."))
+        ]
         if repeatable := records.repeatable():
             rerun = _("Run only the repeatable steps again: %(names)s.") % {"names": _names(repeatable)}
             choices.append((StepChoice.RERUN_REPEATABLE.value, rerun))

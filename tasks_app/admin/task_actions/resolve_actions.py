@@ -135,7 +135,7 @@ class ResolveStepForm(ReasonForm):
         "Earlier steps do not run again."
     ),
     form=ResolveStepForm,
-    fits=lambda task: task.state == TaskState.UNKNOWN and task.steps == Steps.OPEN,
+    applies_to=lambda task: task.state == TaskState.UNKNOWN and task.steps == Steps.OPEN,
     is_dangerous=True,
 )
 @ACTIONS.add(
@@ -146,7 +146,7 @@ class ResolveStepForm(ReasonForm):
         "If the task took effect and you run it again, it takes effect twice."
     ),
     form=ResolveTaskForm,
-    fits=lambda task: task.state == TaskState.UNKNOWN and task.steps != Steps.OPEN,
+    applies_to=lambda task: task.state == TaskState.UNKNOWN and task.steps != Steps.OPEN,
     is_dangerous=True,
 )
 def _resolve(operator: Operator, task: Task, data: FormData) -> Outcome:
@@ -185,7 +185,7 @@ class CorrectStepForm(ReasonForm):
         "computed from the wrong value, unless you choose to run them again in Replay."
     ),
     form=CorrectStepForm,
-    fits=lambda task: is_dead_letter(task) and bool(answered_steps(task)),
+    applies_to=lambda task: is_dead_letter(task) and bool(answered_steps(task)),
 )
 def _correct_step(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.RECONCILE, task)
@@ -219,7 +219,7 @@ class SignalForm(ReasonForm):
     _("Send signal"),
     _("A signal is a named message to a task, such as an approval. A task accepts each signal name only once."),
     form=SignalForm,
-    fits=lambda task: bool(awaited_signals(task)),
+    applies_to=lambda task: bool(awaited_signals(task)),
 )
 def _send_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal, name = allowed(operator, Right.RECONCILE, task), data["name"]

@@ -19,7 +19,7 @@ from tasks_app.admin.task_actions.task_forms import (
     listed,
     suggest_handlers,
 )
-from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks.submission import Submission, accept
 from tasks_app.errors import InvalidArgument
@@ -115,8 +115,8 @@ class SubmitForm(CreateForm):
         self.fields["queue"] = fields.queue(self.request)
         self.fields["max_attempts"].widget.attrs["placeholder"] = limits.RETRY_ATTEMPTS_DEFAULT
         self.fields["payload_version"].widget.attrs["placeholder"] = DEFAULT_VERSION
-        self.has_queues = only_own(self.request, Queue.objects.all(), "application_id").exists()
-        known = only_own(self.request, Handler.objects.all(), "namespace_id")
+        self.has_queues = filter_by_tenant(self.request, Queue.objects.all(), "application_id").exists()
+        known = filter_by_tenant(self.request, Handler.objects.all(), "namespace_id")
         self.suggestions = suggest_handlers(self.fields["handler"], known)
 
     def clean_idempotency_key(self) -> str:

@@ -10,7 +10,7 @@ from django.utils.translation import gettext as _
 from unfold.widgets import UnfoldAdminTextareaWidget
 
 from tasks_app.admin import fields
-from tasks_app.admin.actions import FormData, Words
+from tasks_app.admin.actions import FormData, StrOrPromise
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tasks.reconciliation import count_corrections
 from tasks_app.errors import InvalidArgument
@@ -64,7 +64,7 @@ def listed(names: Sequence[str]) -> str:
     return first if more <= 0 else _("%(names)s and %(count)s more") % {"names": first, "count": more}
 
 
-def sentences(*parts: Words | None) -> str:
+def sentences(*parts: StrOrPromise | None) -> str:
     return " ".join(str(part) for part in parts if part)
 
 

@@ -29,7 +29,7 @@ from tasks_app.domain.tasks import wait_reasons
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Plan, Step, Task
-from tasks_app.states import ENDS, TaskState
+from tasks_app.states import FINAL_STATES, TaskState
 
 HINT_CHARACTERS_MAX: Final = 500
 _DOCUMENTS: Final = {"payload": _("Payload"), "result": _("Result"), "error": _("Error")}
@@ -58,8 +58,8 @@ class TaskPage(OrbitModelAdmin):
 
     def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
         """Return what both the task's page and the pages of its actions show."""
-        why, may_read = wait_reasons.why(target.task_id), operator.may(Right.READ_PAYLOAD)
-        is_unknown, has_ended = target.state == TaskState.UNKNOWN, target.state in ENDS
+        why, may_read = wait_reasons.explain(target.task_id), operator.may(Right.READ_PAYLOAD)
+        is_unknown, has_ended = target.state == TaskState.UNKNOWN, target.state in FINAL_STATES
         now = to_datetime(database_now_us())
         children = Children(target, now)
         unresolved_step = open_step(target) if is_unknown else None
@@ -68,7 +68,7 @@ class TaskPage(OrbitModelAdmin):
         return {
             "has_own_header": True,
             "heading": target.handler.handler,
-            "is_live": not has_ended or target.replayed_as is not None or not children.counts.keys() <= ENDS,
+            "is_live": not has_ended or target.replayed_as is not None or not children.counts.keys() <= FINAL_STATES,
             "may_read": may_read,
             "now": now,
             "shown_state": state_badge(target, is_suspended=is_suspended),

@@ -11,7 +11,7 @@ from tasks_app.admin import filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.paging import scan_of
 from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
-from tasks_app.admin.tenant_scope import namespace_ids, only_own
+from tasks_app.admin.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.ids import is_id
 from tasks_app.models import Attempt, IdempotencyRecord, ResourceKey, Task
@@ -50,7 +50,7 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
         conditions += [Q(pk__in=[term, *of_attempt]), Q(reference=term, namespace_id__in=namespaces)]
-    return match_any(only_own(request, Task.objects.all(), "namespace_id"), conditions)
+    return match_any(filter_by_tenant(request, Task.objects.all(), "namespace_id"), conditions)
 
 
 def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:

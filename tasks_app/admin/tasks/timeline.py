@@ -26,7 +26,7 @@ from tasks_app.domain.tasks import step_records
 from tasks_app.domain.tasks.step_records import Entry, Kind
 from tasks_app.instants import duration_text
 from tasks_app.models import Attempt, Step, Task, Wait
-from tasks_app.states import ENDS, NOT_STARTED, AttemptState, StepState, TaskState
+from tasks_app.states import FINAL_STATES, NOT_STARTED, AttemptState, StepState, TaskState
 
 ROWS_PER_PAGE: Final = 50
 CHILDREN_SHOWN_MAX: Final = 10
@@ -80,7 +80,7 @@ class Timeline:
 
     def __init__(self, task: Task, children: Children, *, now: datetime, may_read: bool, page: int | str) -> None:
         self.task, self.children, self.may_read, self._page_number = task, children, may_read, page
-        self.has_ended = task.state in ENDS
+        self.has_ended = task.state in FINAL_STATES
         self.end = task.finished_at or now
 
     @cached_property

@@ -79,7 +79,7 @@ def _queues_of(application: Application, *, paused: bool) -> QuerySet[Queue]:
     _("Pause all queues"),
     _("Workers stop starting this application's tasks. Running tasks continue, and new tasks are still accepted."),
     right=Right.PAUSE_QUEUE,
-    fits=lambda application: _queues_of(application, paused=False).exists(),
+    applies_to=lambda application: _queues_of(application, paused=False).exists(),
     is_dangerous=True,
 )
 def _pause_all(operator: Operator, application: Application, data: FormData) -> Outcome:
@@ -93,7 +93,7 @@ def _pause_all(operator: Operator, application: Application, data: FormData) -> 
     _("Resumes every paused queue of this application, including queues that were paused individually."),
     right=Right.PAUSE_QUEUE,
     form=ActionForm,
-    fits=lambda application: _queues_of(application, paused=True).exists(),
+    applies_to=lambda application: _queues_of(application, paused=True).exists(),
 )
 def _resume_all(operator: Operator, application: Application, data: FormData) -> Outcome:
     done = [queues.resume(operator, queue, data) for queue in _queues_of(application, paused=True)]

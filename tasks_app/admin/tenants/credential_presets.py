@@ -7,14 +7,14 @@ from typing import Final
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import fields
-from tasks_app.admin.actions import Words
+from tasks_app.admin.actions import StrOrPromise
 from tasks_app.domain.tenants import project_credentials
 from tasks_app.states import Action
 
 CLIENT: Final = "client"
 CUSTOM: Final = "custom"
 
-DESCRIPTIONS: Final[dict[str, Words]] = {
+DESCRIPTIONS: Final[dict[str, StrOrPromise]] = {
     Action.TASKS_SUBMIT: _("Submit tasks"),
     Action.TASKS_READ: _("Read tasks, with their payloads and results"),
     Action.TASKS_CANCEL: _("Cancel tasks"),
@@ -35,8 +35,8 @@ DESCRIPTIONS: Final[dict[str, Words]] = {
 
 @dataclass(frozen=True, slots=True)
 class Preset:
-    name: Words
-    description: Words
+    name: StrOrPromise
+    description: StrOrPromise
     actions: tuple[str, ...]
 
 
@@ -80,6 +80,6 @@ def action_choices() -> list[tuple[str, str]]:
     return [(action, f"{DESCRIPTIONS[action]} ({action})") for action in Action.values]
 
 
-def name_of(actions: Collection[str]) -> Words:
+def name_of(actions: Collection[str]) -> StrOrPromise:
     """The name of the preset that has exactly these actions, or "Custom"."""
     return next((preset.name for preset in PRESETS.values() if set(preset.actions) == set(actions)), _("Custom"))

@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
 from tasks_app.admin import columns, fields
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, ReasonForm, Words
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, ReasonForm, StrOrPromise
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.pages import NAMESPACE_ACTIONS
@@ -33,7 +33,7 @@ DAY_SECONDS = 24 * 3600
 _connection_lookups: list[Callable[[str], list[str]]] = []
 
 
-def know_users_by(lookup: Callable[[str], list[str]]) -> None:
+def register_connection_lookup(lookup: Callable[[str], list[str]]) -> None:
     """Registers `lookup(credential_id) -> names` for the programs that revoking a credential would disconnect."""
     _connection_lookups.append(lookup)
 
@@ -129,7 +129,7 @@ class RotateForm(WithdrawForm):
     expires_in_days = _days(_("Leave empty to keep the expiry date of the old credential."))
 
 
-def _shown_once(message: Words, name: str, issued: IssuedCredential) -> Outcome:
+def _shown_once(message: StrOrPromise, name: str, issued: IssuedCredential) -> Outcome:
     file = file_members(*scope_of(issued.credential_id), issued)
     return Outcome(message % {"name": name}, issued.token, file)
 
@@ -172,7 +172,7 @@ def _create(operator: Operator, _target: None, data: FormData) -> Outcome:
     _("Rotate"),
     _("Creates a new token with the same permissions. The old token expires after the overlap."),
     form=RotateForm,
-    fits=lambda credential: credential.revoked_at is None and credential.rotated_to is None,
+    applies_to=lambda credential: credential.revoked_at is None and credential.rotated_to is None,
 )
 def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outcome:
     expiry = Expiry.KEPT if data["expires_in_days"] is None else data["expires_in_days"] * DAY_SECONDS
@@ -185,7 +185,7 @@ def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outco
     _("Revoke"),
     _("The token stops working immediately, and its workers are disconnected. This cannot be undone."),
     form=RevokeForm,
-    fits=lambda credential: credential.revoked_at is None,
+    applies_to=lambda credential: credential.revoked_at is None,
     is_dangerous=True,
 )
 def _revoke(operator: Operator, credential: Credential, data: FormData) -> Outcome:
@@ -193,7 +193,7 @@ def _revoke(operator: Operator, credential: Credential, data: FormData) -> Outco
     return Outcome(_("The credential was revoked."))
 
 
-def _status_of(credential: Credential) -> tuple[str, Words]:
+def _status_of(credential: Credential) -> tuple[str, StrOrPromise]:
     """The tone and the text of its badge."""
     if credential.revoked_at is not None:
         return "danger", _("Revoked")
@@ -222,7 +222,7 @@ class CredentialAdmin(CreatingAdmin):
         return str(credential)
 
     @admin.display(description=_("Access"))
-    def access(self, credential: Credential) -> Words:
+    def access(self, credential: Credential) -> StrOrPromise:
         return presets.name_of(credential.actions.split())
 
     @admin.display(description=_("Status"))

@@ -69,7 +69,7 @@ def _edit(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     _("Pause"),
     _("Workers stop starting tasks with this key. Running tasks continue, and the queue still accepts new tasks."),
     right=Right.PAUSE_QUEUE,
-    fits=lambda key: not key.paused,
+    applies_to=lambda key: not key.paused,
     is_dangerous=True,
 )
 def _pause(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
@@ -83,7 +83,7 @@ def _pause(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     _("Workers start tasks with this key again."),
     right=Right.PAUSE_QUEUE,
     form=ActionForm,
-    fits=lambda key: key.paused,
+    applies_to=lambda key: key.paused,
 )
 def _resume(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     _amend(operator, Right.PAUSE_QUEUE, key, {"paused": False})

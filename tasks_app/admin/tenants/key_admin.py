@@ -11,11 +11,11 @@ from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import columns, filters, key_links
-from tasks_app.admin.actions import Words
+from tasks_app.admin.actions import StrOrPromise
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.paging import mark_indexed
 from tasks_app.admin.tasks.task_filters import OwnerFilter
-from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import key_actions, key_summary
 from tasks_app.admin.tenants.limit_forms import limit_text, start_rate_text
 from tasks_app.domain.operators.rights import Operator, Right
@@ -156,14 +156,14 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         }
 
 
-def _figures(row: key_summary.KeyRow | None) -> list[tuple[Words, str]]:
+def _figures(row: key_summary.KeyRow | None) -> list[tuple[StrOrPromise, str]]:
     if row is None:
         return []
     return [(_("Running"), row.running), (_("Waiting to start"), row.ready), (_("Longest wait"), row.wait)]
 
 
 def _own_queue(request: HttpRequest, queue_id: str) -> Queue | None:
-    queues = only_own(request, Queue.objects.select_related("namespace__application"), "application_id")
+    queues = filter_by_tenant(request, Queue.objects.select_related("namespace__application"), "application_id")
     return queues.filter(pk=queue_id).first() if is_id(queue_id) else None
 
 

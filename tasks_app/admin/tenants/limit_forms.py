@@ -6,7 +6,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
 from tasks_app.admin import fields
-from tasks_app.admin.actions import ActionForm, FormData, Words
+from tasks_app.admin.actions import ActionForm, FormData, StrOrPromise
 from tasks_app.models import Application, Queue
 
 StartRate = tuple[int, int]  # starts, per_ms
@@ -30,7 +30,7 @@ def optional_limit(label: Any, help_text: Any, *, highest: int = limits.QUOTA_MA
     return field
 
 
-def starts_field(label: Words, help_text: Words) -> fields.Integer:
+def starts_field(label: StrOrPromise, help_text: StrOrPromise) -> fields.Integer:
     return optional_limit(label, help_text, highest=limits.START_RATE_STARTS_MAX, lowest=1)
 
 
@@ -115,7 +115,7 @@ def limit_text(limit: int | None) -> str:
     return str(_("No limit")) if limit is None else f"{limit:,}"
 
 
-def limit_rows(row: Application | Queue) -> list[tuple[Words, str]]:
+def limit_rows(row: Application | Queue) -> list[tuple[StrOrPromise, str]]:
     """Labels and values for the page of a queue or an application."""
     return [
         (_("Concurrency limit"), limit_text(row.max_running)),

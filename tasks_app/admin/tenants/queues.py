@@ -10,12 +10,12 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
 from tasks_app.admin import fields, filters
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, Words
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.dashboard.charts import charts
 from tasks_app.admin.tasks import reasons
-from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import key_summary, limit_forms
 from tasks_app.admin.tenants.backlog import BacklogPage
 from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_text
@@ -35,7 +35,7 @@ CREATE_ACTIONS = AdminActions()
 
 # The settings that only a STRICT namespace allows, with the values that they have everywhere else.
 _STRICT_DEFAULTS: Final[dict[str, Any]] = {"weight": 1, "default_priority": None, "retry_priority": RetryPriority.KEEP}
-_RETRY_PRIORITIES: Final[dict[str, Words]] = {
+_RETRY_PRIORITIES: Final[dict[str, StrOrPromise]] = {
     RetryPriority.KEEP: _("Unchanged"),
     RetryPriority.LOWER: _("One lower with each retry"),
 }
@@ -43,7 +43,7 @@ _KEY_RATE_FIELDS: Final = ("key_starts", "key_period", "key_period_unit")
 
 
 class SettingsForm(LimitsForm):
-    submit_label: ClassVar[Words | None] = _("Save")
+    submit_label: ClassVar[StrOrPromise | None] = _("Save")
     side_by_side = (*LimitsForm.side_by_side, _KEY_RATE_FIELDS)
 
     key_max_running = limit_forms.optional_limit(
@@ -100,7 +100,9 @@ class AddQueueForm(CreateForm, SettingsForm):
     def prepare(self) -> None:
         super().prepare()
         self.fields["namespace"] = fields.namespace(self.request)
-        if not only_own(self.request, Namespace.objects.filter(policy=Policy.STRICT), "application_id").exists():
+        if not filter_by_tenant(
+            self.request, Namespace.objects.filter(policy=Policy.STRICT), "application_id"
+        ).exists():
             for name in _STRICT_DEFAULTS:
                 self.fields[name].widget = forms.HiddenInput()
 
@@ -154,7 +156,7 @@ def _edit(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     _("Pause"),
     _("Workers stop starting tasks from this queue. Running tasks continue, and the queue still accepts new tasks."),
     right=Right.PAUSE_QUEUE,
-    fits=lambda queue: not queue.paused,
+    applies_to=lambda queue: not queue.paused,
     is_dangerous=True,
 )
 def pause(operator: Operator, queue: Queue, data: FormData) -> Outcome:
@@ -168,7 +170,7 @@ def pause(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     _("Workers start tasks from this queue again."),
     right=Right.PAUSE_QUEUE,
     form=ActionForm,
-    fits=lambda queue: queue.paused,
+    applies_to=lambda queue: queue.paused,
 )
 def resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     queues.resume(allowed(operator, Right.PAUSE_QUEUE, queue), queue.pk, actor=operator.actor)
@@ -211,7 +213,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
 
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
         found = statistics.of_queue(operator_of(target.namespace_id), target.queue_id, states=sorted(UNFINISHED))
-        why = None if found.head_task_id is None else wait_reasons.why(found.head_task_id)
+        why = None if found.head_task_id is None else wait_reasons.explain(found.head_task_id)
         hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
         return {
             "heading": target.name,
@@ -232,8 +234,8 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         }
 
 
-def _setting_rows(queue: Queue) -> list[tuple[Words, Any]]:
-    rows: list[tuple[Words, Any]] = [
+def _setting_rows(queue: Queue) -> list[tuple[StrOrPromise, Any]]:
+    rows: list[tuple[StrOrPromise, Any]] = [
         *limit_forms.limit_rows(queue),
         (_("Concurrency limit per key"), limit_forms.limit_text(queue.key_max_running)),
         (_("Start rate per key"), limit_forms.start_rate_text(queue.key_start_rate)),

@@ -119,7 +119,7 @@ def _change(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     _("Resume"),
     _("Deliveries continue within a few seconds."),
     form=ResumeForm,
-    fits=lambda hook: hook.paused_at is not None or hook.failures > 0,
+    applies_to=lambda hook: hook.paused_at is not None or hook.failures > 0,
 )
 def _resume(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     webhooks.resume(operator, hook, skip=data["skip"] == "1")
@@ -130,7 +130,7 @@ def _resume(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     "pause",
     _("Pause"),
     _("Deliveries stop until you resume the webhook. Undelivered events are kept for the event retention period."),
-    fits=lambda hook: hook.paused_at is None,
+    applies_to=lambda hook: hook.paused_at is None,
 )
 def _pause(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     webhooks.pause(operator, hook, reason=data["reason"])
@@ -152,7 +152,7 @@ def _rotate(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
 )
 def _remove(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     webhooks.remove(operator, hook, reason=data["reason"])
-    return Outcome(_("The webhook was deleted."), is_gone=True)
+    return Outcome(_("The webhook was deleted."), is_deleted=True)
 
 
 class FailingFilter(OnlyFilter):

@@ -151,7 +151,7 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
         self._lock_wait = MYSQL_LOCK_SECONDS
         self.is_lost = False
         connection = super().get_new_connection(conn_params)
-        time_limits.notice_silence(connection.fileno())
+        time_limits.enable_keepalive(connection.fileno())
         return connection
 
     def wait_for_locks(self, seconds: float) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 from django.db.models import Q
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import AWAY, Tx, run_transaction
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, Tx, run_transaction
 from tasks_app.domain.fairness import backlogs, key_tokens
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import key_gates
@@ -69,7 +69,7 @@ def _reopen_rest(queue_id: str, after: str | None) -> None:
     try:
         while after is not None:
             after = run_transaction(partial(_lock_and_reopen_batch, queue_id=queue_id, after=after))
-    except AWAY:
+    except UNAVAILABLE_ERRORS:
         # The new defaults are committed, so the change must not look failed.
         message = "could not reopen all held fairness keys; maintenance will reopen the rest"
         logger.warning(message, exc_info=True, extra={"queue_id": queue_id})

@@ -20,12 +20,12 @@ from django.db.models import F, Q
 
 from tasks_app import ids
 from tasks_app.databases.index_hints import with_ids
-from tasks_app.databases.transactions import AWAY, Tx, run_insert_transaction, run_transaction
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.operators.rights import Operator, Right, given_reason, require_own_namespace
+from tasks_app.domain.operators.rights import Operator, Right, clean_reason, require_own_namespace
 from tasks_app.domain.tasks import bulk_cancellation, replays
-from tasks_app.domain.tasks.bulk_cancellation import CancelOrder, Outcome
+from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import (
     IdempotencyConflict,
@@ -119,7 +119,7 @@ def confirm(
         raise InvalidArgument.field("selection", f"must be 1 to {SELECTED_MAX} tasks", minimum=1, maximum=SELECTED_MAX)
     namespaces = dict(columns_of(list(seen), "task_id", "namespace_id"))
     _require_own(operator, namespaces.values())
-    reason = given_reason(reason)
+    reason = clean_reason(reason)
     asked = {"verb": verb, "actor": operator.name, "reason": reason, "priority": priority, "children": children}
     items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in seen if task_id in namespaces]
 
@@ -265,7 +265,7 @@ def _replay_or_dismiss(
                     actor=actor,
                 )
                 results[task_id] = Result(True, receipt.task_id)
-        except (Unavailable, *AWAY):
+        except (Unavailable, *UNAVAILABLE_ERRORS):
             break
         except RevisionConflict:
             results[task_id] = Result(False, CHANGED)
@@ -280,10 +280,10 @@ def _cancel(
     """Returns the results, and the number of canceled descendants of each task."""
     if is_over():
         return {}, Counter()
-    order = CancelOrder(actor, part.reason, children=part.children)
+    order = CancelOptions(actor, part.reason, children=part.children)
     try:
         done = bulk_cancellation.cancel_tasks(principal, [item.task_id for item in items], order, is_over=is_over)
-    except (Unavailable, *AWAY):
+    except (Unavailable, *UNAVAILABLE_ERRORS):
         return {}, Counter()
     # Outcome.REFUSED cannot occur, because an operator's principal has no queue scope.
     successes = {Outcome.CANCELED: Result(True, ""), Outcome.REQUESTED: Result(True, CANCEL_REQUESTED)}

@@ -87,7 +87,7 @@ def require_own_namespace(operator: Operator, namespace_id: str, message: str) -
         raise errors.NotFound(message)
 
 
-def given_reason(reason: str) -> str:
+def clean_reason(reason: str) -> str:
     """Raises InvalidArgument."""
     reason = reason.strip()
     errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
@@ -100,7 +100,7 @@ def application_ids_of(user_id: int) -> frozenset[str] | None:
     return found or None
 
 
-def tie(user_id: int, user_name: str, application_ids: frozenset[str], *, actor: Actor) -> None:
+def restrict_to_applications(user_id: int, user_name: str, application_ids: frozenset[str], *, actor: Actor) -> None:
     """Restricts the user to exactly these applications. With an empty set they see every tenant."""
 
     def run(tx: Tx) -> None:
@@ -171,5 +171,5 @@ def rotate(operator: Operator, credential: Credential, **wanted: Any) -> IssuedC
 
 def revoke(operator: Operator, credential: Credential, *, reason: str) -> None:
     allowed(operator, Right.MANAGE_CREDENTIALS, credential)
-    reason = given_reason(reason)
+    reason = clean_reason(reason)
     run_transaction(lambda tx: credentials.revoke_credential(tx, credential.pk, actor=operator.actor, reason=reason))

@@ -18,18 +18,18 @@ SPARE_CODES: Final = 10
 _DIGITS: Final = 6  # of an authenticator's codes; spare codes are longer
 
 
-def has_one(user: Any) -> bool:
+def is_enabled(user: Any) -> bool:
     return bool(TOTPDevice.objects.filter(user=user, confirmed=True).exists())
 
 
-def is_right(user: Any, code: str) -> bool:
+def verify_code(user: Any, code: str) -> bool:
     """Checks a one-time code and, if it is valid, consumes it."""
     kind = TOTPDevice if len(code) == _DIGITS else StaticDevice
     device = kind.objects.filter(user=user, confirmed=True).first()
     return device is not None and verify_token(user, device.persistent_id, code.lower()) is not None
 
 
-def give(user: Any, *, actor: Actor) -> tuple[str, list[str]]:
+def enable(user: Any, *, actor: Actor) -> tuple[str, list[str]]:
     """Replaces the user's second factor. Returns its secrets: the otpauth:// URL and the single-use spare codes."""
 
     def run(tx: Tx) -> tuple[str, list[str]]:
@@ -44,7 +44,7 @@ def give(user: Any, *, actor: Actor) -> tuple[str, list[str]]:
     return run_transaction(run)
 
 
-def take(user: Any, *, actor: Actor) -> bool:
+def disable(user: Any, *, actor: Actor) -> bool:
     """Removes the second factor; False if there was none."""
 
     def run(tx: Tx) -> bool:

@@ -33,14 +33,14 @@ from tasks_app.models import FiringStatus, Operation, Plan, PlanFiring
 from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import digest
 from tasks_app.runtime.overload import UNLOADED, Load
-from tasks_app.runtime.set_aside import SetAside, is_lock_error, short_lock_timeout
+from tasks_app.runtime.set_aside import FailureBackoff, is_lock_error, short_lock_timeout
 from tasks_app.states import Action
 
 PLANS_PER_PASS: Final = 50
 TURN_SECONDS: Final = 0.1  # after this time, plans that have become due in the meantime get a turn
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
 _TRIES_MAX: Final = 5
-_failing: SetAside[str] = SetAside("plan")
+_failing: FailureBackoff[str] = FailureBackoff("plan")
 
 
 class _Superseded(Exception):
@@ -77,7 +77,7 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     fired = 0
     end = time.monotonic() + TURN_SECONDS
     flooding = load.flooding
-    excluded = _failing.resting()
+    excluded = _failing.skipped()
     stuck: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
     while fired < limit:
         now, rows = _next_due(excluded, limit - fired, load)
@@ -99,7 +99,7 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
                 if is_lock_error(error):
                     stuck.add(namespace_id)
             else:
-                _failing.worked(plan_id)
+                _failing.succeeded(plan_id)
                 fired += not is_limited
         if flooding:
             break

@@ -36,7 +36,7 @@ Tenants = frozenset[str] | None  # application ids; None: all
 
 
 @dataclass(frozen=True, slots=True)
-class Need:
+class AttentionSummary:
     """One kind of item that needs attention. `count` is at most `COUNTED_MAX + 1`.
 
     `oldest_at` is None if unknown. `names` lists what is affected, worst first.
@@ -55,7 +55,7 @@ class Need:
         return f"{self.count}+" if self.is_minimum else str(self.count)
 
 
-def only_of(rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
+def filter_by_tenants(rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
     """The rows whose field `application` names one of the tenants."""
     return rows if tenants is None else rows.filter(**{f"{application}__in": sorted(tenants)})
 
@@ -64,7 +64,7 @@ def seconds_ago(seconds: int) -> int:
     return database_now_us() - seconds * US_PER_SECOND
 
 
-def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
+def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
     """Counts `UNKNOWN` or `DEAD` tasks from the index that holds only those, and finds the oldest.
 
     The task that was accepted first need not have waited longest: a task may run for days before it is lost. So the
@@ -73,7 +73,7 @@ def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
     found: Counter[str] = Counter()
     oldest: list[int] = []
     latest: list[int] = []
-    namespaces = only_of(Namespace.objects.all(), "application_id", tenants)
+    namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)
     with reading() as tx:
         index = dialect.force_index(tx.connection, "task_needing_attention")
         needing = f"FROM orbit_task{index} WHERE namespace_id = %s AND attention = %s"
@@ -91,31 +91,35 @@ def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
             oldest += [at for (at,) in first]
             latest += [at for (at,) in last]
     names = tuple(name for name, _count in found.most_common())
-    return Need(min(found.total(), COUNTED_MAX + 1), min(oldest, default=None), names, sorted(latest)[-AGED_MAX:])
+    return AttentionSummary(
+        min(found.total(), COUNTED_MAX + 1), min(oldest, default=None), names, sorted(latest)[-AGED_MAX:]
+    )
 
 
-def count_needing(kind: str, tenants: Tenants = None) -> Need:
-    """Like `tasks_needing`, but only counts. It reads no task row and runs a fixed number of queries."""
-    namespaces = only_of(Namespace.objects.all(), "application_id", tenants).values_list("namespace_id", flat=True)
+def count_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
+    """Like `tasks_needing_attention`, but only counts. It reads no task row and runs a fixed number of queries."""
+    namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants).values_list(
+        "namespace_id", flat=True
+    )
     needing = Task.objects.filter(namespace_id__in=list(namespaces), attention=kind)
-    return Need(using_index(needing, "task_needing_attention").order_by()[: COUNTED_MAX + 1].count(), None)
+    return AttentionSummary(using_index(needing, "task_needing_attention").order_by()[: COUNTED_MAX + 1].count(), None)
 
 
-unknown_tasks = partial(tasks_needing, "UNKNOWN")
-dead_letters = partial(tasks_needing, "DEAD")
+unknown_tasks = partial(tasks_needing_attention, "UNKNOWN")
+dead_letters = partial(tasks_needing_attention, "DEAD")
 
 
-def full_queues(tenants: Tenants = None) -> Need:
+def full_queues(tenants: Tenants = None) -> AttentionSummary:
     """Returns the queues that are at their limit of unfinished or running tasks. The start time is not recorded."""
-    full = only_of(Queue.objects.filter(QUEUE_IS_FULL), "application_id", tenants)
+    full = filter_by_tenants(Queue.objects.filter(QUEUE_IS_FULL), "application_id", tenants)
     return replace(_summarize(full, "updated_at"), oldest_at=None)
 
 
-def paused_queues(tenants: Tenants = None) -> Need:
-    return _summarize(only_of(Queue.objects.filter(paused=True), "application_id", tenants), "updated_at")
+def paused_queues(tenants: Tenants = None) -> AttentionSummary:
+    return _summarize(filter_by_tenants(Queue.objects.filter(paused=True), "application_id", tenants), "updated_at")
 
 
-def late(tenants: Tenants = None) -> Need:
+def late(tenants: Tenants = None) -> AttentionSummary:
     """Applications with a due task, deadline, lease or plan that maintenance, which runs every second, has missed."""
     with reading() as tx:
         before = tx.now_us - LATE_SECONDS * US_PER_SECOND
@@ -125,26 +129,26 @@ def late(tenants: Tenants = None) -> Need:
         since[application_id] = min(from_datetime(at), since.get(application_id, from_datetime(at)))
     names = dict(Application.objects.values_list("application_id", "name")) if since else {}
     found = sorted((at, names[one]) for one, at in since.items() if tenants is None or one in tenants)
-    return Need(len(found), found[0][0] if found else None, tuple(name for _since, name in found))
+    return AttentionSummary(len(found), found[0][0] if found else None, tuple(name for _since, name in found))
 
 
-def failing_webhooks(tenants: Tenants = None) -> Need:
+def failing_webhooks(tenants: Tenants = None) -> AttentionSummary:
     """Webhooks that have failed for `FAILING_WEBHOOK_SECONDS`, including those that were paused for it."""
     failing = Webhook.objects.filter(failing_since__lt=seconds_ago(FAILING_WEBHOOK_SECONDS))
-    return _summarize(only_of(failing, "namespace__application_id", tenants), "failing_since")
+    return _summarize(filter_by_tenants(failing, "namespace__application_id", tenants), "failing_since")
 
 
-def silent_nodes(tenants: Tenants = None) -> Need:
+def silent_nodes(tenants: Tenants = None) -> AttentionSummary:
     """Nodes that have not stopped and sent no heartbeat for `SILENT_NODE_SECONDS`. They serve every tenant."""
     silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
     return _summarize(silent, "heartbeat_at", names=("node_id",))
 
 
-def _summarize(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> Need:
+def _summarize(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> AttentionSummary:
     """Summarizes the rows. `since` is the column with the start time; the oldest items are listed first."""
     found = rows.order_by(since).values_list(since, *names)[: COUNTED_MAX + 1]
     oldest_at = from_datetime(found[0][0]) if found else None
-    return Need(len(found), oldest_at, tuple(" / ".join(names) for _since, *names in found))
+    return AttentionSummary(len(found), oldest_at, tuple(" / ".join(names) for _since, *names in found))
 
 
 # -- backlog
@@ -199,17 +203,17 @@ def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[T
 
 def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
     """Every queue in which due tasks wait, by full name."""
-    queues = only_of(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
+    queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
     with reading() as tx:
         return [(queue, tiers) for queue in loads_of(queues) if (tiers := tiers_of(tx, queue))]
 
 
-def starving(tenants: Tenants = None) -> Need:
+def starving(tenants: Tenants = None) -> AttentionSummary:
     """Finds the priorities whose oldest due task has waited for `ORBIT_STARVATION_ALERT_MS`.
 
     Only the front of a long queue is read, so that the dashboard stays fast when a backlog builds up.
     """
-    queues = only_of(Queue.objects.filter(unfinished__gt=0), "application_id", tenants)
+    queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants)
     found: list[tuple[int, str]] = []
     is_minimum = False
     with reading() as tx:
@@ -224,7 +228,7 @@ def starving(tenants: Tenants = None) -> Need:
             found += [(oldest[priority], " / ".join(name)) for priority in starving_priorities(tx, queue_id, oldest)]
     found.sort()
     names = tuple(dict.fromkeys(name for _at, name in found))
-    return Need(len(found), found[0][0] if found else None, names, is_minimum=is_minimum)
+    return AttentionSummary(len(found), found[0][0] if found else None, names, is_minimum=is_minimum)
 
 
 # -- dead letters
@@ -248,7 +252,7 @@ def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
     """The oldest `GROUPED_MAX` dead letters of each namespace, grouped, most first; and whether there are more."""
     groups: list[DeadGroup] = []
     is_truncated = False
-    namespaces = only_of(Namespace.objects.all(), "application_id", tenants)
+    namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)
     with reading() as tx:
         for namespace_id, application, namespace in namespaces.values_list("namespace_id", "application__name", "name"):
             rows = tx.rows(

@@ -104,7 +104,9 @@ def busiest(queue: Queue, count: int) -> Busiest:
     ranking, now = _long_queues.get((queue.pk, count)), time.monotonic()
     if ranking is None or not is_long or now >= ranking.valid_until:
         if ranking is not None:
-            ranking.valid_until = now + statistics.REST * ranking.seconds  # others use it while this call counts
+            ranking.valid_until = (
+                now + statistics.CACHE_FACTOR * ranking.seconds
+            )  # others use it while this call counts
         ranking = _rank(queue.pk, count)
     if is_long:
         _long_queues[queue.pk, count] = ranking
@@ -134,7 +136,7 @@ def _rank(queue_id: str, count: int) -> _Ranking:
     loads = {key: _Load(int(ready), int(running), oldest_at) for key, ready, running, oldest_at, _ in rows}
     ended_at = time.monotonic()
     seconds = ended_at - began_at
-    return _Ranking(loads, rows[0][-1] if rows else 0, seconds, ended_at + statistics.REST * seconds)
+    return _Ranking(loads, rows[0][-1] if rows else 0, seconds, ended_at + statistics.CACHE_FACTOR * seconds)
 
 
 def _loads(tx: Tx, queue_id: str, keys: Collection[str]) -> dict[str, _Load]:

@@ -21,7 +21,7 @@ from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.states import Lane, TaskState
 
 LONG_QUEUE: Final = 10_000  # tasks; the count of a shorter queue is not cached
-REST: Final = 20  # a count is cached for this multiple of the time it took
+CACHE_FACTOR: Final = 20  # a count is cached for this multiple of the time it took
 FRONT_ROWS: Final = 500  # tasks that `longest_waits` reads per lane, handler and tier
 
 Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
@@ -78,7 +78,7 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
     if cached is not None:
         if began_at < cached.valid_until:
             return cached
-        cached.valid_until = began_at + REST * cached.seconds  # others use the old count while this call counts
+        cached.valid_until = began_at + CACHE_FACTOR * cached.seconds  # others use the old count while this call counts
     index = dialect.force_index(tx.connection, "task_to_claim")
     others = states - {TaskState.READY}  # READY tasks are counted with the backlog, so that they are read only once.
     sql = (
@@ -96,7 +96,7 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
     if sum(by_state.values()) > LONG_QUEUE:
         ended_at = time.monotonic()
         found.seconds = ended_at - began_at
-        found.valid_until = ended_at + REST * found.seconds
+        found.valid_until = ended_at + CACHE_FACTOR * found.seconds
         _long_queues[queue_id, states] = found
     else:
         _long_queues.pop((queue_id, states), None)

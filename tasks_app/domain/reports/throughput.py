@@ -17,9 +17,9 @@ from tasks_app.databases import dialect
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, run_transaction
 from tasks_app.domain.reports.attention import Tenants
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.models.throughput import NUMBER_COLUMNS
+from tasks_app.models.throughput import COUNTER_COLUMNS
 from tasks_app.observability import tallies
-from tasks_app.observability.tallies import COUNTED, WAITS_UP_TO_MS, Tallies
+from tasks_app.observability.tallies import COUNTED, WAIT_BUCKETS_MS, Tallies
 from tasks_app.states import EventType
 
 STORE_SECONDS: Final = 20.0
@@ -49,14 +49,14 @@ _GROUPS: Final = {  # identity, name, and the join that gives them
 
 def store() -> None:
     """Adds this process's counts to the table. Called periodically."""
-    counted = iter(tallies.taken().items())
+    counted = iter(tallies.drain().items())
     while batch := dict(islice(counted, BATCH_ROWS)):
         try:
             run_transaction(partial(add, counted=batch))
         except CommitOutcomeUnknown:
             continue  # better to lose these counts than to add them twice
         except BaseException:
-            tallies.give_back(batch | dict(counted))
+            tallies.restore(batch | dict(counted))
             raise
 
 
@@ -76,17 +76,17 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
     values = [(*key, *rows[key]) for key in sorted(rows)]
     for start in range(0, len(values), BATCH_ROWS):
         batch = values[start : start + BATCH_ROWS]
-        tx.execute(*dialect.insert_or_add(tx.connection, "orbit_throughput", _KEY, NUMBER_COLUMNS, batch))
+        tx.execute(*dialect.insert_or_add(tx.connection, "orbit_throughput", _KEY, COUNTER_COLUMNS, batch))
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """What happened in `minutes`: a number for each of `NUMBER_COLUMNS`."""
+    """What happened in `minutes`: a number for each of `COUNTER_COLUMNS`."""
 
     minutes: float
-    numbers: tuple[int, ...] = (0,) * len(NUMBER_COLUMNS)
+    numbers: tuple[int, ...] = (0,) * len(COUNTER_COLUMNS)
 
-    def with_more(self, *rows: Iterable[int]) -> Figures:
+    def plus(self, *rows: Iterable[int]) -> Figures:
         return Figures(self.minutes, tuple(int(sum(column)) for column in zip(self.numbers, *rows, strict=True)))
 
     def count_of(self, event: EventType) -> int:
@@ -104,7 +104,7 @@ class Figures:
         if not rank:
             return None
         lower = 0
-        for upper, count in zip(WAITS_UP_TO_MS, buckets, strict=False):
+        for upper, count in zip(WAIT_BUCKETS_MS, buckets, strict=False):
             if count and rank <= count:
                 return round(lower + (upper - lower) * rank / count)
             rank -= count
@@ -137,7 +137,7 @@ class Overview:
         spans = min(len(self.points) // 2, 3600 // self.period.span_seconds)
         start = Figures(spans * self.period.span_seconds / 60)
         rows = [figures.numbers for _at, figures in self.points[-2 * spans :]]
-        return start.with_more(*rows[spans:]), start.with_more(*rows[:spans])
+        return start.plus(*rows[spans:]), start.plus(*rows[:spans])
 
 
 def overview(
@@ -150,7 +150,7 @@ def overview(
         if value is not None:
             chosen, params = f"{chosen} AND {column} = %s", [*params, value]
     identity, name, join = _GROUPS[by]
-    sums = ", ".join(f"SUM(t.{column})" for column in NUMBER_COLUMNS)
+    sums = ", ".join(f"SUM(t.{column})" for column in COUNTER_COLUMNS)
     source = "FROM orbit_throughput t JOIN orbit_queue q ON q.queue_id = t.queue_id"
     where = f"WHERE t.span_seconds = %s AND t.began_at >= %s AND t.began_at < %s{chosen}"
     span_us, hour_us = period.span_seconds * US_PER_SECOND, 3600 * US_PER_SECOND
@@ -170,12 +170,12 @@ def overview(
     now, before = ({str(one): numbers for one, _, *numbers in rows} for rows in (groups, old_groups))
 
     def line(identity: str, name: str, members: Collection[str]) -> Line:
-        earlier = old.with_more(*(before[one] for one in members if one in before)) if before else None
-        return Line(identity, name, empty.with_more(*(now[one] for one in members if one in now)), earlier)
+        earlier = old.plus(*(before[one] for one in members if one in before)) if before else None
+        return Line(identity, name, empty.plus(*(now[one] for one in members if one in now)), earlier)
 
     lines = [line(one, name, [one]) for one, name in names.items()]
     lines.sort(key=lambda one: (-one.now.count_of(EventType.ACCEPTED) - one.now.count_of(EventType.STARTED), one.name))
     idle = Figures(period.span_seconds / 60)
-    by_time = {int(at): idle.with_more(numbers) for at, *numbers in points}
+    by_time = {int(at): idle.plus(numbers) for at, *numbers in points}
     every_span = [(at, by_time.get(at, idle)) for at in range(begin, end, span_us)]
     return Overview(period, every_span, line("", "", names), lines)

@@ -287,5 +287,5 @@ def _lock_related(
     if bursts:
         # The submit that held the burst may have read the clock later, and a task must not end before it was created.
         ((now_us,),) = tx.rows(*tx.now_query())
-        tx.saw_now(now_us, again=True)
+        tx.set_now(now_us, again=True)
     return {task_id: row for task_id, row in tasks.items() if task_id in parent_ids}, Bursts(bursts, tasks)

@@ -6,13 +6,13 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks import waits
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.rules.attempt_items import Answer, Held, Result
+from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
 from tasks_app.states import EventType, Lane, RetryMode, Steps, TaskState
 
 _RELEASES_BEFORE_BACKOFF = 20  # some releases are normal: drains and lowered limits cause them
 
 
-def release_one(ledger: Ledger, tasks: LockedTasks, item: Held) -> Result:
+def release_one(ledger: Ledger, tasks: LockedTasks, item: AttemptRef) -> Result:
     """Releases a reserved task, or a task that was started by its claim but has not run."""
     row = tasks.rows.get(item.task_id)
     expected_state = TaskState.RUNNING if item.unsent else TaskState.RESERVED

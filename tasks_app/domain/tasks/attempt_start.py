@@ -173,7 +173,7 @@ def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[st
     sessions: dict[str, str] = {}
     for item in items:
         row = tasks.rows.get(item.held.task_id)
-        if row is not None and row.steps and item.starter.knows_steps:
+        if row is not None and row.steps and item.starter.supports_steps:
             sessions[row.task_id] = item.starter.session_id
     return sessions
 

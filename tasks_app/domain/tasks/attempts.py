@@ -19,7 +19,7 @@ from tasks_app.domain.fairness.backlogs import KeyLimit
 from tasks_app.domain.tasks import attempt_finish, attempt_release, attempt_renewal, attempt_start
 from tasks_app.domain.tasks.rows import LockedTasks
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Held, RenewItem, Result, StartItem
+from tasks_app.rules.attempt_items import FREES_SLOT, AttemptRef, FinishItem, RenewItem, Result, StartItem
 
 _START_TRIES_MAX = 8  # how often a start may lose the race for a start budget before it stops competing
 
@@ -119,14 +119,14 @@ def _finish_and_start_successors(ledger: Ledger, items: Sequence[FinishItem], *,
     return results
 
 
-def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:
+def release(items: Sequence[AttemptRef], *, wait: bool = True) -> list[Result]:
     """Requeues tasks that a worker holds but has not run. They keep their position, and no attempt is counted."""
     if not items:
         return []
     return run_idempotent_transaction(lambda tx: release_and_flush(tx, items, wait=wait))
 
 
-def release_and_flush(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Result]:
+def release_and_flush(tx: Tx, items: Sequence[AttemptRef], *, wait: bool = True) -> list[Result]:
     """Like `release`, in the caller's transaction."""
     tasks = LockedTasks(tx, {item.task_id for item in items}, wait=wait)
     ledger = Ledger(tx)

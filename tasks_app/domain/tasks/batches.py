@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Self
 
-from tasks_app.databases.transactions import give_up_at, seconds_left
+from tasks_app.databases.transactions import seconds_left, transaction_deadline
 from tasks_app.domain.tasks.submission import Outcome, Receipt, Submission, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
@@ -78,5 +78,5 @@ def _accept_group(principal: Principal, group: Sequence[Submission]) -> list[Out
     if len(group) == 1:
         return accept_some(principal, group)
     # If one item waits for a lock, half of the time remains to accept the items before it.
-    with give_up_at(time.monotonic() + seconds_left() / 2):
+    with transaction_deadline(time.monotonic() + seconds_left() / 2):
         return accept_some(principal, group)

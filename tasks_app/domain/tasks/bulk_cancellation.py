@@ -36,7 +36,7 @@ class Outcome(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class CancelOrder:
+class CancelOptions:
     """How tasks are canceled. A flow's descendants are canceled even without `children`."""
 
     actor: Actor
@@ -61,7 +61,7 @@ def count_page(principal: Principal, wanted: TaskFilter, *, after: str | None) -
 
 
 def cancel_page(
-    principal: Principal, wanted: TaskFilter, options: CancelOrder, *, after: str | None, is_over: Callable[[], bool]
+    principal: Principal, wanted: TaskFilter, options: CancelOptions, *, after: str | None, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, str | None]:
     """Cancels the next tasks that match. Returns the results and the position to continue from, or None at the end.
 
@@ -81,7 +81,7 @@ def _cancelable(wanted: TaskFilter) -> TaskFilter:
 
 
 def cancel_tasks(
-    principal: Principal, task_ids: Sequence[str], options: CancelOrder, *, is_over: Callable[[], bool]
+    principal: Principal, task_ids: Sequence[str], options: CancelOptions, *, is_over: Callable[[], bool]
 ) -> Cancellations:
     """Cancels tasks in order, whatever their revisions. Stops early once `is_over()`, but handles at least one task."""
     done = Cancellations()
@@ -106,7 +106,7 @@ def _parents_among(task_ids: Sequence[str], *, only_flows: bool) -> set[str]:
     return parents
 
 
-def _cancel_family(principal: Principal, task_id: str, options: CancelOrder, done: Cancellations) -> None:
+def _cancel_family(principal: Principal, task_id: str, options: CancelOptions, done: Cancellations) -> None:
     found = children.unfinished_descendants(principal, task_id)
     if not all(principal.in_scope(queue_id) for _, queue_id in found):
         done.outcomes[task_id] = Outcome.REFUSED
@@ -131,7 +131,7 @@ def _cancel_family(principal: Principal, task_id: str, options: CancelOrder, don
 
 
 def _cancel_late_children(
-    principal: Principal, task_ids: Sequence[str], options: CancelOrder, done: Cancellations
+    principal: Principal, task_ids: Sequence[str], options: CancelOptions, done: Cancellations
 ) -> None:
     """Covers a task that submitted its first child between the search for parents and its cancellation."""
     for task_id in _parents_among(task_ids, only_flows=not options.children):
@@ -142,7 +142,7 @@ def _cancel_late_children(
 
 
 def _cancel(
-    principal: Principal, options: CancelOrder, *, selected: Sequence[str] = (), descendants: Sequence[str] = ()
+    principal: Principal, options: CancelOptions, *, selected: Sequence[str] = (), descendants: Sequence[str] = ()
 ) -> dict[str, Outcome]:
     skip_if_running = () if options.stops_running else selected
     task_ids = [*selected, *descendants]
@@ -150,7 +150,7 @@ def _cancel(
 
 
 def _cancel_in(
-    principal: Principal, options: CancelOrder, task_ids: Sequence[str], skip_if_running: Collection[str], tx: Tx
+    principal: Principal, options: CancelOptions, task_ids: Sequence[str], skip_if_running: Collection[str], tx: Tx
 ) -> dict[str, Outcome]:
     outcomes = dict.fromkeys(task_ids, Outcome.SKIPPED)
     for task_id, row in lock(tx, task_ids).items():

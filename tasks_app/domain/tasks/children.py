@@ -23,17 +23,17 @@ from tasks_app.models import Task
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 
 SWEEP_ROWS = 20_000  # parents checked per sweep; the next sweep continues after them
-TOGETHER_SECONDS = 0.05  # hints that arrive within this time are checked together
+HINT_BATCH_SECONDS = 0.05  # hints that arrive within this time are checked together
 CANCEL_BATCH = 200
 FLOW_HANDLER = "orbit.flow"  # the SDK's handler for a chain, a group or a chord
 _HINTS_MAX = 10_000  # further ones are left to the sweep
 
 
-class Parents:
-    """Wakes waiting parents. A maintenance loop calls `step` every second, and whenever `news` is set."""
+class ParentWaker:
+    """Wakes waiting parents. A maintenance loop calls `step` every second, and whenever `wakeup` is set."""
 
     def __init__(self) -> None:
-        self.news = threading.Event()
+        self.wakeup = threading.Event()
         self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
         self._is_listening = False
         self._after = ""  # the child after which the sweep continues
@@ -55,13 +55,13 @@ class Parents:
     def _on_hint(self, hint: Hint) -> None:
         if hint.kind is HintKind.CHILD_ENDED:
             self._hinted.append(hint.task_id)
-            self.news.set()
+            self.wakeup.set()
 
     def _from_hints(self) -> list[str]:
         """The hinted parents whose watched child has ended."""
         if not self._hinted:
             return []
-        time.sleep(TOGETHER_SECONDS)
+        time.sleep(HINT_BATCH_SECONDS)
         hinted = sorted({self._hinted.popleft() for _ in range(len(self._hinted))})
         rows = _watched(f"child_id IS NOT NULL AND task_id IN ({dialect.placeholders(hinted)})", hinted)
         return [parent_id for parent_id, _, has_ended in rows if has_ended]

@@ -103,7 +103,7 @@ def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequen
     )
     reservations = _count_reservations(tx, request) if capacity.has_start_rate else {}
     for row in rows:
-        tx.saw_now(row.now_us)
+        tx.set_now(row.now_us)
         queue = row.queue.after(ledger.running_change(row.queue_id))
         application = row.application.after(ledger.running_change(request.claimant.application_id))
         capacity.is_scarce |= is_scarce(queue, request.limit) or is_scarce(application, request.limit)

@@ -92,7 +92,7 @@ def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> Lo
     credential_queries = [] if request.starter is None else [principal_query(tx, request.starter.credential_id)]
     # Read the clock again: since the gates were read, an attempt may have ended or a deadline may have passed.
     rows, now, *credentials = tx.queries((sql, sorted(position)), tx.now_query(), *credential_queries)
-    tx.saw_now(now[0][0], again=True)
+    tx.set_now(now[0][0], again=True)
     offers = sorted(map(_offer_from, rows), key=lambda offer: position[offer.task.task_id])
     consumer = authorized_consumer(tx, credentials[0]) if credentials else None
     return LockedCandidates(offers, consumer)

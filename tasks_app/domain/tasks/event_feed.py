@@ -76,22 +76,22 @@ def head_position(namespace_id: str) -> int:
     return EventHead.objects.filter(namespace_id=namespace_id).values_list("position", flat=True).first() or 0
 
 
-def has_news(namespace_id: str, *, after: int) -> bool:
+def has_new_events(namespace_id: str, *, after: int) -> bool:
     """Whether a reader that has seen the feed up to `after` would find more. Takes no lock."""
     with reading() as tx:
-        return head_position(namespace_id) > after or bool(_unplaced_ids(tx, namespace_id, 1))
+        return head_position(namespace_id) > after or bool(_unsequenced_ids(tx, namespace_id, 1))
 
 
 def sequence(namespace_id: str) -> int:
     """Assigns positions to a batch of committed events that have none. Returns how many."""
     with reading() as tx:
-        if not _unplaced_ids(tx, namespace_id, 1):
+        if not _unsequenced_ids(tx, namespace_id, 1):
             return 0
     # After an unknown commit, the caller reads and calls again, which continues after any assigned positions.
     return run_transaction(lambda tx: _sequence_in(tx, namespace_id), on_unknown=lambda: 1)
 
 
-class _Unplaced(NamedTuple):
+class _Unsequenced(NamedTuple):
     created_at: int
     event_id: str
     task_id: str
@@ -101,7 +101,7 @@ class _Unplaced(NamedTuple):
 def _sequence_in(tx: Tx, namespace_id: str) -> int:
     # Locked until COMMIT, so later positions are assigned only after these are visible to readers.
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
-    placed = in_order(_unplaced(tx, namespace_id, SEQUENCE_BATCH))
+    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH))
     if not placed:
         return 0
     positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
@@ -118,7 +118,7 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
     return len(positions)
 
 
-def _unplaced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
+def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
     """Returns the ids of a batch of events without a position.
 
     ORDER BY would sort the whole backlog for each batch. In practice the index returns the oldest rows first, but no
@@ -129,10 +129,10 @@ def _unplaced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
     return [event_id for (event_id,) in tx.rows(sql, [namespace_id])]
 
 
-def _unplaced(tx: Tx, namespace_id: str, limit: int) -> set[_Unplaced]:
+def _unsequenced(tx: Tx, namespace_id: str, limit: int) -> set[_Unsequenced]:
     """A batch of events without a position, plus all later ones of the same tasks, so that the order of one task's
     events does not depend on where the batch ends."""
-    event_ids = _unplaced_ids(tx, namespace_id, limit)
+    event_ids = _unsequenced_ids(tx, namespace_id, limit)
     if not event_ids:
         return set()
     select = "SELECT created_at, event_id, task_id, revision FROM orbit_event"
@@ -142,17 +142,17 @@ def _unplaced(tx: Tx, namespace_id: str, limit: int) -> set[_Unplaced]:
     task_ids = sorted({task_id for _, _, task_id, _ in rows})
     of_tasks = f"task_id IN ({dialect.placeholders(task_ids)}) AND event_id >= %s"
     rows += tx.rows(f"{select}{by_task} WHERE position IS NULL AND {of_tasks}", [*task_ids, min(event_ids)])
-    return {_Unplaced(*row) for row in rows}
+    return {_Unsequenced(*row) for row in rows}
 
 
-def in_order(events: Iterable[_Unplaced]) -> list[_Unplaced]:
+def in_order(events: Iterable[_Unsequenced]) -> list[_Unsequenced]:
     """Sorts events by time, and the events of each task by revision.
 
     A transaction may read the clock before it waits for a lock, so the later of two changes to a task can have the
     earlier time. Such events are swapped with each other.
     """
     by_time = sorted(events)
-    by_task: dict[str, deque[_Unplaced]] = defaultdict(deque)
+    by_task: dict[str, deque[_Unsequenced]] = defaultdict(deque)
     for event in sorted(by_time, key=lambda event: event.revision):
         by_task[event.task_id].append(event)
     return [by_task[event.task_id].popleft() for event in by_time]

@@ -13,7 +13,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
-from tasks_app.databases.transactions import BATCH_WAIT_SECONDS, give_up_at
+from tasks_app.databases.transactions import BATCH_WAIT_SECONDS, transaction_deadline
 from tasks_app.domain.tasks.submission import Accepted, Outcome, Submission, accept, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
@@ -44,7 +44,7 @@ _lock = threading.Lock()
 _backlogs: dict[str, _Backlog] = {}  # by credential; removed when idle
 
 
-def accept_with_others(principal: Principal, submission: Submission) -> Accepted:
+def accept_batched(principal: Principal, submission: Submission) -> Accepted:
     """Like `accept`, in one transaction with the credential's concurrent submits."""
     request = _Request(submission)
     backlog, batch = _enqueue(principal, request)
@@ -102,7 +102,7 @@ def _accept_batch(principal: Principal, submissions: list[Submission]) -> list[O
     if len(submissions) == 1:
         return accept_some(principal, submissions)
     try:
-        with give_up_at(time.monotonic() + SHARED_SECONDS_MAX):
+        with transaction_deadline(time.monotonic() + SHARED_SECONDS_MAX):
             return accept_some(principal, submissions)
     except Exception as error:
         # Each thread now retries its own submit, so only the one that caused the error gets it.

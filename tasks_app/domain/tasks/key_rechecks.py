@@ -10,16 +10,16 @@ from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import resource_keys
 from tasks_app.models import ResourceKey
-from tasks_app.runtime.set_aside import SetAside, short_lock_timeout
+from tasks_app.runtime.set_aside import FailureBackoff, short_lock_timeout
 
 RECHECK_BATCH = 50
 
-_failing_keys: SetAside[int] = SetAside("resource_key")
+_failing_keys: FailureBackoff[int] = FailureBackoff("resource_key")
 
 
 def recheck_resource_keys() -> int:
     """Rechecks one batch of the keys that are due, and returns how many."""
-    skipped = _failing_keys.resting()
+    skipped = _failing_keys.skipped()
     due = ResourceKey.objects.filter(recheck_at__lte=database_now_us()).order_by("recheck_at")
     refs = [ref for ref in due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
     for ref in refs:
@@ -29,7 +29,7 @@ def recheck_resource_keys() -> int:
         except Exception as error:
             _failing_keys.failed(ref, error, resource_ref=ref)
         else:
-            _failing_keys.worked(ref)
+            _failing_keys.succeeded(ref)
     return len(refs)
 
 

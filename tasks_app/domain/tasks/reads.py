@@ -16,7 +16,7 @@ from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SECONDS_MAX, LIST_STRETCH_ROWS
+from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SCAN_ROWS, LIST_SECONDS_MAX
 from tasks_app.models import Handler, ResourceKey
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import TaskState
@@ -69,7 +69,7 @@ _COLUMNS: Final = (
     " {result}, t.error, t.superseded_by"
 )
 _RETRY_COLUMNS: Final = slice(16, 21)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
-_WHOLE: Final = _COLUMNS.format(payload="t.payload", result="t.result")
+_ALL_COLUMNS: Final = _COLUMNS.format(payload="t.payload", result="t.result")
 _JOINS: Final = (
     " JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
     " LEFT JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref"
@@ -93,7 +93,7 @@ def get(principal: Principal, task_id: str) -> TaskView:
 
 def find(principal: Principal, task_id: str) -> TaskView | None:
     """Returns the task, or None if it was pruned. The caller must have checked the scope."""
-    sql = f"SELECT {_WHOLE} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"
+    sql = f"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"
     with reading() as tx:
         row = tx.row(sql, [task_id, principal.namespace_id])
     return None if row is None else _view(row)
@@ -228,13 +228,13 @@ def _search(
     if plan.indexed:
         where, params = _where(plan.indexed)
         index = dialect.force_index(tx.connection, plan.index)
-        few = f"SELECT 1 FROM orbit_task t{index} WHERE {where} LIMIT {LIST_STRETCH_ROWS + 1}"
-        if tx.rows(f"SELECT COUNT(*) FROM ({few}) few", params)[0][0] <= LIST_STRETCH_ROWS:
+        few = f"SELECT 1 FROM orbit_task t{index} WHERE {where} LIMIT {LIST_SCAN_ROWS + 1}"
+        if tx.rows(f"SELECT COUNT(*) FROM ({few}) few", params)[0][0] <= LIST_SCAN_ROWS:
             return _ids(tx, plan.index, scan + plan.rest, order, count), None
     found: list[str] = []
     ends_at = time.monotonic() + LIST_SECONDS_MAX
     while True:
-        boundary = _ids(tx, plan.scan_index, scan, order, 1, offset=LIST_STRETCH_ROWS - 1) if plan.rest else []
+        boundary = _ids(tx, plan.scan_index, scan, order, 1, offset=LIST_SCAN_ROWS - 1) if plan.rest else []
         if boundary and is_scoped:
             # The boundary may become a cursor, which the caller can decode, and it may be a task outside the scope.
             boundary = [boundary[0][:_ID_TIME_DIGITS].ljust(len(boundary[0]), order.last_digit)]

@@ -40,7 +40,7 @@ from tasks_app.models import Child, Handler, IdempotencyRecord, Operation, Task,
 from tasks_app.observability import telemetry
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import SubmitRequest, priority_range
-from tasks_app.states import ENDS, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
+from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 
 _REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
 _REPLAY_MANY_DIGEST_PREFIX: Final = b"orbit replay many 1\n"
@@ -177,7 +177,7 @@ def _mark_replayed(
         message = "the task is a replay that was undone: replay the original task instead"
         raise errors.FailedPrecondition.about("task_id", "was undone", message, task_id=source.replayed_from)
     # The replay becomes a child of an unfinished parent, which then waits for it.
-    if any(one.state not in ENDS and not principal.in_scope(one.queue_id) for one in family.values()):
+    if any(one.state not in FINAL_STATES and not principal.in_scope(one.queue_id) for one in family.values()):
         message = "the task has an unfinished parent in a queue outside the credential's scope"
         raise errors.PermissionDenied.about("task_id", "has a parent outside the credential's scope", message)
     ledger = Ledger(tx)
@@ -197,7 +197,7 @@ def was_undone(task: Task) -> bool:
 def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
     """Makes a replay a child of the original task's parent, if the parent is unfinished."""
     for parent in _lock_with_parent(tx, source_id).values():
-        if parent.task_id != source_id and parent.state not in ENDS:
+        if parent.task_id != source_id and parent.state not in FINAL_STATES:
             Task.objects.filter(task_id=task_id).update(parent_task_id=parent.task_id)
             Child.objects.create(child_id=task_id, parent_id=parent.task_id)
             # A parent that waits for its children watches the newest one.
@@ -259,7 +259,7 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
 
 
 @dataclass(frozen=True, slots=True)
-class SelectionOrder:
+class ReplayCriteria:
     """Selects the oldest `limit` tasks of a queue by state and handler (any version; None matches any handler).
 
     Replayed, dismissed and superseded tasks are excluded. If `priority` is None, each task keeps its own.
@@ -278,7 +278,7 @@ class ReplayedItem(NamedTuple):
 
 
 def replay_many(
-    principal: Principal, criteria: SelectionOrder, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
+    principal: Principal, criteria: ReplayCriteria, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
 ) -> list[ReplayedItem]:
     """Replays a selection, oldest first and one transaction per task, until `is_over()` returns True.
 
@@ -308,7 +308,7 @@ def replay_many(
     return [ReplayedItem(*item) for item in results.items()]
 
 
-def _frozen_selection(principal: Principal, criteria: SelectionOrder, key: str, actor: Actor) -> list[str]:
+def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, actor: Actor) -> list[str]:
     """Returns the tasks stored for the idempotency key. The first use of the key selects and stores them."""
     namespace_id, operation, states = principal.namespace_id, Operation.TASKS_REPLAY.value, sorted(criteria.states)
     identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
@@ -340,7 +340,7 @@ def _frozen_selection(principal: Principal, criteria: SelectionOrder, key: str, 
     return selection
 
 
-def _require_valid(principal: Principal, criteria: SelectionOrder) -> None:
+def _require_valid(principal: Principal, criteria: ReplayCriteria) -> None:
     errors.require_range("limit", criteria.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
     if not criteria.states or not criteria.states <= REPLAYABLE:
         allowed = sorted(state.value for state in REPLAYABLE)
@@ -349,7 +349,7 @@ def _require_valid(principal: Principal, criteria: SelectionOrder) -> None:
     queues.get(principal, criteria.queue_id)
 
 
-def _select(principal: Principal, criteria: SelectionOrder) -> list[str]:
+def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
     """Selects tasks oldest first. Ids begin with the acceptance time."""
     wanted = Task.objects.filter(
         namespace_id=principal.namespace_id, queue_id=criteria.queue_id, replayed_as=None, dismissed_at=None

@@ -9,7 +9,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, NotFound, RevisionConflict, first_or_not_found
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import Task
-from tasks_app.rules.attempt_items import Answer, Held, Result
+from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
 from tasks_app.rules.endings import Running
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Lane, Steps, TaskState
@@ -72,7 +72,7 @@ class TaskRow:
         """Whether the task was hidden to let higher priorities run, and that time is over."""
         return self.lane == Lane.YIELDED and self.visible_at is not None and self.visible_at <= now_us
 
-    def is_held_by(self, held: Held, state: TaskState) -> bool:
+    def is_held_by(self, held: AttemptRef, state: TaskState) -> bool:
         """Whether the task is in `state` under exactly this attempt and fencing token."""
         if self.state is not state or self.namespace_id != held.namespace_id:
             return False
@@ -127,7 +127,7 @@ class LockedTasks:
 
     def __init__(self, tx: Tx, task_ids: Collection[str], *, wait: bool, also: Sequence[Query] = ()) -> None:
         locked, now, *self.also_read = tx.queries(_lock_query(tx, task_ids, not wait), tx.now_query(), *also)
-        tx.saw_now(now[0][0])
+        tx.set_now(now[0][0])
         self._now_us = tx.now_us
         self.rows: dict[str, TaskRow] = {values[0]: from_columns(values) for values in locked}
         self.busy: set[str] = set()
@@ -136,13 +136,13 @@ class LockedTasks:
             sql = f"SELECT task_id FROM orbit_task{index} WHERE task_id IN ({dialect.placeholders(missing)})"
             self.busy = {task_id for (task_id,) in tx.rows(sql, missing)}
 
-    def running(self, held: Held) -> TaskRow | None:
+    def running(self, held: AttemptRef) -> TaskRow | None:
         """The task, if it runs under this attempt with a lease that has not expired."""
         row = self.rows.get(held.task_id)
         is_running = row is not None and row.is_held_by(held, TaskState.RUNNING) and row.has_lease(self._now_us)
         return row if is_running else None
 
-    def refusal(self, held: Held) -> Result:
+    def refusal(self, held: AttemptRef) -> Result:
         """Returns the result for an attempt that does not hold its task."""
         return Result(held.attempt_id, Answer.LOCKED if held.task_id in self.busy else Answer.LOST)
 

@@ -15,7 +15,7 @@ from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConfl
 from tasks_app.limits import SIGNAL_PREFIX, SIGNALS_BYTES_MAX, SIGNALS_MAX
 from tasks_app.models import IdempotencyRecord, Operation
 from tasks_app.observability import telemetry
-from tasks_app.states import ENDS, Action, EventType, StepState
+from tasks_app.states import FINAL_STATES, Action, EventType, StepState
 from tasks_app.wire.strict_json import canonical, parse_document
 
 
@@ -67,7 +67,7 @@ def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: byte
 
 
 def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
-    if row.state in ENDS:
+    if row.state in FINAL_STATES:
         raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
     step = SIGNAL_PREFIX + name
     task_steps = steps.load(ledger.tx, [row], [step])[row.task_id]

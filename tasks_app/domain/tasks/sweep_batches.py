@@ -17,13 +17,13 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.runtime.overload import Load
-from tasks_app.runtime.set_aside import SetAside
+from tasks_app.runtime.set_aside import FailureBackoff
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
 FLOODING_SHARE_MAX = 10  # rows of an application that is flooding the node
 APPLICATIONS_PER_BATCH = 50
-AHEAD_US = US_PER_SECOND  # longer than the interval between two sweeps
+LOOKAHEAD_US = US_PER_SECOND  # longer than the interval between two sweeps
 LOCKED_SECONDS = 2.0  # how long a locked row is skipped, so that the rows behind it are swept
 
 
@@ -41,8 +41,8 @@ class BatchSelector:
     """Reads batches, and remembers the round-robin position and the rows to skip."""
 
     def __init__(self) -> None:
-        self._failing_tasks: SetAside[DueTask] = SetAside("task")
-        self._failing_applications: SetAside[str] = SetAside("application")
+        self._failing_tasks: FailureBackoff[DueTask] = FailureBackoff("task")
+        self._failing_applications: FailureBackoff[str] = FailureBackoff("application")
         self._locked: dict[DueTask, float] = {}  # rows that were found locked, and until when to skip them
         self.last = ""  # the application that was served last
         self.expected: Sequence[tuple[str, int]] = ()  # (application, its next `wake_at`) as of the last sweep
@@ -50,7 +50,7 @@ class BatchSelector:
     def next_batch(self, load: Load) -> Batch:
         """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first."""
         skipped = self._tasks_to_skip()
-        skipped_applications = self._failing_applications.resting()
+        skipped_applications = self._failing_applications.skipped()
         with reading() as tx:
             waiting = sorted(self._applications_with_due_tasks(tx) - skipped_applications)
             selected = self._next_applications(waiting)
@@ -96,14 +96,14 @@ class BatchSelector:
     def record_success(self, tasks: Iterable[DueTask]) -> None:
         """Clears the earlier failures of these tasks and of their applications."""
         for task in tasks:
-            self._failing_tasks.worked(task)
-            self._failing_applications.worked(task.application_id)
+            self._failing_tasks.succeeded(task)
+            self._failing_applications.succeeded(task.application_id)
 
     def _tasks_to_skip(self) -> set[DueTask]:
         """Returns the tasks that failed or were found locked recently."""
         # Entries expire by time, because one tenant's backlog could keep the sweep from ever reaching its end.
         self._locked = {task: until for task, until in self._locked.items() if until > time.monotonic()}
-        return self._failing_tasks.resting() | self._locked.keys()
+        return self._failing_tasks.skipped() | self._locked.keys()
 
     def _next_applications(self, waiting: Sequence[str]) -> list[str]:
         """Returns the next applications to serve, round robin in the order of their ids."""
@@ -120,7 +120,7 @@ class BatchSelector:
         # A task that becomes due writes no event. If another node sweeps it, only this hint wakes our workers.
         came_due = [application_id for application_id, wake_at in self.expected if wake_at <= now_us]
         publish(*(Hint(HintKind.CAME_DUE, application_id=application_id) for application_id in came_due))
-        self.expected = due_by_application(tx, now_us + AHEAD_US)
+        self.expected = due_by_application(tx, now_us + LOOKAHEAD_US)
         return {application_id for application_id, wake_at in self.expected if wake_at <= now_us}
 
 

@@ -33,7 +33,7 @@ from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.observability import tallies, telemetry
 from tasks_app.rules.attempt_items import Starter
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.states import ENDS, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
+from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
 
 _NO_HOLDER: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
 
@@ -91,7 +91,7 @@ class Ledger:
         Permits, counters, lease columns, lane and revision follow from the two states and the event.
         """
         before = task.state
-        if to not in states.MOVES[before]:
+        if to not in states.TRANSITIONS[before]:
             raise IllegalMove(f"{before} -> {to}")
         columns: dict[str, Any] = {"state": to.value, **(changes or {})}
         if before in LEASED and to not in LEASED:
@@ -102,11 +102,11 @@ class Ledger:
             columns |= {"lane": Lane.OPEN.value, "visible_at": None}
         elif TaskState.SCHEDULED in (before, to):  # scheduled again: a retry, unless the caller names another lane
             columns.setdefault("lane", (Lane.BACK_OFF if to is TaskState.SCHEDULED else Lane.OPEN).value)
-        if to in ENDS:
+        if to in FINAL_STATES:
             columns["finished_at"] = self.tx.now_us
             if task.parent_task_id is not None:
                 self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
-        if to in ENDS or to is TaskState.UNKNOWN:
+        if to in FINAL_STATES or to is TaskState.UNKNOWN:
             self._ended.append(to)
         self._write(task, columns, event, data)
         self._count(task, before, to)
@@ -276,7 +276,7 @@ class Ledger:
                 setattr(task, name, value)
 
     def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
-        unfinished = -1 if to in ENDS else 0
+        unfinished = -1 if to in FINAL_STATES else 0
         running = (to in LEASED) - (before in LEASED)
         if unfinished or running:
             for counters in (self._queues[task.queue_id], self._applications[task.application_id]):

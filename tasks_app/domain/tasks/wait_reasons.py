@@ -70,13 +70,13 @@ class Worker:
 _workers_of: Callable[[str], Sequence[Worker]] | None = None
 
 
-def know_workers_by(lookup: Callable[[str], Sequence[Worker]]) -> None:
+def register_worker_lookup(lookup: Callable[[str], Sequence[Worker]]) -> None:
     """Registers the function that returns the workers of a namespace, on all nodes."""
     global _workers_of
     _workers_of = lookup
 
 
-def why(task_id: str) -> Waiting | None:
+def explain(task_id: str) -> Waiting | None:
     """Returns why the task is waiting, or None if it is not. The caller must have checked permissions."""
     related = ("handler", "queue", "namespace", "application", "resource", "wait")
     waiting = Task.objects.filter(task_id=task_id, state__in=sorted(WAITING))

@@ -19,13 +19,13 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import YIELD_JITTER_RATIO
 from tasks_app.observability import telemetry
-from tasks_app.rules.attempt_items import Held
+from tasks_app.rules.attempt_items import AttemptRef
 from tasks_app.states import EventType, Lane, TaskState
 
 
 def yield_reservations(
-    request: ClaimRequest, reservations: Sequence[Held], *, free_urgent_slots: int | None
-) -> list[Held]:
+    request: ClaimRequest, reservations: Sequence[AttemptRef], *, free_urgent_slots: int | None
+) -> list[AttemptRef]:
     """Releases and returns the reservations that yield to more urgent tasks which the session could otherwise claim.
 
     `reservations` are in claim order. At most `request.limit` urgent tasks are considered.
@@ -37,7 +37,9 @@ def yield_reservations(
     return yielded
 
 
-def _yield_in(tx: Tx, request: ClaimRequest, reservations: Sequence[Held], free_urgent_slots: int | None) -> list[Held]:
+def _yield_in(
+    tx: Tx, request: ClaimRequest, reservations: Sequence[AttemptRef], free_urgent_slots: int | None
+) -> list[AttemptRef]:
     candidates, room = claimable(tx, request)
     if not candidates:
         return []

@@ -39,7 +39,7 @@ class Superuser:
 
 
 @dataclass(frozen=True, slots=True)
-class BootstrapOrder:
+class BootstrapRequest:
     """What to create. An omitted quota or setting is the default for a new row, and any value for an existing one."""
 
     application: str
@@ -53,30 +53,32 @@ class BootstrapOrder:
     superuser: Superuser | None
 
 
-def bootstrap(order: BootstrapOrder, *, actor: Actor) -> dict[str, Any]:
+def bootstrap(request: BootstrapRequest, *, actor: Actor) -> dict[str, Any]:
     """Creates what is missing and issues one credential, in one transaction. Returns the members of its file.
 
     Raises FailedPrecondition for values that differ, InvalidArgument, or NotFound for an unknown queue of the scope.
     """
 
     def run(tx: Tx) -> dict[str, Any]:
-        application_id, is_new = applications.ensure_application(tx, order.application, actor=actor)
+        application_id, is_new = applications.ensure_application(tx, request.application, actor=actor)
         if is_new:
-            applications.set_application_quotas(tx, application_id, order.application_quotas, actor=actor)
+            applications.set_application_quotas(tx, application_id, request.application_quotas, actor=actor)
         application = Application.objects.get(application_id=application_id)
-        namespace = _namespace(tx, order, application_id, actor)
-        differences = _differences("application", application, order.application_quotas)
-        differences += _differences("namespace", namespace, order.namespace_settings)
-        if order.superuser is not None and (difference := _superuser(tx, order.superuser, actor)):
-            differences.append(f"superuser {order.superuser.name} is {difference}")
+        namespace = _namespace(tx, request, application_id, actor)
+        differences = _differences("application", application, request.application_quotas)
+        differences += _differences("namespace", namespace, request.namespace_settings)
+        if request.superuser is not None and (difference := _superuser(tx, request.superuser, actor)):
+            differences.append(f"superuser {request.superuser.name} is {difference}")
         if differences:
             advice = "To change a limit, use orbit_application set or orbit_namespace set. Other values are permanent"
             raise FailedPrecondition(f"already exists with different values: {'; '.join(differences)}. {advice}")
         existing = applications.queues_by_name(namespace.namespace_id)
-        for name in dict.fromkeys(order.queues):
+        for name in dict.fromkeys(request.queues):
             if name not in existing:
                 queues.create_in(tx, namespace.namespace_id, QueueSettings(name), actor=actor)
-        return issue_for_file(tx, namespace, order.actions, order.queue_scope, order.expires_in_seconds, actor=actor)
+        return issue_for_file(
+            tx, namespace, request.actions, request.queue_scope, request.expires_in_seconds, actor=actor
+        )
 
     return run_creating(run)
 
@@ -93,14 +95,14 @@ def run_creating(run: Callable[[Tx], T]) -> T:
     return run_transaction(run)
 
 
-def _namespace(tx: Tx, order: BootstrapOrder, application_id: str, actor: Actor) -> Namespace:
-    given = order.namespace_settings
+def _namespace(tx: Tx, request: BootstrapRequest, application_id: str, actor: Actor) -> Namespace:
+    given = request.namespace_settings
     require_range("resource_limit", given.get("resource_limit"), 1, RESOURCE_LIMIT_MAX)
-    existing = Namespace.objects.filter(application_id=application_id, name=order.namespace).first()
+    existing = Namespace.objects.filter(application_id=application_id, name=request.namespace).first()
     policy = Policy(given.get("policy", Policy.AGED if existing is None else existing.policy))
     applications.require_default_priority(policy, given.get("default_priority"))
     settings = NamespaceSettings(**{**given, "policy": policy})
-    namespace_id = applications.ensure_namespace(tx, application_id, order.namespace, settings, actor=actor)
+    namespace_id = applications.ensure_namespace(tx, application_id, request.namespace, settings, actor=actor)
     return Namespace.objects.get(namespace_id=namespace_id)
 
 

@@ -9,7 +9,14 @@ from enum import Enum
 from typing import Any, Final
 
 from tasks_app import ids
-from tasks_app.databases.transactions import AWAY, Query, Tx, give_up_at, reading, run_transaction
+from tasks_app.databases.transactions import (
+    UNAVAILABLE_ERRORS,
+    Query,
+    Tx,
+    reading,
+    run_transaction,
+    transaction_deadline,
+)
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.applications import queues_by_name
@@ -108,11 +115,11 @@ def _record_use(credential_id: str, now_us: int) -> None:
     if time.monotonic() < _record_again_at:
         return
     try:
-        with give_up_at(time.monotonic()):
+        with transaction_deadline(time.monotonic()):
             run_transaction(
                 lambda tx: Credential.objects.filter(credential_id=credential_id).update(last_used_at=now_us)
             )
-    except AWAY as error:
+    except UNAVAILABLE_ERRORS as error:
         _record_again_at = time.monotonic() + _USE_RECORDED_EVERY_US / US_PER_SECOND
         telemetry.credential_use_not_recorded(error)
 
@@ -150,13 +157,13 @@ def authorize(tx: Tx, principal: Principal, action: Action) -> Principal:
     return principal
 
 
-def principal_again(tx: Tx, credential_id: str) -> Principal:
+def reload_principal(tx: Tx, credential_id: str) -> Principal:
     """The same credential as it is now, inside a transaction. Raises Unauthenticated when it is no longer valid."""
     return principal_of(tx, tx.rows(*principal_query(tx, credential_id)))
 
 
 def principal_query(tx: Tx, credential_id: str) -> Query:
-    """The SELECT behind `principal_again`, for a caller that sends it along with others; see `principal_of`."""
+    """The SELECT behind `reload_principal`, for a caller that sends it along with others; see `principal_of`."""
     return _PRINCIPAL.format(now=tx.now_sql, which="c.credential_id"), [credential_id]
 
 
@@ -174,7 +181,7 @@ def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal:
         raise Unauthenticated()
     credential_id, namespace_id, application_id, policy, default_priority, actions, all_queues = rows[0][:7]
     expires_at, revoked_at, _, now_us = rows[0][7:]
-    tx.saw_now(now_us)
+    tx.set_now(now_us)
     if revoked_at is not None or (expires_at is not None and expires_at <= int(now_us)):
         raise Unauthenticated()
     scope = None

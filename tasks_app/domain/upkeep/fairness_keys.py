@@ -19,7 +19,7 @@ from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.models import FairnessKey, KeyBacklog, Queue, ResourceKey, Task
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.runtime.set_aside import SetAside, short_lock_timeout
+from tasks_app.runtime.set_aside import FailureBackoff, short_lock_timeout
 from tasks_app.states import UNFINISHED, Lane, TaskState
 
 QUEUES_PER_STEP: Final = 10
@@ -38,14 +38,14 @@ class KeyUpkeep:
         self._last_key: dict[str, str] = {}  # by queue: the last key that was compared with its tasks
         # By queue: the last held key whose resource keys were all rechecked, and the tasks seen of the keys after it.
         self._held_position: dict[str, tuple[str, int]] = {}
-        self._failing_queues: SetAside[str] = SetAside("queue")
+        self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
     def step(self) -> bool:
         """Does one batch of each kind of work. Returns True if more is waiting."""
         expired = _expired_keys()
         has_more = sum(map(len, expired.values())) == EXPIRED_BATCH
         with_keys = self._next_queues()
-        skipped = self._failing_queues.resting()
+        skipped = self._failing_queues.skipped()
         for queue_id in sorted({*expired, *with_keys} - skipped):
             try:
                 with short_lock_timeout():
@@ -57,8 +57,8 @@ class KeyUpkeep:
             except Exception as error:
                 self._failing_queues.failed(queue_id, error, queue_id=queue_id)
             else:
-                self._failing_queues.worked(queue_id)
-        return has_more and not self._failing_queues.resting()
+                self._failing_queues.succeeded(queue_id)
+        return has_more and not self._failing_queues.skipped()
 
     def _next_queues(self) -> list[str]:
         queues = Queue.objects.filter(has_fairness_keys=True, queue_id__gt=self._last_queue).order_by("queue_id")

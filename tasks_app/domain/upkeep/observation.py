@@ -3,7 +3,7 @@
 A scrape only reads the single row of `orbit_observation`. The first maintenance process to run after `due_at` takes the
 next observation, so the cluster measures once and logs each change once. An observation takes no locks and has a
 bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries, and is followed by a pause of at least
-`REST_FACTOR` times its duration.
+`PAUSE_RATIO` times its duration.
 """
 
 import json
@@ -19,14 +19,14 @@ from django.db.models.functions import RowNumber
 from tasks_app import models
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.reports import attention, statistics
-from tasks_app.domain.reports.attention import Need, QueueLoad, Tier
+from tasks_app.domain.reports.attention import AttentionSummary, QueueLoad, Tier
 from tasks_app.domain.upkeep import checks
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import Application, Queue
 from tasks_app.observability import telemetry
 
 INTERVAL_SECONDS: Final = 15
-REST_FACTOR: Final = 20
+PAUSE_RATIO: Final = 20
 LEASE_SECONDS: Final = 120  # after that, another node may take over an observation that was begun
 QUEUES_MAX: Final = 1000
 QUEUES_NAMED: Final = 100  # the others are summed under `OTHER`
@@ -40,7 +40,7 @@ OTHER: Final = "other"
 _ROW: Final = 1
 
 LATE: Final = "late_applications"
-NEEDS: dict[str, Callable[[], Need]] = {
+ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
     "unknown_tasks": attention.unknown_tasks,
     "dead_letters": attention.dead_letters,
     "full_queues": attention.full_queues,
@@ -51,9 +51,9 @@ NEEDS: dict[str, Callable[[], Need]] = {
 }
 
 
-def register_need(kind: str, find: Callable[[], Need]) -> None:
+def register_attention_kind(kind: str, find: Callable[[], AttentionSummary]) -> None:
     """Registers another app's kind of item that needs attention."""
-    NEEDS[kind] = find
+    ATTENTION_KINDS[kind] = find
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class Drift:
 
 @dataclass(frozen=True, slots=True)
 class StoredSummary:
-    """The stored form of `Need`."""
+    """The stored form of `AttentionSummary`."""
 
     kind: str
     count: int
@@ -145,7 +145,7 @@ def observe_if_due() -> bool:
         return False
     before = _EMPTY if stored is None else _parsed(stored)
     found = _observe(before)
-    pause = max(INTERVAL_SECONDS, REST_FACTOR * found.seconds)
+    pause = max(INTERVAL_SECONDS, PAUSE_RATIO * found.seconds)
     data = json.dumps(asdict(found), separators=(",", ":"))
     if run_transaction(lambda tx: reschedule(tx, lease_until, pause, data=data)) is None:
         return False
@@ -171,7 +171,7 @@ def _log_starvation(tiers: Sequence[Tier], *, began: bool) -> None:
             began=began, queue_id=tier.queue_id, queue=tier.name, priority=tier.priority, oldest_seconds=seconds
         )
     if len(tiers) > STARVING_LOGGED:
-        telemetry.more_tiers(began=began, count=len(tiers) - STARVING_LOGGED)
+        telemetry.starvation_log_truncated(began=began, count=len(tiers) - STARVING_LOGGED)
 
 
 def _log_lateness(before: Observation, now: Observation) -> None:
@@ -199,7 +199,7 @@ def _observe(before: Observation) -> Observation:
         tiers=_named_tiers(tiers, {queue.queue_id for queue in queues}),
         starving=(*(tier for tier in tiers if tier.is_starving), *unreached),
         applications=_applications(),
-        needs=tuple(_stored_summary(kind, find(), now_us) for kind, find in NEEDS.items()),
+        needs=tuple(_stored_summary(kind, find(), now_us) for kind, find in ATTENTION_KINDS.items()),
         drifts=drifts,
         drift_after=drift_after,
         application_drifts=_application_drifts(),
@@ -315,6 +315,6 @@ def _application_drifts() -> tuple[Drift, ...]:
     return tuple(Drift(pk, abs(unfinished), abs(running)) for pk, unfinished, running in rows if unfinished or running)
 
 
-def _stored_summary(kind: str, summary: Need, now_us: int) -> StoredSummary:
+def _stored_summary(kind: str, summary: AttentionSummary, now_us: int) -> StoredSummary:
     oldest = 0.0 if summary.oldest_at is None else max(0, now_us - summary.oldest_at) / US_PER_SECOND
     return StoredSummary(kind, summary.count, oldest, summary.names[:NAMES_KEPT])

@@ -291,7 +291,7 @@ def next_batch_size(rows: int, *, took: float) -> int:
     return min(ROWS_MAX, rows * 2) if took < BATCH_SECONDS_MAX / 2 else rows
 
 
-def rest_seconds(worked_seconds: float) -> float:
+def pause_seconds(worked_seconds: float) -> float:
     """How long to pause after a batch. Unless batches are very slow, retention takes a fifth of one connection."""
     return min(PAUSE_SECONDS_MAX, max(PAUSE_SECONDS_MIN, worked_seconds * PAUSE_RATIO))
 
@@ -299,8 +299,8 @@ def rest_seconds(worked_seconds: float) -> float:
 class Retention:
     """Runs retention one batch at a time, for a maintenance loop."""
 
-    def __init__(self, rest: Callable[[float], object] = time.sleep) -> None:
-        self._sleep = rest
+    def __init__(self, sleep: Callable[[float], object] = time.sleep) -> None:
+        self._sleep = sleep
         self._batches: Iterator[Batch] | None = None
 
     def step(self) -> bool:
@@ -311,5 +311,5 @@ class Retention:
         if batch is None:
             return False
         self._batches = batches
-        self._sleep(rest_seconds(batch.seconds))
+        self._sleep(pause_seconds(batch.seconds))
         return True

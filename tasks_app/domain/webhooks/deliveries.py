@@ -3,7 +3,7 @@
 Each webhook has its own position in the feed (docs/internals/decisions/event-feed.md), so the transaction that ends a
 task writes nothing for webhooks. `next_at` is both the time of the next attempt and a lease: the delivering node keeps
 it in the future, and stops if it finds a value that it did not write. If a node dies before recording a delivery, any
-node sends it again after `HELD_SECONDS`.
+node sends it again after `LEASE_SECONDS`.
 
 Headers and signatures follow Standard Webhooks 1.0.0 (https://www.standardwebhooks.com).
 """
@@ -36,12 +36,12 @@ from tasks_app.observability import telemetry
 from tasks_app.outbound.http_call import call_once
 from tasks_app.rules.retries import RetryPolicy, backoff_ms
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
-from tasks_app.states import ENDS, EventType, TaskState
+from tasks_app.states import FINAL_STATES, EventType, TaskState
 
-SENT_STATES: Final = (*sorted(ENDS), TaskState.UNKNOWN)
+SENT_STATES: Final = (*sorted(FINAL_STATES), TaskState.UNKNOWN)
 _SENT_TYPES: Final = {*(state.value for state in SENT_STATES), EventType.RECONCILED.value}
 TIMEOUT_MS: Final = 15_000
-HELD_SECONDS: Final = 30
+LEASE_SECONDS: Final = 30
 TURN_SECONDS: Final = 5.0  # after this time, the thread is released for other webhooks
 THREADS: Final = 8
 PAGE_EVENTS: Final = 500
@@ -52,7 +52,7 @@ _GONE: Final = "410"  # the receiver asks for no more deliveries
 _IPV6_INTERNET: Final = ip_network("2000::/3")
 _6TO4: Final = ip_network("2002::/16")  # holds an IPv4 address, perhaps a private one
 
-assert TIMEOUT_MS < HELD_SECONDS * 1000, "no other node begins while a request is under way"
+assert TIMEOUT_MS < LEASE_SECONDS * 1000, "no other node begins while a request is under way"
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,10 +105,10 @@ def send(hook: Webhook, message_id: str, kind: str, data: dict[str, Any], *, at:
         "POST", hook.url, timeout_ms=TIMEOUT_MS, body_bytes_max=4096, content=body,
         more_headers=headers, may_reach=may_reach,
     )  # fmt: skip
-    telemetry.WEBHOOKS.labels(result="taken" if answer.is_taken else "failed").inc()
+    telemetry.WEBHOOKS.labels(result="taken" if answer.is_success else "failed").inc()
     outcome = str(answer.status or answer.fault)
     task_id = data.get("task_id", "")
-    return Delivery(now_us, kind, task_id, outcome, answer.elapsed_ms, answer.is_taken, answer.retry_after_ms)
+    return Delivery(now_us, kind, task_id, outcome, answer.elapsed_ms, answer.is_success, answer.retry_after_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +177,7 @@ def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str
     }
 
 
-def _store(webhook_id: str, lease_until: int, *, wait_ms: int = HELD_SECONDS * 1000, **columns: Any) -> int | None:
+def _store(webhook_id: str, lease_until: int, *, wait_ms: int = LEASE_SECONDS * 1000, **columns: Any) -> int | None:
     """Records progress and holds the webhook for `wait_ms`; returns the new `next_at`.
 
     Writes nothing and returns None if another node has taken the webhook, or it was paused or removed.

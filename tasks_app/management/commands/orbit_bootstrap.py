@@ -8,7 +8,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from tasks_app.domain import audit
 from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS
-from tasks_app.domain.tenants.bootstrap import BootstrapOrder, Superuser, bootstrap
+from tasks_app.domain.tenants.bootstrap import BootstrapRequest, Superuser, bootstrap
 from tasks_app.management import arguments
 from tasks_app.management.credential_files import write_credential_file
 from tasks_app.management.password_files import read_password
@@ -108,13 +108,13 @@ class Command(BaseCommand):
         )
 
 
-def _order(options: dict[str, Any]) -> BootstrapOrder:
+def _order(options: dict[str, Any]) -> BootstrapRequest:
     actions = list(options["actions"] or arguments.DEFAULT_ACTIONS)
     if options["worker_access"]:
         actions += arguments.WORKER_ACTIONS
     if options["node_access"]:
         actions += [Action.NODES_CONNECT.value]
-    return BootstrapOrder(
+    return BootstrapRequest(
         application=options["application"],
         application_quotas=arguments.given(options, APPLICATION_QUOTAS, prefix="app_"),
         namespace=options["namespace"],
@@ -127,7 +127,7 @@ def _order(options: dict[str, Any]) -> BootstrapOrder:
     )
 
 
-def _likely_mistakes(order: BootstrapOrder) -> list[str]:
+def _likely_mistakes(order: BootstrapRequest) -> list[str]:
     """Values that are valid, but probably not what was meant."""
     mistakes = [
         f"--queue {name!r} is one queue with a comma in its name; repeat --queue to create several"

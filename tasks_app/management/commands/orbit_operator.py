@@ -65,18 +65,18 @@ def _change(options: dict[str, Any]) -> str:
     if options["verb"] == "second-factor":
         write_secret_file(
             options["output"],
-            lambda: _for_authenticator(*second_factors.give(user, actor=ACTOR)),
-            undo=lambda: second_factors.take(user, actor=ACTOR),
+            lambda: _for_authenticator(*second_factors.enable(user, actor=ACTOR)),
+            undo=lambda: second_factors.disable(user, actor=ACTOR),
             undone=f"{user.get_username()} has no second factor now",
         )
         return f"{user.get_username()}: authenticator secret → {options['output']} (mode 0600)"
     if options["verb"] == "no-second-factor":
-        had_one = second_factors.take(user, actor=ACTOR)
+        had_one = second_factors.disable(user, actor=ACTOR)
         return f"{user.get_username()}: two-factor authentication {'disabled' if had_one else 'was not enabled'}"
     names = options.get("application") or []
     with arguments.as_command_errors():
         wanted = frozenset(applications.find(name).application_id for name in names)
-        rights.tie(user.pk, user.get_username(), wanted, actor=ACTOR)
+        rights.restrict_to_applications(user.pk, user.get_username(), wanted, actor=ACTOR)
     return f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}"
 
 

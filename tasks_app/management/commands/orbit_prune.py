@@ -27,6 +27,6 @@ class Command(BaseCommand):
                 for batch in retention.run(kind, dry_run=dry_run):
                     rows += batch.rows
                     if not batch.is_last:
-                        time.sleep(retention.rest_seconds(batch.seconds))
+                        time.sleep(retention.pause_seconds(batch.seconds))
                 verb = "would be deleted" if dry_run else "deleted"
                 self.stdout.write(f"{kind.name}: {rows} {verb} (kept for {kind.days()} days)")

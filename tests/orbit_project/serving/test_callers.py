@@ -102,7 +102,7 @@ def test_a_lock_on_rows_of_one_tenant_stops_nobody_else(orbit_server: RunningOrb
 
 def test_what_is_sent_with_a_revoked_token_soon_counts_against_its_address(tenant: Tenant, monkeypatch) -> None:
     """Else whoever stole a token could have its application throttled for ever."""
-    monkeypatch.setattr("orbit_project.serving.server_limits.CALLER_KNOWN_SECONDS", 0)
+    monkeypatch.setattr("orbit_project.serving.server_limits.CALLER_CACHE_SECONDS", 0)
     pool = BoundedPool("p", threads=2, waiting_max=4)
     callers = Callers(pool, application_of)
     request = SimpleNamespace(caller=SimpleNamespace(address="address"), header=lambda name: f"Bearer {tenant.token}")

@@ -14,7 +14,7 @@ from orbit_project.serving.roles import ROLES, compose
 from tasks_app.runtime.overload import UNLOADED
 
 with patch("django.conf.settings.METRICS_ARE_SHARED", True), patch.object(metrics, "_shared"):
-    node = compose(ROLES, is_one_of_several=False)
+    node = compose(ROLES, is_multiprocess=False)
 load = node.throttle.load
 assert load is not UNLOADED
 
@@ -38,7 +38,7 @@ with patch("tasks_app.domain.tasks.sweeps.sweep_due") as sweep_due:
     work["sweep"]()
     loads["sweep_due"] = sweep_due.call_args.args
 with patch("tasks_app.domain.tasks.sweeps.sweep_due") as sweep_due:
-    asyncio.run(instances["Yields"][0]._bring_back("application"))
+    asyncio.run(instances["Yields"][0]._requeue_after_delay("application"))
     loads["Yields"] = sweep_due.call_args.args
 
 print(json.dumps({name: [one is load for one in found] for name, found in loads.items()}))

@@ -30,7 +30,7 @@ TWO = ("--processes", "2")
 IMPATIENT = """
 import manage
 from orbit_project.serving.processes import supervisor
-supervisor.LOOK_SECONDS, supervisor.LOOKS_IN_SILENCE_MAX = 0.5, 4
+supervisor.CHECK_SECONDS, supervisor.MISSED_CHECKS_MAX = 0.5, 4
 manage.main()
 """
 TASKS = 120

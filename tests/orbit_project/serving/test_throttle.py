@@ -11,12 +11,12 @@ import pytest
 from websockets.sync.client import connect
 
 from orbit_project.serving import server_limits
-from orbit_project.serving.admission.throttle import LOOK_SECONDS, REMEMBERED_LOOKS, Kind, Throttle
+from orbit_project.serving.admission.throttle import CHECK_SECONDS, RETENTION_CHECKS, Kind, Throttle
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import PoolSaturated
 from tests.orbit_project.serving.conftest import StartNode, head
 
-LATE = LOOK_SECONDS + 0.02
+LATE = CHECK_SECONDS + 0.02
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def run_late(throttle: Throttle, *, use: Use = Use.REQUESTS, **seconds_used: flo
         throttle.admit(caller, Kind.REQUEST, lambda: None, is_tenant=caller != "address")
         throttle.load.processor_times.append((caller, use, seconds))
     for _ in range(2):
-        throttle.look(LATE)
+        throttle.adjust_share(LATE)
 
 
 def flood(throttle: Throttle, work: Callable[[], object], count: int, size: int = 0) -> list[Callable[[], object]]:
@@ -64,13 +64,13 @@ def test_the_share_falls_below_half_while_the_loop_is_very_late(throttle: Thrott
     run_late(throttle, busy=1, quiet=0)
     for _ in range(100):
         throttle.load.processor_times.extend([("busy", Use.REQUESTS, 0.9), ("quiet", Use.REQUESTS, 0.05)])
-        throttle.look(1.0)
+        throttle.adjust_share(1.0)
     assert throttle.share == 0.25
 
 
 def test_one_long_delay_lowers_the_share_as_much_as_several_short_ones(throttle: Throttle) -> None:
     run_late(throttle, busy=1, **{f"quiet {n}": 0 for n in range(9)})
-    throttle.look(0.3)
+    throttle.adjust_share(0.3)
     assert (throttle.share, throttle.load.throttled, throttle.load.flooding) == (0.05, {"busy"}, set())
 
 
@@ -81,14 +81,14 @@ async def test_a_caller_floods_from_a_refusal_in_overload_until_a_while_after_it
             flood(throttle, lambda: None, 2 * server_limits.THROTTLED_MAX)
         run_late(throttle)
         assert throttle.load.flooding == flooding
-    for _ in range(REMEMBERED_LOOKS // 2):
+    for _ in range(RETENTION_CHECKS // 2):
         run_late(throttle, quiet=0)
     assert (throttle.load.throttled, throttle.load.flooding) == ({"busy"}, set())
 
 
 def test_a_flood_that_was_admitted_and_waits_for_threads_is_one_too(throttle: Throttle) -> None:
     run_late(throttle, busy=1, quiet=0)
-    throttle.look(LATE, queued=100)
+    throttle.adjust_share(LATE, queued=100)
     assert throttle.share == 0.25
 
 
@@ -97,10 +97,10 @@ def test_the_limit_ends_when_the_loop_is_seldom_late_or_the_quiet_tenant_has_lef
     throttle: Throttle, callers: tuple[str, ...], late_every: int
 ) -> None:
     run_late(throttle, busy=2, quiet=0)
-    for look in range(2 * REMEMBERED_LOOKS):
+    for look in range(2 * RETENTION_CHECKS):
         for caller in callers if look % 100 == 0 else ():
             throttle.admit_claim(caller, lambda: None)
-        throttle.look(LOOK_SECONDS if look % late_every else LATE)
+        throttle.adjust_share(CHECK_SECONDS if look % late_every else LATE)
     assert throttle.share == math.inf
 
 
@@ -123,7 +123,7 @@ async def test_what_running_work_costs_delays_claims_and_no_requests(throttle: T
     for number in range(3):
         throttle.admit_claim("busy", partial(claims.append, number))
     assert claims == [0]
-    throttle.look(0.3)
+    throttle.adjust_share(0.3)
     assert throttle.load.is_heavy and not throttle.load.throttled
     assert flood(throttle, lambda: None, 20) == []
 

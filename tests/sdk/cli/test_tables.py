@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 from rich.console import Console
 
-from orbit_sdk.cli.tables import laid_out
+from orbit_sdk.cli.tables import render_table
 
 HEADERS = ("task", "queue", "state", "error")
 ROW = ("01a22fe3726477df9b0812ae93aac8ad", "报表-夜间", "READY", "-")
@@ -16,7 +16,7 @@ ROW = ("01a22fe3726477df9b0812ae93aac8ad", "报表-夜间", "READY", "-")
 
 def drawn(rows: list[tuple[str, ...]], width: int) -> list[str]:
     console = Console(file=io.StringIO(), width=width, highlight=False, color_system=None, force_terminal=True)
-    console.print(laid_out(HEADERS, rows, width=width))
+    console.print(render_table(HEADERS, rows, width=width))
     file = console.file
     assert isinstance(file, io.StringIO)
     return [line.rstrip() for line in file.getvalue().splitlines()]

@@ -71,11 +71,11 @@ def test_default_steps_are_left_out_for_a_task_in_a_process():
 
 def test_on_settled_from_the_settings_makes_the_worker_follow_the_feed():
     task(charge)
-    assert not ProjectTasks().follow_settled
+    assert not ProjectTasks().uses_on_settled
 
     by_name = {f"{__name__}.charge": {"on_settled": f"{__name__}.record"}}
     with override_settings(TASKS=settings_of(TASK_OPTIONS=by_name)):
-        assert ProjectTasks().follow_settled
+        assert ProjectTasks().uses_on_settled
 
 
 def test_the_projects_worker_follows_on_settled_of_an_app_task(orbit, app):
@@ -85,7 +85,7 @@ def test_the_projects_worker_follows_on_settled_of_an_app_task(orbit, app):
 
     orbit.run_pending()
 
-    assert ProjectTasks().follow_settled
+    assert ProjectTasks().uses_on_settled
     assert [outcome for _, outcome in OUTCOMES] == ["SUCCEEDED"]
 
 

@@ -16,7 +16,7 @@ from orbit_sdk import App, Config, ConfigError, FailedPrecondition, Retry, Submi
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.checks import check_tasks
-from orbit_sdk.contrib.django.other_backends import let_other_backends_take_our_options
+from orbit_sdk.contrib.django.other_backends import patch_test_backends
 from orbit_sdk.testing import orbit_in_memory
 
 pytestmark = pytest.mark.django_db
@@ -61,7 +61,7 @@ def undecorated(context):
 def project(backend=ORBIT, middleware=("record",)):
     options = {"MIDDLEWARE": [f"{__name__}.{name}" for name in middleware]}
     tasks = {"default": {"BACKEND": backend, "QUEUES": [], "OPTIONS": options}}
-    let_other_backends_take_our_options()
+    patch_test_backends()
     seen.clear()
     known = OrbitBackend.known_tasks.copy()
     OrbitBackend.known_tasks.clear()

@@ -8,7 +8,7 @@ import pytest
 
 from orbit_sdk import Context, TaskLogHandler, Worker
 from orbit_sdk.limits import LOG_BYTES_MAX
-from orbit_sdk.worker.handling.logs import Unsent
+from orbit_sdk.worker.handling.logs import LogBuffer
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.running import run
 
@@ -49,7 +49,7 @@ def test_a_server_that_wants_no_logs_gets_none(node: FakeNode, worker: Worker) -
 
 
 def test_the_oldest_lines_make_room() -> None:
-    unsent = Unsent()
+    unsent = LogBuffer()
     for number in range(20_000):
         unsent.add(f"line {number}\n")
     lines = unsent.text.splitlines()

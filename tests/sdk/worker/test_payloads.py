@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 from orbit_sdk import ConfigError
-from orbit_sdk.encoding.typed_json import Misfit, read, reader_of
+from orbit_sdk.encoding.typed_json import TypeMismatch, read, reader_of
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Fail
 
@@ -70,21 +70,21 @@ def test_a_dataclass_is_made_of_an_object() -> None:
     ],
 )
 def test_what_does_not_fit_is_refused_with_its_place(payload: Any, complaint: str) -> None:
-    with pytest.raises(Misfit, match=complaint):
+    with pytest.raises(TypeMismatch, match=complaint):
         checked(payload, Invoice)
 
 
 def test_a_typed_dict_stays_a_dict() -> None:
     assert checked({"city": "Ulm"}, Address) == {"city": "Ulm"}
-    with pytest.raises(Misfit, match="zip must be a str"):
+    with pytest.raises(TypeMismatch, match="zip must be a str"):
         checked({"city": "Ulm", "zip": 1}, Address)
-    with pytest.raises(Misfit, match="city is missing"):
+    with pytest.raises(TypeMismatch, match="city is missing"):
         checked({}, Address)
 
 
 def test_a_pydantic_model_is_validated_by_pydantic() -> None:
     assert checked({"n": 1, "inner": {"text": "a"}}, Model).inner == Line("a")
-    with pytest.raises(Misfit):
+    with pytest.raises(TypeMismatch):
         checked({"n": "x", "inner": {"text": "a"}}, Model)
 
 
@@ -129,7 +129,7 @@ def test_plain_types(payload: Any, annotation: Any, value: Any) -> None:
     ],
 )
 def test_plain_types_that_do_not_fit(payload: Any, annotation: Any) -> None:
-    with pytest.raises(Misfit):
+    with pytest.raises(TypeMismatch):
         checked(payload, annotation)
 
 

@@ -87,7 +87,7 @@ def test_a_canceled_parent_that_cannot_reach_the_api_has_not_failed(
     node: FakeNode, worker: Worker, monkeypatch: pytest.MonkeyPatch, verb: str, canceled: bool, outcome: str
 ) -> None:
     """Like a node that drains, this one keeps its workers and serves no request. After a cancel, FAILED is final."""
-    monkeypatch.setattr(publishing, "REPEAT_SECONDS", 0.05)
+    monkeypatch.setattr(publishing, "RETRY_SECONDS", 0.05)
 
     @worker.handler("order", steps=True)
     def order(ctx: Context, payload: Any) -> Any:
@@ -109,7 +109,7 @@ def test_a_request_that_timed_out_is_repeated_however_long_that_took(monkeypatch
             time.sleep(0.1 if self.faults.lost_answers else 0)
             return super().call(call)
 
-    monkeypatch.setattr(publishing, "REPEAT_SECONDS", 0.1)
+    monkeypatch.setattr(publishing, "RETRY_SECONDS", 0.1)
     orbit = Slow(queues=["work"])
     orbit.lose_next_answer()
 

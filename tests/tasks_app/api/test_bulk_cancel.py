@@ -7,7 +7,7 @@ import pytest
 from tasks_app.api import cancel_views
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import bulk_cancellation, children, reads
-from tasks_app.domain.tasks.bulk_cancellation import CancelOrder, Outcome
+from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
 from tasks_app.models import AuditEntry, Task
 from tasks_app.rules.endings import Report
 from tasks_app.states import Action
@@ -85,7 +85,7 @@ def test_each_filter_selects_only_its_tasks(caller: Caller, tenant: Tenant):
 def test_the_cursor_covers_every_match_and_no_later_task(tenant: Tenant, monkeypatch, is_scoped: bool):
     caller = Caller.of(tenant, queue_ids=[tenant.queue_id] if is_scoped else None)
     monkeypatch.setattr(bulk_cancellation, "PAGE_TASKS_MAX", 2)
-    monkeypatch.setattr(reads, "LIST_STRETCH_ROWS", 3)
+    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 3)
     monkeypatch.setattr(reads, "LIST_SECONDS_MAX", 0)
     task_ids = f.submit_together(tenant, *[{"priority": int(n % 3 == 0)} for n in range(15)])
     first = cancel(caller, priority=1)
@@ -138,7 +138,7 @@ def test_repeating_an_interrupted_request_reaches_the_remaining_children(caller:
     transactions = [bulk_cancellation.run_idempotent_transaction]  # the second transaction raises IndexError
     with monkeypatch.context() as patched, pytest.raises(IndexError):
         patched.setattr(bulk_cancellation, "run_idempotent_transaction", lambda work: transactions.pop()(work))
-        bulk_cancellation.cancel_tasks(tenant.principal, [parent], CancelOrder(SYSTEM, children=True), is_over=bool)
+        bulk_cancellation.cancel_tasks(tenant.principal, [parent], CancelOptions(SYSTEM, children=True), is_over=bool)
     assert len(canceled()) == 1
 
     assert cancel(caller, states=["SCHEDULED"], children=True)["children_canceled"] == 2
@@ -148,7 +148,7 @@ def test_repeating_an_interrupted_request_reaches_the_remaining_children(caller:
 def test_a_task_that_started_after_it_was_selected_is_spared_with_its_children(tenant: Tenant):
     alone, parent = started(tenant), started(tenant)
     f.submit_child(tenant, parent)
-    order = CancelOrder(SYSTEM, children=True, stops_running=False)
+    order = CancelOptions(SYSTEM, children=True, stops_running=False)
     with f.nothing_changes():
         done = bulk_cancellation.cancel_tasks(tenant.principal, [f.id_of(alone), f.id_of(parent)], order, is_over=bool)
     assert list(done.outcomes.values()) == [Outcome.SKIPPED] * 2

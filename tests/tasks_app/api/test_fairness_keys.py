@@ -111,7 +111,7 @@ def test_a_superseded_task_names_its_successor_and_a_bulk_replay_skips_it(caller
 def test_a_list_has_the_tasks_of_exactly_that_key_in_all_queues_of_the_scope(
     stretch_rows: int, caller: Caller, tenant: Tenant, foreign_caller: Caller, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(reads, "LIST_STRETCH_ROWS", stretch_rows)
+    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", stretch_rows)
     other_queue = f.make_queue(tenant)
     ended = f.id_of(f.in_state(tenant, TaskState.SUCCEEDED, fairness_key="a"))
     ready = f.submit(tenant, fairness_key="a", resource_key="r")

@@ -157,7 +157,7 @@ def test_a_selective_filter_never_scans_everything_at_once(
     first = factories.submit(tenant, priority=9)
     factories.backlog(factories.submit(tenant), 100)  # ids of a backlog lie before all others
     last = factories.submit(tenant, priority=9)
-    monkeypatch.setattr(reads, "LIST_STRETCH_ROWS", 10)
+    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 10)
     assert ids(caller.get("/v1/tasks?priority=9")) == [last, first]
     monkeypatch.setattr(reads, "LIST_SECONDS_MAX", 0.0)
     seen, pages, cursor = [], 0, ""

@@ -1,12 +1,12 @@
 import pytest
 
-from tasks_app.api.context import continued
+from tasks_app.api.context import child_traceparent
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 
 
 def test_a_later_version_is_continued_as_ours():
-    assert continued(f"cc-{TRACE}-{SPAN}-00-what-the-future-adds").startswith(f"00-{TRACE}-")
+    assert child_traceparent(f"cc-{TRACE}-{SPAN}-00-what-the-future-adds").startswith(f"00-{TRACE}-")
 
 
 @pytest.mark.parametrize(
@@ -28,4 +28,4 @@ def test_a_later_version_is_continued_as_ours():
     ],
 )
 def test_an_invalid_traceparent_is_ignored(header: str | None):
-    assert continued(header) is None
+    assert child_traceparent(header) is None

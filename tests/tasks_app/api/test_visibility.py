@@ -272,7 +272,7 @@ def test_a_plan_that_moved_between_queues_links_neither_side(
 def test_cursors_do_not_contain_ids_from_outside_the_scope(
     tenant: Tenant, caller: Caller, outside: str, scoped: Caller, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(reads, "LIST_STRETCH_ROWS", 1)
+    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 1)
     monkeypatch.setattr(reads, "LIST_SECONDS_MAX", 0)
     made: dict[str, list[str]] = {outside: [], tenant.queue_id: []}
     for number, queue in enumerate([tenant.queue_id, outside] * 3):

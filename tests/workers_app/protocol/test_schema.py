@@ -6,7 +6,7 @@ from jsonschema import Draft202012Validator
 from tests.orbit_project.test_protocol_documents import objects, resolve
 from tests.workers_app.protocol.frames import ATTEMPT_ID, CLIENT_FRAMES, fits_schema, held, with_items
 from workers_app.protocol.client_messages import _READERS
-from workers_app.protocol.schema import ANSWERS, SERVER_MESSAGES, UNASKED, worker_asyncapi, worker_schema
+from workers_app.protocol.schema import ANSWERS, SERVER_MESSAGES, UNSOLICITED, worker_asyncapi, worker_schema
 
 
 def test_schema_is_a_valid_2020_12_schema() -> None:
@@ -27,7 +27,7 @@ def test_every_client_message_but_hello_carries_seq_and_every_answer_but_welcome
     for question, answer in ANSWERS.items():
         assert ("seq" in definitions[question]["required"]) == (question != "hello")
         assert ("re" in definitions[answer]["required"]) == (answer != "welcome")
-    assert not any("re" in definitions[name]["required"] for name in UNASKED)
+    assert not any("re" in definitions[name]["required"] for name in UNSOLICITED)
 
 
 def test_worker_and_server_messages_are_distinguished() -> None:

@@ -13,7 +13,7 @@ from orbit_sdk.cli.commands import queue_keys
 from orbit_sdk.cli.limit_options import parse_count, parse_rate, rate_text
 from orbit_sdk.cli.options import Cursor, Limit, QueueName, checked_duration
 from orbit_sdk.cli.session import session
-from orbit_sdk.cli.tables import laid_out
+from orbit_sdk.cli.tables import render_table
 from orbit_sdk.client.blocking import UNSET
 from orbit_sdk.models.queues import Queue, QueueStats
 from orbit_sdk.states import TaskState
@@ -46,7 +46,7 @@ def status(
         # Use the alternate screen, like `top`, so that the terminal is restored. The last status is then printed.
         with suppress(KeyboardInterrupt), Live(console=session.console, screen=True, auto_refresh=False) as live:
             while True:
-                table = laid_out(STATUS_HEADERS, starmap(_row, found), width=session.console.width)
+                table = render_table(STATUS_HEADERS, starmap(_row, found), width=session.console.width)
                 live.update(Text(_backlogs(found)) if by_priority else table, refresh=True)
                 time.sleep(every)
                 found = _read_status(queue)

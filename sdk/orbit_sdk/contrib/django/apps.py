@@ -17,9 +17,9 @@ class OrbitConfig(AppConfig):
         super().__init__(*args)
         # Before any module with tasks is imported: a project's tests may run them on Django's own backends.
         with suppress(ImproperlyConfigured):  # a project that only uses the outbox needs no tasks library
-            from orbit_sdk.contrib.django.other_backends import let_other_backends_take_our_options
+            from orbit_sdk.contrib.django.other_backends import patch_test_backends
 
-            let_other_backends_take_our_options()
+            patch_test_backends()
 
     def import_models(self) -> None:
         super().import_models()

@@ -38,7 +38,7 @@ from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, cut_traceback, report_of_exception
+from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _LEASE_LOST = "LEASE_LOST"
@@ -186,7 +186,7 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
     if isinstance(error, HandlerExit) or is_unknown(error):
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
-    details = {"exception_class": class_path(type(error)), "traceback": cut_traceback(error)}
+    details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
     # With steps, a failed child or a timed-out wait is recorded, so a retry would fail in the same way.
     retryable = ctx._may_retry and (report.retryable or ctx._steps is None)
     return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
@@ -212,7 +212,7 @@ def _record_exception(result: Any, ctx: Context, error: BaseException, reported:
     kind: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
     if report.outcome == "CANCELED" and ctx.cancel_reason in _STOPPED:
         state, kind = _STOPPED[ctx.cancel_reason]
-    result.errors.append(compat.TaskError(exception_class_path=class_path(kind), traceback=cut_traceback(error)))
+    result.errors.append(compat.TaskError(exception_class_path=class_path(kind), traceback=truncated_traceback(error)))
     result.metadata.update(orbit_state=str(state), will_retry=will_retry)
     result._set(status=TaskResultStatus.FAILED, finished_at=timezone.now())
 

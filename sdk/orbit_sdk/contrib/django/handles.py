@@ -21,7 +21,7 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, NotFound, OrbitError, OutcomeUnknown, Unavailable
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.states import TaskState
-from orbit_sdk.tasks.batches import name_call
+from orbit_sdk.tasks.batches import prefix_call_index
 from orbit_sdk.tasks.controls import Control, DirectControl
 
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class OutboxHandle(TaskHandle[Any]):
             try:
                 request = outbox.encode_request(task)
             except InvalidRequest as error:
-                name_call(error, index)
+                prefix_call_index(error, index)
                 raise
             priority = outbox.sending_priority(task)
             entries.append(NewEntry(key or outbox.new_key(), key is None, request, priority, keys_of(task)))

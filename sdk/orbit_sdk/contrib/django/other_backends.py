@@ -7,7 +7,7 @@ from orbit_sdk.contrib.django.compat import package
 from orbit_sdk.contrib.django.tasks import OrbitTask
 
 
-def let_other_backends_take_our_options() -> None:
+def patch_test_backends() -> None:
     """Make Django's ImmediateBackend and DummyBackend accept Orbit's options, and the first provide its context."""
     for module, name in (("immediate", "ImmediateBackend"), ("dummy", "DummyBackend")):
         getattr(import_module(f"{package}.backends.{module}"), name).task_class = OrbitTask

@@ -25,9 +25,9 @@ from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING,
 from orbit_sdk.contrib.django.outbox_content import different_members, is_same_content
 from orbit_sdk.contrib.django.outbox_keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, place_of_fault
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
 from orbit_sdk.encoding.references import reference_of as reference_of
-from orbit_sdk.encoding.typed_json import Misfit, read
+from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
@@ -271,7 +271,7 @@ def encode_request(task: SubmitTask) -> str:
             raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
         return encode_text(task.members())
     except InvalidJson as error:
-        place = place_of_fault({"payload": task.payload})
+        place = invalid_value_path({"payload": task.payload})
         raise InvalidRequest("task", f"{place}: {error}" if place else str(error)) from None
 
 
@@ -284,7 +284,7 @@ def decode_request(text: str) -> SubmitTask:
         task: SubmitTask = read(SubmitTask, members, "task")
     except InvalidJson as error:
         raise InvalidRequest("task", str(error)) from None
-    except Misfit as error:
+    except TypeMismatch as error:
         raise InvalidRequest(error.place, error.reason) from None
     return task
 

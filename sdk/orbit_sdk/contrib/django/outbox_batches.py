@@ -17,7 +17,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.tasks.batches import name_call
+from orbit_sdk.tasks.batches import prefix_call_index
 
 ROWS_PER_STATEMENT = 1000
 STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a `max_allowed_packet` of 1 MiB.
@@ -107,7 +107,7 @@ def _require_same_call(
         outbox.require_same(holder, entry)
     except outbox.OutboxConflict as conflict:
         if conflict.entry is None or not outbox.holds_one_of(holder, other_forms(index)):
-            name_call(conflict, index)
+            prefix_call_index(conflict, index)
             raise
 
 

@@ -14,7 +14,7 @@ from orbit_sdk.contrib.django.submissions import submission_of
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.schedules import Schedule, ScheduleSync, naming_task
+from orbit_sdk.tasks.schedules import Schedule, ScheduleSync, task_name_in_errors
 
 
 def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSync:
@@ -31,7 +31,7 @@ def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[Schedul
         options = options_of(task, project.backend)
         if options.schedule is not None:
             # A payload without an id gives each firing the id of its Orbit task as its result id.
-            with naming_task(path):
+            with task_name_in_errors(path):
                 submission = submission_of(task, Call([], {}, task.priority), policy, options)
             submission = replace(submission, available_at=None)
             schedules.append(Schedule(path, options.schedule, options.timezone or timezone, submission))

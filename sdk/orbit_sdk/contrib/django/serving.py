@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import make_missing_queues, with_asked_names
+from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.schedules import project_schedules
@@ -32,7 +32,7 @@ class ProjectService:
         self._warn = warn
         self._tasks = ProjectTasks(alias)
         credentials = connection.find_credentials(self._tasks.backend.options)
-        self._existing = with_asked_names(credentials)  # Unlike the client, this creates no queue.
+        self._existing = with_queue_lookup(credentials)  # Unlike the client, this creates no queue.
         self.client = OrbitClient.from_credentials(credentials)
         make_missing_queues(self.client)
 
@@ -53,7 +53,7 @@ class ProjectService:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
         settled = SettledTasks(self.client, backend=self._alias)
         jobs: list[Job] = [
-            partial(settled.run, is_needed=lambda: self._tasks.follow_settled),
+            partial(settled.run, is_needed=lambda: self._tasks.uses_on_settled),
             UnknownTasks(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]

@@ -52,7 +52,7 @@ class ProjectTasks:
         return sorted(found.union(*(app.queue_names for app in self._apps.values())))
 
     @property
-    def follow_settled(self) -> bool:
+    def uses_on_settled(self) -> bool:
         """Whether a task has `on_settled`, including tasks that were imported after the start."""
         known = OrbitBackend.known_tasks.copy().items()
         options = [options_of(task, self.backend) for (alias, _), task in known if alias == self.backend.alias]

@@ -65,7 +65,7 @@ def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[st
     return {"task": parent_id, "order": order, "positions": _ranges(task_ids), "ids": packed(list(task_ids.values()))}
 
 
-def has_room_for(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
+def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
     """Whether the task's step limits allow this part, and after it the record of the whole gather."""
     gather_bytes = len(packed(["0" * 32] * children)) + _RECORD_BYTES
     used_bytes = sum(len(encode_text(result).encode()) for result in (part, *done.values()))

@@ -10,7 +10,7 @@ from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.encoding.names import checked_name
-from orbit_sdk.encoding.typed_json import Misfit, Reader, reader_of
+from orbit_sdk.encoding.typed_json import Reader, TypeMismatch, reader_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
 from orbit_sdk.worker.outcomes import Fail
@@ -49,7 +49,7 @@ class Handler:
             return payload
         try:
             return self.reader(payload)
-        except Misfit as error:
+        except TypeMismatch as error:
             raise Fail("INVALID_PAYLOAD", str(error.within("payload"))) from error
 
 

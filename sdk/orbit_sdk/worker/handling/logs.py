@@ -66,7 +66,7 @@ class TaskLogHandler(logging.Handler):
                 write(_line(record.levelno, f"{record.name}: {record.getMessage()}", error))
 
 
-class Unsent:
+class LogBuffer:
     """The newest lines of an attempt that were not sent yet, at most as many as Orbit keeps."""
 
     def __init__(self) -> None:

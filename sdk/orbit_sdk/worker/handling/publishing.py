@@ -29,7 +29,7 @@ from orbit_sdk.worker.handling import full_errors
 
 T = TypeVar("T")
 
-REPEAT_SECONDS = 30.0  # how long a request with an unknown outcome is retried; idempotency keys make that safe
+RETRY_SECONDS = 30.0  # how long a request with an unknown outcome is retried; idempotency keys make that safe
 
 
 @dataclass(frozen=True)
@@ -190,5 +190,5 @@ def _until_known(request: Callable[[], T]) -> T:
             return request()
         except OrbitError as error:
             # The period starts at the first failure, because a request that times out could use up all of it.
-            backoff = backoff or RetryBackoff(REPEAT_SECONDS)
+            backoff = backoff or RetryBackoff(RETRY_SECONDS)
             time.sleep(backoff.delay_after(error))

@@ -28,7 +28,7 @@ from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX, STEP_RESULTS
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.handling.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.handling.fingerprints import Fingerprint, digest, positions
-from orbit_sdk.worker.handling.gather_parts import GatherParts, has_room_for, new_part, packed, unpacked
+from orbit_sdk.worker.handling.gather_parts import GatherParts, fits_step_limits, new_part, packed, unpacked
 from orbit_sdk.worker.handling.publishing import BacklogFull, ChildOutcome
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
 
@@ -331,7 +331,7 @@ class Steps:
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, part: Mapping[str, Any]) -> Work:
         """Record the children that this attempt added, and suspend the task. Returns only if the task must not wait."""
         if part["ids"]:
-            if has_room_for(part, self.done, len(gather.children)):
+            if fits_step_limits(part, self.done, len(gather.children)):
                 yield from self.record(parts.next_step_name, part)
                 raise self._suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
         # Parents that waited before their first child could fill the queue themselves, and wait for each other.

@@ -11,7 +11,7 @@ from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.encoding.references import result_id_field
-from orbit_sdk.worker.handling.logs import Unsent
+from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.outcomes import Cancelled, Report
 
 
@@ -52,7 +52,7 @@ class Attempt:
     finish_awaits_progress: bool = False  # The server would reject the last progress after the `finish`.
     steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
-    log: Unsent | None = None
+    log: LogBuffer | None = None
     report: Report | None = None
     report_rejected: bool = False  # The server has already replied INVALID to a report.
     successor: Attempt | None = None  # Takes over the slot. Its start is sent with this attempt's `finish`.

@@ -13,7 +13,7 @@ from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES
 from orbit_sdk.version import VERSION
 from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
-from orbit_sdk.worker.handling.logs import Unsent
+from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # Part of the server's limit on unacknowledged frames is reserved for renewals and heartbeats, which must never wait.
@@ -184,7 +184,7 @@ def release_item(attempt: Attempt) -> str:
 
 def log_item(attempt: Attempt) -> str:
     """Remove the attempt's unsent log lines, and return them as an item of `log`."""
-    unsent, attempt.log = attempt.log or Unsent(), None
+    unsent, attempt.log = attempt.log or LogBuffer(), None
     dropped = f',"dropped":{min(unsent.dropped, 1_000_000)}' if unsent.dropped else ""
     return f'{attempt.lease_item[:-1]},"text":{encode_text(unsent.text)}{dropped}}}'
 

@@ -23,7 +23,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
-from orbit_sdk.worker.handling.logs import Unsent
+from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.session.attempt_events import lost_lease_fields, result_event
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
@@ -536,7 +536,7 @@ class WorkerProtocol:
     def write_log(self, attempt: Attempt, text: str) -> None:
         """Queue a handler's log lines."""
         if not attempt.lost:
-            attempt.log = attempt.log or Unsent()
+            attempt.log = attempt.log or LogBuffer()
             attempt.log.add(text)
             self._outgoing.logs[attempt.attempt_id] = attempt
 

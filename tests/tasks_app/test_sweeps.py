@@ -9,7 +9,7 @@ from tasks_app.domain.tasks.claims import Offer
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
-from tasks_app.runtime import set_aside
+from tasks_app.runtime import failure_backoff
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.overload import Load
 from tasks_app.states import Lane, TaskState
@@ -243,7 +243,7 @@ def test_a_row_that_fails_is_set_aside_and_reported_and_everything_else_continue
 
 @ROWS_ARE_LOCKED
 def test_a_held_counter_of_one_application_stops_no_other(tenant: Tenant, monkeypatch):
-    monkeypatch.setattr(set_aside, "LOCK_SECONDS_MAX", 0.5)
+    monkeypatch.setattr(failure_backoff, "LOCK_SECONDS_MAX", 0.5)
     mine, theirs = f.submit(tenant), f.submit(make_tenant())
     f.execute("UPDATE orbit_task SET deadline_at = %s", [f.now()])
     with holding("orbit_application", "application_id = %s", [tenant.application_id]):

@@ -32,8 +32,8 @@ from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import FiringStatus, Operation, Plan, PlanFiring
 from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import digest
+from tasks_app.runtime.failure_backoff import FailureBackoff, is_lock_error, short_lock_timeout
 from tasks_app.runtime.overload import UNLOADED, Load
-from tasks_app.runtime.set_aside import FailureBackoff, is_lock_error, short_lock_timeout
 from tasks_app.states import Action
 
 PLANS_PER_PASS: Final = 50

@@ -10,7 +10,7 @@ from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import resource_keys
 from tasks_app.models import ResourceKey
-from tasks_app.runtime.set_aside import FailureBackoff, short_lock_timeout
+from tasks_app.runtime.failure_backoff import FailureBackoff, short_lock_timeout
 
 RECHECK_BATCH = 50
 

@@ -15,9 +15,9 @@ from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tasks.rows import due_by_application
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application
+from tasks_app.runtime.failure_backoff import FailureBackoff
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.runtime.overload import Load
-from tasks_app.runtime.set_aside import FailureBackoff
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded

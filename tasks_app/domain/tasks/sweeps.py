@@ -18,9 +18,9 @@ from tasks_app.domain.tasks.attempt_finish import expire_lease
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweep_batches import BatchSelector, DueTask
 from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.runtime.failure_backoff import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
-from tasks_app.runtime.set_aside import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
 from tasks_app.states import NOT_STARTED, EventType, TaskState
 
 _selector = BatchSelector()  # keeps the round-robin position and the rows to skip between sweeps

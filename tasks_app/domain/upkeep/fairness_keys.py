@@ -18,8 +18,8 @@ from tasks_app.databases.transactions import Tx, database_now_us, reading, run_t
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.models import FairnessKey, KeyBacklog, Queue, ResourceKey, Task
+from tasks_app.runtime.failure_backoff import FailureBackoff, short_lock_timeout
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.runtime.set_aside import FailureBackoff, short_lock_timeout
 from tasks_app.states import UNFINISHED, Lane, TaskState
 
 QUEUES_PER_STEP: Final = 10

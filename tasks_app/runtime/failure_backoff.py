@@ -16,6 +16,7 @@ from tasks_app.observability import telemetry
 
 LOCK_SECONDS_MAX: Final = 2.0
 PAUSE_SECONDS_MAX: Final = 300.0
+_DOUBLINGS_MAX: Final = 32  # Without a cap, the backoff would overflow a float after 1,024 failures.
 KEPT_MAX: Final = 1000  # with more failures than this, single rows are not the cause
 
 T = TypeVar("T", bound=Hashable)
@@ -47,7 +48,7 @@ class FailureBackoff(Generic[T]):
         if not may_be_caused_by_a_row(error) or len(self._failures) >= KEPT_MAX:
             raise error
         count = self._failures.get(one, (0, 0.0))[0] + 1
-        pause = min(PAUSE_SECONDS_MAX, 2.0**count - 2)
+        pause = min(PAUSE_SECONDS_MAX, 2.0 ** min(count, _DOUBLINGS_MAX) - 2)
         self._failures[one] = (count, time.monotonic() + pause)
         telemetry.due_change_failed(self._kind, error, failures=count, pause_seconds=pause, **names)
 

@@ -16,6 +16,7 @@ from tasks_app.runtime.overload import UNLOADED, Load
 JITTER_RATIO = 0.2
 BATCHES_MAX = 50  # per run, so that one loop does not monopolize the database
 PAUSE_SECONDS_MAX = 30.0
+_DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1,024 failures.
 
 # Under heavy overload, a loop with a backlog pauses after each batch, but briefly enough not to delay work that becomes
 # due for other tenants.
@@ -112,5 +113,5 @@ def stop_all(loops: Sequence[Loop], *, wait_seconds: float) -> None:
 def _pause(seconds: float, failures: int) -> float:
     """The loop's interval with jitter, so that nodes do not run in lockstep; longer with every failure."""
     if failures:
-        seconds = min(max(seconds, 0.5) * 2**failures, PAUSE_SECONDS_MAX)
+        seconds = min(max(seconds, 0.5) * 2 ** min(failures, _DOUBLINGS_MAX), PAUSE_SECONDS_MAX)
     return seconds * random.uniform(1 - JITTER_RATIO, 1 + JITTER_RATIO)  # noqa: S311 - jitter

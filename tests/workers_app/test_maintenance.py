@@ -133,6 +133,15 @@ def test_outage_is_one_line_and_the_return_another(run, work: Work, monkeypatch)
     assert logged == ["l fails", "l works"]
 
 
+def test_a_loop_survives_thousands_of_consecutive_failures(run, work: Work, monkeypatch) -> None:
+    monkeypatch.setattr(periodic, "PAUSE_SECONDS_MAX", 0.0)
+    work.error = OperationalError(2003, "cannot connect")
+    loop = Loop("l", 0.01, work)
+    run(loop)
+    eventually(lambda: work.calls > 2000 or not loop.is_running)
+    assert loop.is_running
+
+
 def test_pause_grows_with_every_failure_up_to_its_bound_and_has_jitter() -> None:
     for failures, seconds in ((0, 1), (1, 2), (2, 4), (3, 8), (10, periodic.PAUSE_SECONDS_MAX)):
         pauses = [periodic._pause(1.0, failures) for _ in range(50)]

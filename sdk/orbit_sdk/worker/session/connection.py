@@ -6,6 +6,7 @@ from dataclasses import dataclass
 HEARTBEAT_SECONDS = 10.0
 SILENCE_SECONDS_MAX = 20.0  # Shorter than a lease, so that a new connection can still renew the running attempts.
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.2, 5.0  # The backoff after the server fails to process a request.
+_DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1,024 errors.
 
 
 class ConnectionState(enum.Enum):
@@ -54,6 +55,6 @@ class Connection:
 
     def back_off(self, now: float) -> None:
         """Delay further requests. The delay doubles with each consecutive error."""
-        delay = min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN * 2.0**self.consecutive_errors)
+        delay = min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN * 2.0 ** min(self.consecutive_errors, _DOUBLINGS_MAX))
         self.consecutive_errors += 1
         self.retry_at = now + delay

@@ -139,10 +139,11 @@ class TaskSteps:
         step, now_us = self.steps.get(name), self.tx.now_us
         size = result_bytes(result)
         is_new = step is None or step.state == StepState.UNDONE
+        added_bytes = size if step is None else max(0, size - step.size)  # A correction replaces the old result.
         if state in (StepState.OPEN, StepState.DONE):
-            self._require_budget(size, is_new=is_new)
+            self._require_budget(added_bytes, is_new=is_new)
         if state is not StepState.UNDONE:
-            self._require_room_in_frame(entry_bytes(name, size) if is_new else size)
+            self._require_room_in_frame(entry_bytes(name, size) if is_new else added_bytes)
         if step is None:
             self.last_number += 1
             step = self.steps[name] = _Step(self.row.task_id, name, ids.new_id(now_us), self.last_number, state.value)
@@ -158,11 +159,11 @@ class TaskSteps:
         self.changed.add(name)
         return step
 
-    def _require_budget(self, size: int, *, is_new: bool) -> None:
+    def _require_budget(self, added_bytes: int, *, is_new: bool) -> None:
         """Enforces the limits on steps. Signals are excluded: other clients send them, and `signals.py` limits them."""
         if is_new and self.counts[StepState.OPEN] + self.counts[StepState.DONE] >= STEPS_MAX:
             raise StepRefused(LIMIT, f"a task can have at most {STEPS_MAX} steps")
-        if self.sizes[StepState.DONE] + size > STEP_RESULTS_BYTES_MAX:
+        if self.sizes[StepState.DONE] + added_bytes > STEP_RESULTS_BYTES_MAX:
             message = f"the results of a task's steps must not exceed {STEP_RESULTS_BYTES_MAX} bytes in total"
             raise StepRefused(LIMIT, message)
 

@@ -60,7 +60,7 @@ class Operations(_OperationChange):
         body="OperationRequest",
         responses={
             201: Returns(_OPERATION, "Submitted.", {"Location": "The operation."}),
-            202: Returns(_OPERATION, "Unknown.", {"Location": "The operation."}),
+            202: Returns(_OPERATION, "The outcome of the submission is unknown.", {"Location": "The operation."}),
         },
         error_statuses=[409, 502],
     )
@@ -153,7 +153,8 @@ class OperationReconcile(_OperationChange):
         body="OperationReconcileRequest",
         responses={
             200: Returns(
-                response_object(["lookup"], operation=nullable(ref("Operation")), lookup=ref("Lookup")), "Decided."
+                response_object(["lookup"], operation=nullable(ref("Operation")), lookup=ref("Lookup")),
+                "The decision was applied.",
             )
         },
         error_statuses=[404, 409, 502],
@@ -186,7 +187,7 @@ class OperationFavorite(Endpoint):
         optional_body="Empty",
         responses={
             200: Returns(response_object(favorite=ref("Favorite")), "The gid was already a favourite."),
-            201: Returns(response_object(favorite=ref("Favorite")), "Marked."),
+            201: Returns(response_object(favorite=ref("Favorite")), "The gid is now a favourite."),
         },
         error_statuses=[404],
     )
@@ -202,7 +203,7 @@ class OperationFavorite(Endpoint):
         "remove_favorite",
         action=Action.OPERATIONS_WRITE,
         summary="Remove a favourite",
-        description="Repeatable.",
+        description="This request is idempotent.",
         parameters=[GID_IN_PATH, REQUESTER_IN_PATH],
         responses={200: Returns(response_object(favorite={"type": "null"}), "The gid is no longer a favourite.")},
     )

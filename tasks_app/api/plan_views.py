@@ -30,7 +30,7 @@ class Plans(Endpoint):
             "one interval later."
         ),
         body="PlanRequest",
-        responses={201: Returns(_PLAN, "Made.", {"Location": "The plan."})},
+        responses={201: Returns(_PLAN, "The plan was created.", {"Location": "The plan."})},
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
@@ -108,7 +108,7 @@ class PlanVersions(Endpoint):
         summary="Create a new version of a plan",
         description="Versions are immutable. A new version does not fire until you activate it.",
         body="PlanVersionRequest",
-        responses={201: Returns(response_object(version=ref("PlanVersion")), "Made.")},
+        responses={201: Returns(response_object(version=ref("PlanVersion")), "The version was created.")},
         error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:

@@ -31,7 +31,7 @@ class Queues(Endpoint):
             "accepted only in a STRICT namespace."
         ),
         body="QueueRequest",
-        responses={201: Returns(_QUEUE, "Made.", {"Location": "The queue."})},
+        responses={201: Returns(_QUEUE, "The queue was created.", {"Location": "The queue."})},
         error_statuses=[409],
     )
     def post(self, request: Request) -> HttpResponse:
@@ -104,7 +104,7 @@ class QueueResume(Endpoint):
         "resume_queue",
         action=Action.QUEUES_MANAGE,
         summary="Resume a queue",
-        description="Repeatable.",
+        description="This request is idempotent.",
         optional_body="Empty",
         responses={200: Returns(_QUEUE, "Resumed.")},
     )

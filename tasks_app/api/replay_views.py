@@ -83,7 +83,7 @@ class TaskDismiss(TaskEndpoint):
         action=Action.TASKS_REPLAY,
         tag=TAG,
         summary="Dismiss a failed task from the dead letters",
-        description="Repeatable.",
+        description="This request is idempotent.",
         body="DismissRequest",
         responses={200: Returns(response_object(task=ref("Task")), "Dismissed.")},
         error_statuses=[409],

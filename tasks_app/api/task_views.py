@@ -319,7 +319,7 @@ class TaskReconcile(TaskEndpoint):
             "completed, with `step.result` as its result."
         ),
         body="ReconcileRequest",
-        responses={200: Returns(_TASK, "Settled.")},
+        responses={200: Returns(_TASK, "The task was reconciled.")},
         error_statuses=[409],
     )
     @accepts_reference

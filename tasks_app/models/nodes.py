@@ -45,4 +45,4 @@ class Observation(models.Model):
         default_permissions = ()
 
     def __str__(self) -> str:
-        return "the last look"
+        return "latest metrics snapshot"

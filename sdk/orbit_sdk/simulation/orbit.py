@@ -303,7 +303,7 @@ class _MemoryTransport:
         if self._faults.unknown_commits and ("task.submit", key) not in self._store.records:
             if self._faults.unknown_commits.pop(0):
                 self._store.accept("task.submit", key, document)
-            raise Refused("UNAVAILABLE", "the outcome could not be learned")
+            raise Refused("UNAVAILABLE", "the outcome of the request is unknown")
         return self._store.accept("task.submit", key, document)
 
     def _accepted(self, key: str, receipt: Json) -> Json:

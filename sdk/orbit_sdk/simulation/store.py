@@ -191,7 +191,7 @@ class Store:
         expires_in_ms = submission["expires_in_ms"]
         deadline_at = None if expires_in_ms is None else now + timedelta(milliseconds=expires_in_ms)
         if deadline_at is not None and deadline_at <= available_at:
-            raise invalid("expires_in_ms", "must lie after the earliest start")
+            raise invalid("expires_in_ms", "must end after the task is available")
         inherited = None if parent is None else parent.priority
         priorities = submission["priority"], inherited, queue.default_priority, self.default_priority
         task = TaskRow(

@@ -52,7 +52,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     numbers = integers(document, {**_RANGES, "priority": PRIORITY_RANGES[policy]})
     delay_ms, expires_in_ms = numbers["delay_ms"] or 0, numbers["expires_in_ms"]
     if expires_in_ms is not None and expires_in_ms <= delay_ms:
-        raise invalid("expires_in_ms", "must lie after the earliest start")
+        raise invalid("expires_in_ms", "must end after the task is available")
     # In an AGED namespace no priority means 0; in a STRICT one it stands for a default that may change.
     if policy is Policy.AGED and "parent_task_id" not in document:
         numbers["priority"] = numbers["priority"] or 0
@@ -106,7 +106,7 @@ def _retry(document: dict[str, Any]) -> dict[str, Any]:
     given = {name: value for name, value in integers(document, _RETRY_RANGES).items() if value is not None}
     if document["mode"] == "NEVER":
         if given not in ({}, {"max_attempts": 1}):
-            raise invalid("retry", "NEVER takes no other member but max_attempts 1")
+            raise invalid("retry", "with mode NEVER, max_attempts must be 1 and no other field is allowed")
         return {"mode": "NEVER", "max_attempts": 1}
     initial = given.get("initial_backoff_ms", 1000)
     defaults = {"max_attempts": 3, "initial_backoff_ms": 1000, "max_backoff_ms": max(60_000, initial), "multiplier": 2}

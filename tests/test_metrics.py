@@ -173,6 +173,13 @@ def test_names_and_labels_keep_to_their_rules(exposed: Series, families: list[Me
     assert kinds == set(observation.ATTENTION_KINDS)
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+def test_every_kind_of_maintenance_failure_has_a_series_before_it_first_happens(exposed: Series):
+    kinds = {labels["kind"] for labels in exposed["orbit_due_failures_total"]}
+    assert kinds == {"task", "application", "resource_key", "plan", "queue"}
+
+
 def test_every_alert_has_words_a_severity_and_its_section_of_the_runbook():
     assert len(RULES) == len({rule["alert"] for rule in RULES}) >= 15
     sections = re.findall(r"^### (Orbit\w+)$", RUNBOOK, re.M)

@@ -142,7 +142,7 @@ for _counter, _values in (
     (telemetry.REJECTED, list(STATUS)),
     (telemetry.API_REFUSALS, list(STATUS)),
     (telemetry.DATABASE_RETRIES, [str(code) for code in sorted(ROLLED_BACK_CODES)]),
-    (telemetry.DUE_FAILURES, ["task", "application", "resource_key", "plan"]),
+    (telemetry.DUE_FAILURES, ["task", "application", "resource_key", "plan", "queue"]),
     (telemetry.PLAN_FIRINGS, FiringStatus.values),
 ):
     for _value in _values:

@@ -197,6 +197,12 @@ def test_silent_nodes_are_found_and_said_to_be_silent(viewer):
     assert viewer.get(url("node_changelist")).content.decode().count("(unresponsive)") == 1
 
 
+def test_queues_at_their_concurrency_limit_are_found(world: World, viewer):
+    world.started()
+    change_queue(world.tenant, max_running=1)
+    assert found(viewer, "?full=1", "queue") == [world.tenant.queue_id]
+
+
 def test_queues_at_their_limit_are_found(world: World, viewer):
     make_queue(world.tenant)
     world.ready()

@@ -178,7 +178,7 @@ def resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
 
 
 class FullFilter(filters.OnlyFilter):
-    title = _("at the unfinished task limit")
+    title = _("concurrency or unfinished task limit reached")
     parameter_name = "full"
     condition = attention.QUEUE_IS_FULL
 

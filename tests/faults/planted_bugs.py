@@ -124,8 +124,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "an expired task stays in the count",
                 "counters",
                 f"{TASKS}/transitions.py",
-                "-1 if to in ENDS else 0",
-                "-1 if to in ENDS and to != 'EXPIRED' else 0",
+                "-1 if to in FINAL_STATES else 0",
+                "-1 if to in FINAL_STATES and to != 'EXPIRED' else 0",
             ),
             Bug(
                 "the feed is not asked whose events they are",
@@ -150,7 +150,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "a task is repeated although a step is open",
                 "its work was done 2 times|failed with (?!REPORT)",
                 "tasks_app/rules/endings.py",
-                "    if running.has_open_step:\n        return _with_open_step(running, report, asked)\n",
+                "    if running.has_open_step:\n        return _with_open_step(running, report, reason)\n",
                 "",
             ),
             Bug(
@@ -319,7 +319,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "a plan forgets what came due while the database was away",
                 "instants have None",
                 "tasks_app/domain/plans/firing.py",
-                "        raise  # nothing is recorded: the next pass asks again with the same identity\n",
+                "        raise  # nothing is recorded: the next pass retries with the same identity\n",
                 "        return None\n",
             ),
         ],

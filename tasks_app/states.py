@@ -1,6 +1,6 @@
 """States of a task, their groups, and the table of allowed transitions.
 
-Only `domain/tasks/transitions.py` changes a task's state; other modules never use string literals for states.
+Only `domain/tasks/transitions.py` changes a task's state.
 """
 
 from django.db import models

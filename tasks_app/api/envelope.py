@@ -1,6 +1,6 @@
 """The envelope of every response below `/v1`: `{"request_id", "data"}` or `{"request_id", "error"}`.
 
-User JSON is sent exactly as they were stored: `RawJson` marks text that is JSON already.
+User JSON is sent exactly as it was stored: `RawJson` marks text that is JSON already.
 """
 
 import json

@@ -154,7 +154,7 @@ class OperationReconcile(_OperationChange):
         responses={
             200: Returns(
                 response_object(["lookup"], operation=nullable(ref("Operation")), lookup=ref("Lookup")),
-                "The decision was applied.",
+                "The operation after the decision. For LOOKUP, also the result of the lookup.",
             )
         },
         error_statuses=[404, 409, 502],

@@ -1,6 +1,7 @@
 """The settings of the test run: those of the product, on databases that this run makes for itself."""
 
 import os
+from dataclasses import replace
 
 from tests.support import engine
 
@@ -14,6 +15,9 @@ os.environ["ORBIT_LOG_FORMAT"] = "console"
 
 from tests.schema_settings import *  # noqa: E402, F403
 
+# Leases outlast pytest's timeout, so that a slow machine cannot expire one: tests do that with `expire_lease()`. Nodes
+# in other processes keep the defaults.
+ORBIT = replace(ORBIT, reservation_ms=400_000, lease_ms=600_000)  # noqa: F405
 # The strength of a password hash is Django's to test; a login per test would cost a fifth of a second.
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 # Static files are looked for when one is asked for: every client of a test would list them all, in 20 ms.

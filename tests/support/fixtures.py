@@ -7,7 +7,7 @@ other settings, stops the server or kills it takes `start_orbit_server`, which g
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import django
@@ -15,6 +15,7 @@ import pytest
 from django.apps import apps
 from django.db import connection, transaction
 
+from orbit_project.settings import ORBIT as DEFAULTS
 from tasks_app.domain.tasks import registry
 from tests.support.api import Api
 from tests.support.databases import ROOT, Copy, once_for, once_in_this_run, private_database, server_version
@@ -180,6 +181,12 @@ def tenant(database: None) -> Tenant:
 def strict_tenant(database: None) -> Tenant:
     """The same in a STRICT namespace."""
     return make_tenant(policy="STRICT")
+
+
+@pytest.fixture
+def default_leases(settings: Any) -> None:
+    """The default reservation and lease durations, instead of the long ones in tests/settings.py."""
+    settings.ORBIT = replace(settings.ORBIT, reservation_ms=DEFAULTS.reservation_ms, lease_ms=DEFAULTS.lease_ms)
 
 
 @pytest.fixture(scope="session")

@@ -258,7 +258,9 @@ def accept(tenant: Tenant, *, key: str | None = None, principal: Principal | Non
 def submit_together(tenant: Tenant, *tasks: dict[str, Any]) -> list[str]:
     """Many tasks in one transaction, each with the fields of `SubmitRequest`; their ids."""
     outcomes = submission.accept_some(tenant.principal, [submission_of(tenant, **fields) for fields in tasks])
-    assert all(isinstance(outcome, Accepted) for outcome in outcomes) and len(outcomes) == len(tasks)
+    refusals = [outcome for outcome in outcomes if not isinstance(outcome, Accepted)]
+    assert not refusals, refusals
+    assert len(outcomes) == len(tasks)
     return [outcome.receipt.task_id for outcome in outcomes]
 
 

@@ -31,11 +31,12 @@ LEASE_US, GRACE_US = settings.ORBIT.lease_ms * 1000, settings.ORBIT.finish_grace
 # -- start
 
 
+@pytest.mark.usefixtures("default_leases")
 def test_a_start_is_a_right_to_run_for_one_lease(tenant: Tenant, reserved: Offer):
     result = f.start(tenant, reserved)
     task = f.row(reserved)
     assert (result.answer, result.lease_until) == (Answer.STARTED, task.lease_until)
-    assert task.lease_until - task.started_at == LEASE_US == 30 * SECOND
+    assert task.lease_until - task.started_at == 30 * SECOND
     (attempt,) = f.attempts_of(reserved)
     assert (attempt.attempt_id, attempt.number, attempt.fencing_token, attempt.worker_name, attempt.state) == (
         reserved.task.attempt_id, 1, 1, "worker", "RUNNING"

@@ -87,6 +87,7 @@ def test_what_is_reserved_or_runs_is_never_taken_away_in_an_aged_namespace(tenan
 # -- what a reservation is
 
 
+@pytest.mark.usefixtures("default_leases")
 def test_a_claim_reserves_for_ten_seconds_under_a_new_token(tenant: Tenant):
     task_id = f.submit(tenant, payload='{"n": 1.10}', resource_key="k", priority=2)
     before = f.now()

@@ -17,6 +17,7 @@ from workers_app.database_clock import DatabaseClock
 
 
 @pytest.mark.parametrize(("is_flooding", "seconds", "events"), [(False, [3, 3], 6), (True, [7.5, 3], 0)])
+@pytest.mark.usefixtures("default_leases")
 def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_events(
     tenant: f.Tenant, monkeypatch: pytest.MonkeyPatch, is_flooding: bool, seconds: list[float], events: int
 ) -> None:

@@ -193,8 +193,8 @@ class Configuration:
         3,
         1,
         100,
-        "A task with retries fails once this many of its attempts have lost their worker or kept running past their "
-        "timeout, even if it has attempts left",
+        "A task with retries fails once its lease has expired this many times, even if it has attempts left. "
+        "A lease expires if the worker dies, or if the task does not stop after its timeout",
     )
     claim_pool: int = _count(
         4, 1, 64, "Threads per node for claims. A claim is a database transaction that reserves tasks for a worker"
@@ -244,7 +244,7 @@ class Configuration:
         100,
         25_000,
         "Time limit for one request that submits or replays several tasks. "
-        "Tasks that the node has not processed by then get the status NOT_ATTEMPTED",
+        "The node does not store the remaining tasks, and lists them as NOT_ATTEMPTED in its response",
     )
     auth_failures_per_minute: int = _count(
         20,

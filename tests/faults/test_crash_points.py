@@ -15,6 +15,7 @@ from tests.faults.parties import StubbornWorker, submit_batch_until_known, submi
 from tests.support.api import Api
 from tests.support.fixtures import Site
 from tests.support.server import ServerProcess
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.each_engine, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -90,10 +91,11 @@ def test_a_kill_at_a_commit_boundary_loses_nothing_and_doubles_nothing(
         worker.work_until(is_done)
     node.revive()
     assert node.armed is None, f"{node.armed} was not passed"
+    # Maintenance that overlaps the last claim can restore a key's row, and removes it in its next step.
+    eventually(lambda: database.rows("SELECT fairness_key FROM orbit_key_backlog") == [])
     assert node.server.stop() == 0
     assert audit(database, History.read(paths)) == []
     assert database.rows("SELECT state, error_code FROM orbit_task") == [("SUCCEEDED", None)] * 7
-    assert database.rows("SELECT fairness_key FROM orbit_key_backlog") == []
 
 
 @pytest.mark.parametrize("point", around_the_commits_of("finish"))

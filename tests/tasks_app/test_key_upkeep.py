@@ -2,6 +2,7 @@
 
 import pytest
 
+from tasks_app.databases.transactions import reading
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tests.tasks_app import factories as f
@@ -77,3 +78,18 @@ def test_a_claim_passes_and_removes_rows_whose_tasks_an_older_node_has_taken(ten
     f.submit(tenant, fairness_key="d")
     assert claim_keys(tenant) == ["d"]
     assert stored_keys() == ["d"]
+
+
+def test_a_row_that_a_step_restores_during_a_claim_is_removed_by_the_next_step(tenant, monkeypatch):
+    f.submit(tenant, fairness_key="a")
+    with reading() as tx:
+        page_before_the_claim = fairness_keys._read_page(tx, tenant.queue_id, "")
+    f.finish(f.run_one(tenant))
+    with monkeypatch.context() as patch:
+        patch.setattr(fairness_keys, "_read_page", lambda *_: page_before_the_claim)
+        KeyUpkeep().step()
+    assert [row.fairness_key for row in f.rows_of("orbit_key_backlog")] == ["a"]
+
+    KeyUpkeep().step()
+
+    assert f.rows_of("orbit_key_backlog") == []

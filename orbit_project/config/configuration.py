@@ -244,7 +244,7 @@ class Configuration:
         100,
         25_000,
         "Time limit for one request that submits or replays several tasks. "
-        "The node does not store the remaining tasks, and lists them as NOT_ATTEMPTED in its response",
+        "When the time runs out, the node skips the remaining tasks and lists them as NOT_ATTEMPTED in its response",
     )
     auth_failures_per_minute: int = _count(
         20,

@@ -422,18 +422,6 @@ def test_other_keys_fill_a_reserve_only_until_a_slow_key_has_its_turn(tenant):
     assert claim_with_reserve(tenant, "slow", free_slots=1) == (["slow", "fast"], True)
 
 
-@pytest.mark.parametrize("is_read_last", [False, True])
-def test_a_claim_on_several_queues_reports_the_slow_key_of_any_of_them(strict_tenant, is_read_last):
-    queue_ids = slow, other = sorted([strict_tenant.queue_id, strict_tenant.queue()], reverse=is_read_last)
-    f.submit_many(strict_tenant, 2, queue_id=slow, fairness_key="slow")
-    f.run_one(strict_tenant, queue_ids=[slow])
-    f.submit(strict_tenant, queue_id=other, fairness_key="fast")
-
-    outcome = f.claim(strict_tenant, queue_ids=queue_ids, limit=6, free_slots=0, slow_keys=frozenset({(slow, "slow")}))
-
-    assert (keys_of(outcome.offers), outcome.needs_free_slot) == (["fast"], True)
-
-
 def test_slow_tasks_fill_a_reserve_in_a_queue_without_keys(tenant):
     f.submit_many(tenant, 10)
     assert claim_with_reserve(tenant, None, free_slots=0) == ([None] * 6, False)

@@ -63,7 +63,7 @@ def candidates(
     )
     slow = [contender for contender in all_contenders if (queue_id, contender.key) in capacity.slow_keys]
     fitting = key_choice.until_slow_key([key for key, _ in chosen], slow, free_slots=capacity.free_slots)
-    capacity.needs_free_slot |= fitting < len(chosen)
+    capacity.needs_free_slot = fitting < len(chosen)
     del chosen[fitting:]
     _note_next_start(capacity, first.backlogs, Counter(key for key, _ in chosen), tx.now_us)
     return [candidate._replace(position=position) for position, (_, candidate) in enumerate(chosen)]

@@ -2,10 +2,11 @@
 
 import pytest
 
-from tasks_app.databases.transactions import run_transaction
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.reports.throughput import PERIODS, Figures
 from tasks_app.domain.upkeep.retention import is_behind, kinds, run
+from tasks_app.instants import process_now_us
 from tasks_app.observability import tallies
 from tasks_app.observability.tallies import MINUTE_US
 from tasks_app.rules.endings import Report
@@ -18,6 +19,14 @@ HOUR, DAY, WEEK = PERIODS
 @pytest.fixture(autouse=True)
 def nothing_counted() -> None:
     tallies.drain()
+
+
+@pytest.fixture(autouse=True)
+def stopped_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A minute that begins during a test would move its counts to another span."""
+    now_us = process_now_us()
+    monkeypatch.setattr(Tx, "now_us", now_us)
+    monkeypatch.setattr(tallies, "process_now_us", lambda: now_us)
 
 
 def move(minutes: int) -> None:

@@ -61,6 +61,7 @@ class App:
         self.config.check()
         self.tasks: dict[str, AppTask[Any, Any]] = {}
         self._client = client
+        self._has_given_client = client is not None
         self._module_name = sys._getframe(1).f_globals.get("__name__", "")
         self._locks: dict[int, threading.Lock] = {}
 
@@ -98,6 +99,7 @@ class App:
     def close(self) -> None:
         with self._lock:
             client, self._client = self._client, None
+            self._has_given_client = False
         if client is not None:
             client.close()
 

@@ -162,6 +162,25 @@ def test_an_outbox_app_uses_the_projects_client_unless_it_has_credentials(settin
     app.close()
 
 
+def test_a_handle_reads_from_the_projects_server_even_after_the_app_used_the_environment(settings, monkeypatch):
+    of_project = InMemoryOrbit()
+    settings.TASKS = {
+        "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"CLIENT": of_project}}
+    }
+    of_project.create_queue("default")
+    monkeypatch.setattr("orbit_sdk.app.app.OrbitClient.from_credentials", lambda credentials: InMemoryOrbit())
+    monkeypatch.setenv("ORBIT_URL", "http://orbit.invalid")
+    monkeypatch.setenv("ORBIT_TOKEN", "token")
+    app = App(Config(outbox=True))
+    handle = app.task(pair).delay(1)
+    Relay(of_project).run_once()
+    assert handle.state is TaskState.READY
+
+    assert app.client is not of_project
+
+    assert handle.state is TaskState.READY
+
+
 def test_an_async_task_sees_the_uncommitted_rows_of_its_test(orbit):
     app = App(Config(outbox=True))
 

@@ -113,8 +113,12 @@ def api_refused(code: str) -> None:
     logger.info("request refused", extra={"code": code})
 
 
-def batch_item_failed(error: Exception) -> None:
-    logger.error("an item of a batch failed; its outcome is reported as unknown", exc_info=error)
+def batch_item_failed(error: Exception, *, is_outage: bool) -> None:
+    """A database outage fails every batch, so it is logged at intervals and without a traceback."""
+    if is_outage:
+        database_failed("batch item", error)
+    else:
+        logger.error("an item of a batch failed; its outcome is reported as unknown", exc_info=error)
 
 
 def outbox_entry(result: str, *, entry: str = "", code: str = "") -> None:

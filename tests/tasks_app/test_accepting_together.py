@@ -5,6 +5,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from django.db import OperationalError
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -162,6 +163,24 @@ def poison(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
         return outcomes
 
     monkeypatch.setattr(submission, "_accept_in", poisoned)
+
+
+@pytest.mark.parametrize(
+    ("error", "logged"),
+    [(OperationalError(1290, "read-only"), [("WARNING", False)]), (ZeroDivisionError(), [("ERROR", True)] * 3)],
+)
+def test_an_outage_is_logged_once_and_a_bug_with_every_traceback(tenant: Tenant, monkeypatch, caplog, error, logged):
+    def fail(*_):
+        raise error
+
+    monkeypatch.setattr(batches, "accept_some", fail)
+    monkeypatch.setattr(telemetry, "_logged_at", {})
+    caplog.clear()
+
+    results = [verdicts(accept_all(tenant, submissions(tenant, key))) for key in KEYS[:3]]
+
+    assert results == [["UNKNOWN"]] * 3
+    assert [(record.levelname, bool(record.exc_info)) for record in caplog.records] == logged
 
 
 def test_what_breaks_the_transaction_is_found_and_the_others_are_accepted(tenant: Tenant, monkeypatch):

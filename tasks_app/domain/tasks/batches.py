@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Self
 
-from tasks_app.databases.transactions import seconds_left, transaction_deadline
+from tasks_app.databases.transactions import is_database_unavailable, seconds_left, transaction_deadline
 from tasks_app.domain.tasks.submission import Outcome, Receipt, Submission, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
@@ -68,7 +68,7 @@ def accept_all(
             if len(group) > 1 and not is_over():
                 one_by_one = True
                 continue
-            telemetry.batch_item_failed(error)
+            telemetry.batch_item_failed(error, is_outage=is_database_unavailable(error))
             outcomes = [Unavailable()]
         results += [ItemResult.of(one if isinstance(one, OrbitError) else one.receipt) for one in outcomes]
     return results + [NOT_ATTEMPTED] * (len(submissions) - len(results))

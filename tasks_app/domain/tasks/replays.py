@@ -17,6 +17,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import (
     CommitOutcomeUnknown,
     Tx,
+    is_database_unavailable,
     run_idempotent_transaction,
     run_insert_transaction,
     run_transaction,
@@ -300,7 +301,7 @@ def replay_many(
         except OrbitError as error:
             outcome = error
         except Exception as error:  # the items committed before this one must still be reported
-            telemetry.batch_item_failed(error)
+            telemetry.batch_item_failed(error, is_outage=is_database_unavailable(error))
             outcome = errors.Unavailable()
         results[source_id] = ItemResult.of(outcome)
         if results[source_id].ends_batch:

@@ -11,7 +11,7 @@ import hashlib
 import logging
 import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.tasks import AppTask
@@ -76,7 +76,7 @@ class SettledAppTasks:
             return 0
         page, restarted = read_feed(client, self._cursor or self._saved_cursor(client), wait_ms=wait_ms)
         for event in page.items:
-            self.follow(client, event)
+            self.follow(client, event, client.submit_task)
         self._cursor = page.next_cursor
         self._unsaved_events += len(page.items)
         if restarted or self._unsaved_events >= EVENTS_PER_CHECKPOINT:
@@ -84,8 +84,8 @@ class SettledAppTasks:
             self._save_cursor(client)
         return len(page.items)
 
-    def follow(self, client: OrbitClient, event: Event) -> None:
-        """Submit the `on_settled` task if the event settles a task of the App. Raises OrbitError."""
+    def follow(self, client: OrbitClient, event: Event, submit: Callable[[str, SubmitTask], object]) -> None:
+        """If the event settles a task of the App, `submit` its `on_settled` task with a key. Raises OrbitError."""
         settled = settled_task(client, event)
         follower = None if settled is None else self._followers.get((settled.handler, settled.handler_version))
         if settled is None or follower is None:
@@ -96,7 +96,7 @@ class SettledAppTasks:
             _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
             return
         try:
-            client.submit_task(follower_key(event), request)
+            submit(follower_key(event), request)
         except IdempotencyConflict:
             _log.debug("Another version of the code has submitted %s for task %s.", follower.name, settled.task_id)
         except (InvalidRequest, PayloadTooLarge) as error:  # A retry would fail too.

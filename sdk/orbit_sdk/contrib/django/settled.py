@@ -17,6 +17,7 @@ from django.db import router, transaction
 
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.options import options_of
@@ -24,8 +25,9 @@ from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.polling import poll
 from orbit_sdk.contrib.django.task_worker import ProjectTasks, project_task
-from orbit_sdk.errors import IdempotencyConflict, InvalidRequest, OrbitError
+from orbit_sdk.errors import ApplicationFull, IdempotencyConflict, InvalidRequest, OrbitError, QueueFull
 from orbit_sdk.models.events import Event
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import EventType
 from orbit_sdk.tasks.settled import follower_key, follower_kwargs, pause_after, read_feed, settled_task
 
@@ -43,6 +45,7 @@ class SettledTasks:
 
     def __init__(self, client: OrbitClient, *, backend: str | None = None) -> None:
         self._client = client
+        self._alias = backend
         self._destination = destination_of(backend)
 
     def run(self, stopping: threading.Event, is_needed: Callable[[], bool] = lambda: True) -> None:
@@ -70,13 +73,26 @@ class SettledTasks:
         return len(page.items)
 
     def _follow_app_tasks(self, events: list[Event]) -> None:
-        """These are submitted directly, before the cursor moves past their events."""
+        """These are submitted before the cursor moves past their events."""
         if not events:
             return
-        for app in {app for alias in orbit_backends() for app in ProjectTasks(alias).apps}:
+        backends = orbit_backends()
+        has_relay = any(one.uses_outbox for one in backends.values() if destination_of(one.alias) == self._destination)
+        for app in {app for alias in backends for app in ProjectTasks(alias).apps}:
             following = SettledAppTasks(app)
+            submit = self._submit_or_store if has_relay or app.config.outbox else self._client.submit_task
             for event in events:
-                following.follow(self._client, event)
+                following.follow(self._client, event, submit)
+
+    def _submit_or_store(self, key: str, request: SubmitTask) -> None:
+        """A task for which Orbit has no room waits in the outbox, so that it does not delay later events."""
+        try:
+            self._client.submit_task(key, request)
+        except (QueueFull, ApplicationFull):
+            try:
+                outbox.add(key, request, backend=self._alias)
+            except OutboxConflict:
+                _log.info("Another version of the code has enqueued %s (key %s).", request.handler, key)
 
     def _follower(self, event: Event) -> tuple[Any, list[Any], dict[str, Any]] | None:
         """The `on_settled` task to enqueue for this event, with its arguments."""

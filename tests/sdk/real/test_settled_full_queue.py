@@ -1,0 +1,69 @@
+"""An `on_settled` task whose queue is full runs later, and does not delay other `on_settled` tasks."""
+
+import pytest
+
+from tests.sdk.shell import ORBIT, Shell
+from tests.support.waiting import eventually
+from tests.test_readme import MANAGE
+
+SETTINGS = """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["shop", "orbit_sdk.contrib.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
+"""
+TASKS = """
+from orbit_sdk import App, Config, Unknown
+
+app = App(Config(default_queue="default", outbox={outbox}))
+
+def note(line):
+    with open("ran", "a") as file:
+        print(line, file=file)
+
+@app.task(queue="books")
+def charged(outcome):
+    note("charged")
+
+@app.task()
+def shipped(outcome):
+    note("shipped")
+
+@app.task(on_settled=charged)
+def charge():
+    raise Unknown("the bank did not answer")
+
+@app.task(on_settled=shipped)
+def ship():
+    raise Unknown("the carrier did not answer")
+"""
+RUN_AND_RESOLVE = """
+from shop.tasks import app, charge, ship
+import time
+
+for handle in (charge.delay(), ship.delay()):
+    while handle.state != "UNKNOWN":
+        time.sleep(0.05)
+    app.client.reconcile_task(handle.task_id, handle.task().revision, "SUCCEEDED", "Confirmed by phone.")
+"""
+
+
+@pytest.mark.parametrize("outbox", [True, False])
+def test_an_app_task_waits_for_room_while_later_ones_run(orbit_server, tmp_path, outbox):
+    shell = Shell.in_new_namespace(tmp_path, orbit_server, "default", "books", policy="AGED")
+    shell.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    (tmp_path / "shop").mkdir()
+    shell.write("shop/__init__.py", "")
+    shell.write("shop/tasks.py", TASKS.format(outbox=outbox))
+    shell.write("settings.py", SETTINGS)
+    manage, ran = shell.write("manage.py", MANAGE), tmp_path / shell.write("ran", "")
+    shell.python(manage, "migrate")
+    shell.python(*ORBIT, "queue", "limits", "books", "--max-unfinished", "0")
+
+    with shell.in_background(manage, "orbit"):
+        shell.python(manage, "shell", "--command", RUN_AND_RESOLVE)
+        eventually(lambda: ran.read_text() == "shipped\n")
+        shell.python(*ORBIT, "queue", "limits", "books", "--max-unfinished", "none")
+        eventually(lambda: "charged" in ran.read_text())
+
+    assert ran.read_text() == "shipped\ncharged\n"

@@ -11,15 +11,12 @@ If the database connection is lost and the commit cannot be verified, the outcom
 """
 
 from collections.abc import Sequence
-from functools import partial
-
-from django.db import IntegrityError
 
 from tasks_app import errors
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, violated
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx
 from tasks_app.domain.tasks import admission, duplicates, inserts, registry
-from tasks_app.domain.tasks.submission_commit import run_and_commit
+from tasks_app.domain.tasks.submission_commit import KeyTaken, run_and_commit
 from tasks_app.domain.tasks.submission_types import (
     Accepted,
     Candidate,
@@ -36,10 +33,6 @@ from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import semantic_fault
 
 __all__ = ["Accepted", "Outcome", "Receipt", "Submission", "accept", "accept_some"]
-
-
-class _KeyTaken(Exception):
-    """A concurrent request committed the same idempotency key or debounce key first."""
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
@@ -70,40 +63,29 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
         for submission in _prefix_that_fits(submissions)
     ]
     try:
-        outcomes = _accept_with_retries(principal, candidates)
+        outcomes = run_and_commit(lambda tx: _accept_in(tx, principal, candidates), principal.namespace_id)
     except CommitOutcomeUnknown:
         return [errors.Unavailable() for _ in candidates]
+    except OrbitError as refusal:  # The credential is invalid, or a quota ran out after it was read.
+        if len(candidates) > 1:
+            return accept_some(principal, submissions[:1])  # The first may still fit.
+        outcomes = [refusal]
     _record_metrics(outcomes)
     return outcomes
 
 
-def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
-    """Repeats the transaction until it returns outcomes. A lost race is not an error for the client."""
-    while True:
-        try:
-            return run_and_commit(partial(_accept_in, principal=principal, candidates=candidates))
-        except _KeyTaken:
-            continue  # The next transaction will find the other request's row.
-        except IntegrityError as error:  # The same race, noticed by the unique index.
-            if not violated(error, "idempotency_key_unique"):
-                raise
-        except registry.Unregistered as missing:  # The first use of a handler or resource key.
-            registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
-        except OrbitError as refusal:  # The credential is invalid, or a quota ran out after it was read.
-            if len(candidates) == 1:
-                return [refusal]
-            candidates = candidates[:1]  # The first may still fit. The caller submits the others again.
-
-
 def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
-    """Looks up the keys and queues, sorts the candidates into duplicate, refused and new, and inserts the new ones."""
+    """Looks up the keys and queues, sorts the candidates into duplicate, refused and new, and inserts the new ones.
+
+    If this raises KeyTaken, `run_and_commit` calls it again in a new transaction.
+    """
     snapshot = admission.read_snapshot(tx, principal, candidates)
     decisions = admission.admit(tx, snapshot, candidates)  # This runs `before_insert` and updates `snapshot.bursts`.
 
     # Reading an absent key locks nothing, so a concurrent request may have committed the same key since. A submission
     # that we refused, for example because that request filled the queue, is then a duplicate instead.
     if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
-        raise _KeyTaken
+        raise KeyTaken
 
     if decisions.new_tasks:
         _write_tasks(tx, snapshot, decisions.new_tasks)
@@ -122,7 +104,7 @@ def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTa
     # A burst is a series of tasks with one debounce key. `admit` has noted which waiting tasks the new ones replace.
     bursts = snapshot.bursts
     if not bursts.try_store(tx):
-        raise _KeyTaken
+        raise KeyTaken
     if bursts.replaced:
         inserts.insert_and_cancel_replaced(tx, principal, new_tasks, references, bursts)
     else:

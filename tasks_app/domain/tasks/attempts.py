@@ -21,7 +21,7 @@ from tasks_app.domain.tasks.rows import LockedTasks
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.rules.attempt_items import FREES_SLOT, AttemptRef, FinishItem, RenewItem, Result, StartItem
 
-_START_TRIES_MAX = 8  # how often a start may lose the race for a start budget before it stops competing
+_BUDGET_RACES_MAX = 8  # how often a start may lose the race for a start budget before it stops competing
 
 
 def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
@@ -36,9 +36,9 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
 def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Result]:
     """A rate limit allows a *budget* of starts. This tries again if another transaction has spent it first."""
 
-    def run(tx: Tx, *, is_last_try: bool = False) -> list[Result]:
+    def run(tx: Tx, *, refuse_rate_limited: bool = False) -> list[Result]:
         batch = attempt_start.lock_and_authorize(tx, items, wait=wait)
-        if is_last_try:
+        if refuse_rate_limited:
             batch.treat_budgets_as_spent()  # Tasks with a rate limit are answered LIMITED, the others start.
         ledger = Ledger(tx)
         results = attempt_start.start_all(ledger, batch, items)
@@ -47,12 +47,12 @@ def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Resul
         crash_points.point("start.before_commit")
         return results
 
-    for _ in range(_START_TRIES_MAX):
+    for _ in range(_BUDGET_RACES_MAX):
         try:
             return run_idempotent_transaction(run)
         except (attempt_start.BudgetConflict, KeyLimit):
-            continue  # Since our read, another transaction has spent a budget, or paused or filled a fairness key.
-    return run_idempotent_transaction(lambda tx: run(tx, is_last_try=True))
+            continue  # Since our read, another transaction has spent one of the budgets.
+    return run_idempotent_transaction(lambda tx: run(tx, refuse_rate_limited=True))
 
 
 def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
@@ -74,8 +74,9 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
 def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
     """Records the outcomes of attempts. Answers COMMITTED, ALREADY for a repeated report, or LOST for a late one.
 
-    An item can name a *successor*: a reserved task that takes over the worker's slot. It starts in the same transaction
-    if the attempt has ended. If the result then has no `next`, the caller must `start` the successor separately.
+    An item's `next_start` names a *successor*: a reserved task that takes over the worker's slot. If the attempt has
+    ended, the successor starts in the same transaction, and `Result.next` answers that start. If `next` is then None,
+    the caller must `start` the successor separately.
     """
     if not items:
         return []
@@ -104,15 +105,15 @@ def _finish_and_start_successors(ledger: Ledger, items: Sequence[FinishItem], *,
     # One statement locks the finishing tasks and their successors.
     finishing_ids = {item.held.task_id for item in items}
     successors = [item.next_start for item in items if item.next_start is not None]
-    batch = attempt_start.lock_and_authorize(ledger.tx, successors, wait=wait, also_lock=finishing_ids)
+    locked = attempt_start.lock_and_authorize(ledger.tx, successors, wait=wait, also_lock=finishing_ids)
 
-    finishes = attempt_finish.finish_all(ledger, batch.tasks, items)
-    batch.free_finished_slots(ledger)
+    finishes = attempt_finish.finish_all(ledger, locked.tasks, items)
+    locked.free_finished_slots(ledger)  # The ended attempts no longer count towards the concurrency limits.
 
     results = []
     for item, finished in zip(items, finishes, strict=True):
         if item.next_start is not None and finished.answer in FREES_SLOT:
-            started = attempt_start.start_successor(ledger, batch, item.next_start)
+            started = attempt_start.start_successor(ledger, locked, item.next_start)
             results.append(replace(finished, next=started))
         else:
             results.append(finished)

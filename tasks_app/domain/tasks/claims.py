@@ -31,7 +31,7 @@ __all__ = [
 ]
 
 _ROUNDS_MAX = 64  # how often one claim may read further candidates
-_TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last permit under a `max_running`
+_TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last place under a concurrency limit
 
 
 def claim(request: ClaimRequest) -> ClaimOutcome:
@@ -41,29 +41,6 @@ def claim(request: ClaimRequest) -> ClaimOutcome:
     record_metrics(outcome)
     crash_points.point("claim.committed")
     return outcome
-
-
-def claim_in(ledger: Ledger, request: ClaimRequest, *, wait: bool = True) -> ClaimOutcome:
-    """Claims in the caller's transaction. `ledger` collects the changes, and the caller writes them with `flush`.
-
-    With `wait=False`, a task is skipped if another transaction has locked its resource key.
-    """
-    capacity, candidates = claim_candidates.read_with_capacity(ledger, request)
-    if capacity.remaining < 1:  # The queues are paused or at their limits.
-        return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
-
-    in_progress = ClaimInProgress(ledger, request, capacity, wait=wait)
-    for _ in range(_ROUNDS_MAX):
-        chosen = in_progress.choose(candidates)
-        if not chosen:
-            break
-        in_progress.lock_and_assign(chosen)  # This skips a task that is locked, expired or blocked by now.
-        if in_progress.is_full:
-            break
-        if len(chosen) == len(candidates) and not in_progress.has_skipped_any_task:
-            break  # Every candidate was taken, so none needs a replacement.
-        candidates = in_progress.read_untried_candidates()
-    return in_progress.outcome()
 
 
 def _claim_and_commit(request: ClaimRequest) -> ClaimOutcome:
@@ -81,8 +58,32 @@ def _claim_and_commit(request: ClaimRequest) -> ClaimOutcome:
         try:
             return run_verified_transaction(run, on_unknown_commit=confirm_offers)
         except RunningLimit:
-            continue  # Another node reached a `max_running` between our read and the flush.
+            continue  # Another node reached a concurrency limit between our read and the flush.
     return ClaimOutcome(offers=(), reason=EmptyReason.QUEUE_LIMIT)
+
+
+def claim_in(ledger: Ledger, request: ClaimRequest, *, wait: bool = True) -> ClaimOutcome:
+    """Claims in the caller's transaction. `ledger` collects the changes, and the caller writes them with `flush`.
+
+    A *resource key* limits how many tasks use one resource at once. With `wait=False`, a task is skipped if another
+    transaction has locked its resource key.
+    """
+    capacity, candidates = claim_candidates.read_with_capacity(ledger, request)
+    if capacity.remaining < 1:  # The queues are paused or at their limits.
+        return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
+
+    in_progress = ClaimInProgress(ledger, request, capacity, wait=wait)
+    for _ in range(_ROUNDS_MAX):
+        chosen = in_progress.choose(candidates)
+        if not chosen:
+            break
+        # Each task becomes RESERVED or RUNNING. One that is locked, expired or blocked by now is skipped.
+        in_progress.lock_and_assign(chosen)
+        needs_replacements = len(chosen) < len(candidates) or in_progress.has_skipped_any_task
+        if in_progress.is_full or not needs_replacements:
+            break
+        candidates = in_progress.read_untried_candidates()
+    return in_progress.outcome()
 
 
 def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:

@@ -16,7 +16,7 @@ from tasks_app import errors
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx
 from tasks_app.domain.tasks import admission, duplicates, inserts, registry
-from tasks_app.domain.tasks.submission_commit import KeyTaken, run_and_commit
+from tasks_app.domain.tasks.submission_commit import KeyTaken, commit_with_retries
 from tasks_app.domain.tasks.submission_types import (
     Accepted,
     Candidate,
@@ -55,7 +55,8 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     if the payloads are too large together, or if an outcome depends on an earlier one (a repeated key, or a quota that
     is nearly used up). A database error is raised, because it says nothing about any single submission.
 
-    All submissions must have the same operation. One with a `before_insert` hook must be the only one.
+    All submissions must have the same `operation`, such as submit or replay. Replays and plans write their own rows
+    through the hooks `before_insert` and `after_insert`. A submission with `before_insert` must be the only one.
     """
     # Validation errors are reported later, so that a duplicate still gets its receipt.
     candidates = [
@@ -63,10 +64,10 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
         for submission in _prefix_that_fits(submissions)
     ]
     try:
-        outcomes = run_and_commit(lambda tx: _accept_in(tx, principal, candidates), principal.namespace_id)
+        outcomes = commit_with_retries(lambda tx: _accept_in(tx, principal, candidates), principal.namespace_id)
     except CommitOutcomeUnknown:
         return [errors.Unavailable() for _ in candidates]
-    except OrbitError as refusal:  # The credential is invalid, or a quota ran out after it was read.
+    except OrbitError as refusal:  # The whole transaction was refused: the credential is invalid, or a quota ran out.
         if len(candidates) > 1:
             return accept_some(principal, submissions[:1])  # The first may still fit.
         outcomes = [refusal]
@@ -77,7 +78,7 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
 def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
     """Looks up the keys and queues, sorts the candidates into duplicate, refused and new, and inserts the new ones.
 
-    If this raises KeyTaken, `run_and_commit` calls it again in a new transaction.
+    It runs again in a new transaction after KeyTaken, and after a new handler or resource key has been registered.
     """
     snapshot = admission.read_snapshot(tx, principal, candidates)
     decisions = admission.admit(tx, snapshot, candidates)  # This runs `before_insert` and updates `snapshot.bursts`.
@@ -99,12 +100,13 @@ def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) ->
 def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTask]) -> None:
     principal = snapshot.principal
     tasks = [new.task for new in new_tasks]
+    # This raises at the first use of a handler or resource key, which `commit_with_retries` then registers.
     references = registry.require_references(principal.namespace_id, tasks, snapshot.resource_refs)
 
     # A burst is a series of tasks with one debounce key. `admit` has noted which waiting tasks the new ones replace.
     bursts = snapshot.bursts
     if not bursts.try_store(tx):
-        raise KeyTaken
+        raise KeyTaken  # A concurrent request began the same burst first.
     if bursts.replaced:
         inserts.insert_and_cancel_replaced(tx, principal, new_tasks, references, bursts)
     else:

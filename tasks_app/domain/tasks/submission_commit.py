@@ -16,7 +16,7 @@ class KeyTaken(Exception):
     """A concurrent request committed the same idempotency key or debounce key first."""
 
 
-def run_and_commit(accept: Callable[[Tx], list[Outcome]], namespace_id: str) -> list[Outcome]:
+def commit_with_retries(accept: Callable[[Tx], list[Outcome]], namespace_id: str) -> list[Outcome]:
     """Runs `accept` in a transaction until it returns outcomes. A lost race is not an error for the client.
 
     Raises CommitOutcomeUnknown if the tasks may or may not exist.

@@ -44,7 +44,7 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
     for part in _selector.split_off_earlier_failures(due):
         changed += _sweep_batch(part)
     if not more:
-        _selector.clear_busy_tasks()  # The backlog is done, so the next sweep retries the rows that it could not lock.
+        _selector.clear_locked_tasks()  # The backlog is done, so the next sweep retries the rows that were locked.
     return Swept(len(due), changed, more)
 
 
@@ -56,11 +56,7 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
     except Exception as error:
         if not may_be_caused_by_a_row(error):
             raise
-        parts = _split(due, error)
-        if not parts:
-            _report_and_skip(due[0], error)
-            return 0
-        return sum(_sweep_batch(part) for part in parts)
+        return _isolate_failure(due, error)
     crash_points.point("sweep.committed")
     _selector.record_success(due)
     return changed
@@ -69,7 +65,7 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
 def _sweep_in(tx: Tx, due: Sequence[DueTask]) -> int:
     """Runs the transaction of one batch, and returns how many rows changed."""
     rows = lock(tx, [task.task_id for task in due], skip_locked=True)
-    _selector.record_busy_tasks(task for task in due if task.task_id not in rows)
+    _selector.record_locked_tasks(task for task in due if task.task_id not in rows)
     ledger = Ledger(tx)
     changed = sum(_apply_due_transition(ledger, row) for row in rows.values())
     ledger.flush()
@@ -98,22 +94,19 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
     return True
 
 
-def _split(due: Sequence[DueTask], error: Exception) -> list[Sequence[DueTask]]:
-    """Splits a failed batch by application, or else in half. Returns no parts if that cannot narrow down the cause."""
+def _isolate_failure(due: Sequence[DueTask], error: Exception) -> int:
+    """Sweeps a failed batch in parts, or reports and skips the cause once it is known. Returns the rows changed."""
     applications = _by_application(due)
     if len(applications) > 1:
-        return applications
-    if len(due) == 1 or is_lock_error(error):  # A locked counter or key blocks every row of the application.
-        return []
+        return sum(_sweep_batch(part) for part in applications)
+    if is_lock_error(error):  # A locked counter or key blocks every row of the application.
+        _selector.record_locked_application(due[0].application_id, error)
+        return 0
+    if len(due) == 1:
+        _selector.record_failed_task(due[0], error)
+        return 0
     middle = len(due) // 2
-    return [due[:middle], due[middle:]]
-
-
-def _report_and_skip(task: DueTask, error: Exception) -> None:
-    if is_lock_error(error):
-        _selector.record_locked_application(task.application_id, error)
-    else:
-        _selector.record_failed_task(task, error)
+    return _sweep_batch(due[:middle]) + _sweep_batch(due[middle:])
 
 
 def _by_application(due: Sequence[DueTask]) -> list[Sequence[DueTask]]:

@@ -6,7 +6,7 @@ from decimal import Decimal
 import pytest
 from django.test import override_settings
 
-from orbit_sdk import App, Config, ConfigError, Unknown
+from orbit_sdk import App, Config, ConfigError, Debounce, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.options import options_of
@@ -87,6 +87,22 @@ def test_the_projects_worker_follows_on_settled_of_an_app_task(orbit, app):
 
     assert ProjectTasks().uses_on_settled
     assert [outcome for _, outcome in OUTCOMES] == ["SUCCEEDED"]
+
+
+def test_a_debounced_follower_does_not_overtake_one_that_waits_in_the_outbox(orbit, app):
+    follower = app.task(queue="books", debounce=Debounce("totals", 5))(record)
+    first, second = app.task(on_settled=follower)(charge).enqueue_many([((1,), {}), ((2,), {})])
+    books = orbit.create_queue("books", max_unfinished=0)
+    settle(orbit, first)
+    SettledTasks(orbit).run_once()
+    orbit.update_queue(books.queue_id, books.revision, max_unfinished=None)
+    orbit.reconcile_task(second.task_id, second.task().revision, "FAILED", "The bank declined it.")
+
+    SettledTasks(orbit).run_once()
+    orbit.advance(5)
+    orbit.run_pending()
+
+    assert OUTCOMES == [(2, "FAILED")]
 
 
 def test_the_projects_worker_refuses_an_app_task_with_an_unknown_on_settled(app):

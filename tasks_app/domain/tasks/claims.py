@@ -4,8 +4,8 @@ A claimed task is reserved until the worker asks to start it. If it is safe to r
 Either way, the worker receives it as an `Offer`.
 
 One SELECT ... FOR UPDATE cannot share a claim fairly among queues and customers. So a claim reads its candidates
-without locks, chooses among them, and then locks only the chosen tasks, with SKIP LOCKED. The query that reads
-them in order is in `claim_index.py`.
+without locks, chooses among them, and then locks only the chosen tasks, with SKIP LOCKED. `claim_index.py` reads
+them in order of priority and due time.
 """
 
 from tasks_app.databases import crash_points
@@ -79,8 +79,8 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait: bool = True) -> Cla
             break
         # Each task becomes RESERVED or RUNNING. One that is locked, expired or blocked by now is skipped.
         in_progress.lock_and_assign(chosen)
-        needs_replacements = len(chosen) < len(candidates) or in_progress.has_skipped_any_task
-        if in_progress.is_full or not needs_replacements:
+        took_every_candidate = len(chosen) == len(candidates) and not in_progress.has_skipped_any_task
+        if in_progress.is_full or took_every_candidate:
             break
         candidates = in_progress.read_untried_candidates()
     return in_progress.outcome()

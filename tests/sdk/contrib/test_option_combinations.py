@@ -9,6 +9,7 @@ from django.test import override_settings
 from orbit_sdk import App, Config, ConfigError, Debounce, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
@@ -97,6 +98,20 @@ def test_a_debounced_follower_does_not_overtake_one_that_waits_in_the_outbox(orb
     SettledTasks(orbit).run_once()
     orbit.update_queue(books.queue_id, books.revision, max_unfinished=None)
     orbit.reconcile_task(second.task_id, second.task().revision, "FAILED", "The bank declined it.")
+
+    SettledTasks(orbit).run_once()
+    orbit.advance(5)
+    orbit.run_pending()
+
+    assert OUTCOMES == [(2, "FAILED")]
+
+
+def test_a_debounced_follower_whose_event_is_read_again_does_not_replace_a_newer_call(orbit, app):
+    follower = app.task(debounce=Debounce("totals", 5))(record)
+    settle(orbit, app.task(on_settled=follower)(charge).delay(1))
+    orbit.run_pending()
+    follower.delay(2, "FAILED")
+    FeedPosition.objects.update(cursor="")
 
     SettledTasks(orbit).run_once()
     orbit.advance(5)

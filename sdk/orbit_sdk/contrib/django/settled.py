@@ -19,10 +19,9 @@ from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
-from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.outbox import OutboxConflict
-from orbit_sdk.contrib.django.outbox_keys import keys_of
 from orbit_sdk.contrib.django.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.polling import poll
 from orbit_sdk.contrib.django.task_worker import ProjectTasks, project_task
@@ -87,19 +86,13 @@ class SettledTasks:
 
     def _submit_or_store(self, key: str, request: SubmitTask) -> None:
         """A task for which Orbit has no room waits in the outbox, so that it does not delay later events."""
-        if self._burst_is_in_outbox(request):  # Otherwise the older call would arrive last, and replace this one.
+        if request.debounce is not None:  # The call that arrives last wins, so none may overtake one in the outbox.
             self._store(key, request)
             return
         try:
             self._client.submit_task(key, request)
         except (QueueFull, ApplicationFull):
             self._store(key, request)
-
-    def _burst_is_in_outbox(self, request: SubmitTask) -> bool:
-        """Whether an earlier call with the same debounce key has yet to be sent."""
-        burst = keys_of(request).burst
-        entries = OutboxEntry.objects.using(outbox.database()).filter(destination=self._destination)
-        return burst is not None and entries.filter(burst=burst, state=OutboxState.PENDING).exists()
 
     def _store(self, key: str, request: SubmitTask) -> None:
         try:

@@ -22,7 +22,7 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
     project.register(handlers)
     clock.fire(orbit, partial(find_schedules, project, orbit.credentials.policy))
     relays = _relays(orbit)
-    settled = SettledTasks(orbit)
+    settled = SettledTasks(orbit, has_relay=True)
     ran = 0
     while True:
         relayed = _relay_batch(relays)

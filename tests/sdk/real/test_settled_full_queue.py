@@ -13,7 +13,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sql
 TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
 """
 TASKS = """
-from orbit_sdk import App, Config, Unknown
+from orbit_sdk import App, Config, Debounce, Unknown
 
 app = App(Config(default_queue="default", outbox={outbox}))
 
@@ -25,7 +25,7 @@ def note(line):
 def charged(outcome):
     note("charged")
 
-@app.task()
+@app.task(debounce=Debounce("shipped", 0.1))
 def shipped(outcome):
     note("shipped")
 
@@ -48,8 +48,7 @@ for handle in (charge.delay(), ship.delay()):
 """
 
 
-@pytest.mark.parametrize("outbox", [True, False])
-def test_an_app_task_waits_for_room_while_later_ones_run(orbit_server, tmp_path, outbox):
+def make_project(orbit_server, tmp_path, *, outbox):
     shell = Shell.in_new_namespace(tmp_path, orbit_server, "default", "books", policy="AGED")
     shell.environ["DJANGO_SETTINGS_MODULE"] = "settings"
     (tmp_path / "shop").mkdir()
@@ -58,6 +57,12 @@ def test_an_app_task_waits_for_room_while_later_ones_run(orbit_server, tmp_path,
     shell.write("settings.py", SETTINGS)
     manage, ran = shell.write("manage.py", MANAGE), tmp_path / shell.write("ran", "")
     shell.python(manage, "migrate")
+    return shell, manage, ran
+
+
+@pytest.mark.parametrize("outbox", [True, False])
+def test_an_app_task_waits_for_room_while_later_ones_run(orbit_server, tmp_path, outbox):
+    shell, manage, ran = make_project(orbit_server, tmp_path, outbox=outbox)
     shell.python(*ORBIT, "queue", "limits", "books", "--max-unfinished", "0")
 
     with shell.in_background(manage, "orbit"):
@@ -67,3 +72,13 @@ def test_an_app_task_waits_for_room_while_later_ones_run(orbit_server, tmp_path,
         eventually(lambda: "charged" in ran.read_text())
 
     assert ran.read_text() == "shipped\ncharged\n"
+
+
+def test_an_app_without_the_outbox_needs_no_relay(orbit_server, tmp_path):
+    shell, manage, ran = make_project(orbit_server, tmp_path, outbox=False)
+
+    with shell.in_background(manage, "orbit", "--no-relay"):
+        shell.python(manage, "shell", "--command", RUN_AND_RESOLVE)
+        eventually(lambda: len(ran.read_text().split()) == 2)
+
+    assert sorted(ran.read_text().split()) == ["charged", "shipped"]

@@ -51,13 +51,14 @@ class ProjectService:
 
     def background_jobs(self, *, relay: bool) -> list[Job]:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
-        settled = SettledTasks(self.client, backend=self._alias)
+        has_relay = relay and self._may_submit()
+        settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
             partial(settled.run, is_needed=lambda: self._tasks.uses_on_settled),
             UnknownTasks(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]
-        if relay and self._may_submit():
+        if has_relay:
             jobs.append(Relay(self.client, backend=self._alias).run)
         return jobs
 

@@ -40,11 +40,13 @@ _OTHER_POSITION_IDS_FROM = 2**32
 class SettledTasks:
     """Reads the feed of one namespace for one project.
 
-    `backend` is the alias in TASKS that `client` belongs to, by default the main one.
+    `backend` is the alias in TASKS that `client` belongs to, by default the main one. `has_relay` says that the
+    outbox is known to be sent. Without it, only an App that has `outbox=True` may use the outbox.
     """
 
-    def __init__(self, client: OrbitClient, *, backend: str | None = None) -> None:
+    def __init__(self, client: OrbitClient, *, backend: str | None = None, has_relay: bool = False) -> None:
         self._client = client
+        self._has_relay = has_relay
         self._alias = backend
         self._destination = destination_of(backend)
 
@@ -76,11 +78,9 @@ class SettledTasks:
         """These are submitted before the cursor moves past their events."""
         if not events:
             return
-        backends = orbit_backends()
-        has_relay = any(one.uses_outbox for one in backends.values() if destination_of(one.alias) == self._destination)
-        for app in {app for alias in backends for app in ProjectTasks(alias).apps}:
+        for app in {app for alias in orbit_backends() for app in ProjectTasks(alias).apps}:
             following = SettledAppTasks(app)
-            submit = self._submit_or_store if has_relay or app.config.outbox else self._client.submit_task
+            submit = self._submit_or_store if self._has_relay or app.config.outbox else self._client.submit_task
             for event in events:
                 following.follow(self._client, event, submit)
 

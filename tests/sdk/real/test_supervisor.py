@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
+from orbit_sdk.stop_signals import DUPLICATE_SECONDS
 from tests.sdk.shell import ORBIT, Shell
 from tests.support.waiting import eventually
 
@@ -224,6 +226,7 @@ def test_a_second_sigterm_stops_at_once(site):
         _, pid = site.hold()
         supervisor.terminate()
         site.wait_for_line("draining")
+        time.sleep(DUPLICATE_SECONDS)
         supervisor.terminate()
 
         assert supervisor.wait(SECONDS) == 1 and not is_running(pid)

@@ -1,22 +1,106 @@
-"""Runs a worker's background jobs, such as the outbox relay, in threads."""
+"""Runs a worker's background jobs, such as the outbox relay, in threads, and notices those that crash or hang."""
 
+import logging
+import math
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
-Job = Callable[[threading.Event], None]  # It runs until the event is set, and returns soon afterwards.
+from orbit_sdk.errors import OrbitError
+
+# A job runs until the event is set, and returns soon afterwards. It may return earlier if it has nothing left to do.
+# Checking the event, or waiting for it, shows that the job does not hang.
+Job = Callable[[threading.Event], None]
+
+_log = logging.getLogger("orbit_sdk.worker")
+RESTART_SECONDS = 1.0  # It doubles with each crash in a row.
+CRASHES_MAX = 5
+STABLE_SECONDS = 60.0  # A job that has run for this long has recovered from its crashes.
+HANG_SECONDS = 600.0  # Far more than a request takes to time out, so that an outage is not mistaken for a hang.
+WATCH_SECONDS = 1.0
 
 
 @contextmanager
-def in_background(*jobs: Job, join_seconds: float | None = None) -> Iterator[None]:
-    """Run `jobs` in threads for the duration of the block. Afterwards, wait up to `join_seconds` for each."""
-    stopping = threading.Event()
-    threads = [threading.Thread(target=job, args=(stopping,), daemon=True) for job in jobs]
-    for thread in threads:
-        thread.start()
+def in_background(
+    *jobs: Job, join_seconds: float | None = None, on_failure: Callable[[], None] = lambda: None
+) -> Iterator[None]:
+    """Run `jobs` in threads for the duration of the block. Afterwards, wait up to `join_seconds` for each.
+
+    A job that crashes is restarted. If one keeps crashing or hangs, another thread calls `on_failure`, which should
+    end the block. The block then raises OrbitError.
+    """
+    runners = [_Runner(job) for job in jobs]
+    ended = threading.Event()
+    for runner in runners:
+        runner.start()
+    if runners:
+        threading.Thread(target=_watch, args=(runners, ended, on_failure), name="orbit-jobs", daemon=True).start()
     try:
         yield
     finally:
-        stopping.set()
-        for thread in threads:
-            thread.join(join_seconds)
+        ended.set()
+        for runner in runners:
+            runner.stopping.set()
+        for runner in runners:
+            if runner.failure is None:
+                runner.join(HANG_SECONDS if join_seconds is None else join_seconds)
+    if failures := [runner.failure for runner in runners if runner.failure is not None]:
+        raise OrbitError("; ".join(failures))
+
+
+class _WatchedEvent(threading.Event):
+    """Measures how long its job has neither checked it nor waited for it."""
+
+    unchecked_seconds = 0.0  # `_watch` counts them, so time during which the whole process is frozen is left out.
+
+    def is_set(self) -> bool:
+        self.unchecked_seconds = 0.0
+        return super().is_set()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        self.unchecked_seconds = -math.inf
+        try:
+            return super().wait(timeout)
+        finally:
+            self.unchecked_seconds = 0.0
+
+
+class _Runner(threading.Thread):
+    """The thread of one job."""
+
+    def __init__(self, job: Job) -> None:
+        function = job.func if isinstance(job, partial) else job
+        super().__init__(name=getattr(function, "__qualname__", type(function).__name__), daemon=True)
+        self._job = job
+        self.stopping = _WatchedEvent()
+        self.failure: str | None = None
+
+    def run(self) -> None:
+        crashes = 0
+        while True:
+            began = time.monotonic()
+            try:
+                self._job(self.stopping)
+                return
+            except BaseException:  # A job imports the project's modules, which can even raise SystemExit.
+                _log.exception("The background job %s crashed.", self.name)
+            crashes = 1 if time.monotonic() - began >= STABLE_SECONDS else crashes + 1
+            if crashes >= CRASHES_MAX:
+                self.failure = f"the background job {self.name} crashed {crashes} times in a row"
+                return
+            if self.stopping.wait(RESTART_SECONDS * 2 ** (crashes - 1)):
+                return
+
+
+def _watch(runners: Sequence[_Runner], ended: threading.Event, on_failure: Callable[[], None]) -> None:
+    while not ended.wait(WATCH_SECONDS):
+        for runner in runners:
+            runner.stopping.unchecked_seconds += WATCH_SECONDS
+            if runner.is_alive() and runner.stopping.unchecked_seconds > HANG_SECONDS:
+                runner.failure = f"the background job {runner.name} has hung for {HANG_SECONDS:g} s"
+            if runner.failure is not None:
+                on_failure()
+                _log.error("Stopping, because %s.", runner.failure)
+                return

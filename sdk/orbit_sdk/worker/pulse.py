@@ -1,0 +1,48 @@
+"""Tells a supervisor or a health check that a worker's event loop is running."""
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+BEAT_SECONDS = 1.0
+
+
+@dataclass(frozen=True)
+class Beat:
+    """The state of a worker at one moment."""
+
+    is_connected: bool
+    running: int
+    lease_seconds: float
+    timeout_seconds: float  # Until every running attempt has timed out. Infinite if one has no timeout.
+
+
+class Pulse:
+    """Calls `listener` about every BEAT_SECONDS. Used in the connection's event loop only."""
+
+    def __init__(self, listener: Callable[[Beat], None]) -> None:
+        self._listener = listener
+        self._deadlines: dict[str, float] = {}  # Keyed by attempt id.
+        self._reported_deadline = self._reported_at = -math.inf
+        self._state = (False, 0, 0.0)
+
+    def tick(self, *, is_connected: bool, running: int, lease_seconds: float) -> None:
+        self._state = (is_connected, running, lease_seconds)
+        if time.monotonic() >= self._reported_at + BEAT_SECONDS:
+            self._report()
+
+    def begin(self, attempt_id: str, timeout_seconds: float) -> None:
+        """Call this before the handler starts, because it may not let the event loop run again."""
+        deadline = self._deadlines[attempt_id] = time.monotonic() + timeout_seconds
+        if deadline > self._reported_deadline:
+            self._report()
+
+    def end(self, attempt_id: str) -> None:
+        self._deadlines.pop(attempt_id, None)
+
+    def _report(self) -> None:
+        now = self._reported_at = time.monotonic()
+        # The margin covers the next attempts with the same timeout, so that they need no beat of their own.
+        self._reported_deadline = max(self._deadlines.values(), default=now) + BEAT_SECONDS
+        self._listener(Beat(*self._state, timeout_seconds=self._reported_deadline - now))

@@ -255,7 +255,7 @@ class Context:
     async def _await_handler(self, handler: Awaitable[T]) -> T:
         """Await a coroutine handler and the steps that it has started. Raises Fail if it misused one."""
         try:
-            result = await handler
+            result = await (handler if self._steps is None else self._steps.await_handler(handler))
         except BaseException as error:
             await self.steps_ended()
             # `asyncio.gather` raises only its first exception, which may be the wait of another branch.
@@ -284,6 +284,7 @@ class Context:
     def require_no_wait(self) -> None:
         """Raise Fail if the handler returned even though it had been suspended."""
         if self._steps is not None and self._steps.wait:
+            self._steps.raise_if_handed_back()
             raise Fail(
                 "WAIT_CAUGHT", "the task caught the exception that suspends it: catch Exception, not BaseException"
             )

@@ -9,15 +9,17 @@ from __future__ import annotations
 import asyncio
 import inspect
 import re
+import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
@@ -26,6 +28,7 @@ from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, WaitTimeout
 from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.worker.handling.branches import current_task, is_handler_thread
 from orbit_sdk.worker.handling.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.handling.fingerprints import Fingerprint, digest, positions
 from orbit_sdk.worker.handling.gather_parts import GatherParts, fits_step_limits, new_part, packed, unpacked
@@ -34,6 +37,8 @@ from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
 
 if TYPE_CHECKING:
     from orbit_sdk.worker.handling.context import OfferedTask
+
+T = TypeVar("T")
 
 _RESULT_LEVEL = 4  # `step` is {"items": [{"result": …}]}
 _LIMIT = "STEP_LIMIT"
@@ -108,7 +113,10 @@ _current_step: ContextVar[tuple[Steps, str] | None] = ContextVar("orbit_current_
 
 
 class Steps:
-    """The steps of one attempt. `recorded` are those of earlier attempts, as the message `started` lists them."""
+    """The steps of one attempt. `recorded` are those of earlier attempts, as the message `started` lists them.
+
+    Once `should_hand_back` returns true, the attempt ends before its next step, and another worker continues the task.
+    """
 
     def __init__(
         self,
@@ -119,6 +127,7 @@ class Steps:
         in_coroutine: bool,
         now: Callable[[], datetime],
         numbers: Numbers = Numbers.EXACT,
+        should_hand_back: Callable[[], bool] = lambda: False,
     ) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
         self._report = report
@@ -136,7 +145,22 @@ class Steps:
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._gathers: Counter[str | None] = Counter()  # by the step that made the call, if any
         self.caught = CaughtExceptions()
+        self._should_hand_back = should_hand_back
+        self._hand_back: Suspended | None = None  # what ends the attempt, once it is being handed back
+        self._handler_task: asyncio.Task[object] | None = None  # set while a coroutine handler runs
+        self._running: dict[str, str | None] = {}  # for each running step, the step that called it
         self._lock = threading.Lock()
+
+    async def await_handler(self, handler: Awaitable[T]) -> T:
+        """Await a coroutine handler, which is canceled if one of its branches hands the task back."""
+        self._handler_task = current_task()
+        try:
+            return await handler
+        except (asyncio.CancelledError, BaseExceptionGroup):
+            self.raise_if_handed_back()
+            raise
+        finally:
+            self._handler_task = None
 
     def _pause(self, seconds: float) -> Any:
         return asyncio.sleep(seconds) if self.in_coroutine else time.sleep(seconds)
@@ -158,6 +182,7 @@ class Steps:
 
     def use(self, name: str) -> None:
         """Claim a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
+        self.raise_if_handed_back()
         if checked_name(name, "a step's name").startswith(SIGNAL_PREFIX):
             raise ConfigError(f"a step's name must not begin with {SIGNAL_PREFIX!r}")
         if name in self._named:
@@ -190,11 +215,46 @@ class Steps:
         self.use(name)
         if name in self.done:
             return self._result_of(name)
-        result = yield from self._call(name, call)
+        with self._begin(name):
+            result = yield from self._call(name, call)
+            try:
+                return (yield from self._record_result(name, result))
+            except InvalidJson as error:
+                raise Fail("INVALID_RESULT", f"the result of step {name!r} cannot be recorded: {error}") from error
+
+    @contextmanager
+    def _begin(self, name: str) -> Iterator[None]:
+        """Count a step as running until it is recorded. Raises Suspended if it is left to another worker."""
+        with self._lock:
+            if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
+                self._hand_back = self._suspended(until=self._woken_at)  # a wait that is already over
+                if self._handler_task is not None and self._is_in_branch():
+                    # With `return_exceptions`, the handler would take the branch's exception for the step's outcome.
+                    self._handler_task.cancel()
+            self.raise_if_handed_back()
+            self._running[name] = self.current
         try:
-            return (yield from self._record_result(name, result))
-        except InvalidJson as error:
-            raise Fail("INVALID_RESULT", f"the result of step {name!r} cannot be recorded: {error}") from error
+            yield
+        finally:
+            del self._running[name]
+
+    def _can_hand_back(self) -> bool:
+        """Whether ending the attempt here interrupts no step, undoes none, and lets no other task come in between."""
+        if self._task.resource_key is not None or self.open_step_error is not None or _inside_once.get() is self:
+            return False
+        others, enclosing = self._running.copy(), self.current
+        while enclosing is not None:
+            enclosing = others.pop(enclosing, None)
+        reaches_handler = self.in_coroutine or not self._is_in_branch()
+        return reaches_handler and not others and not _is_in_transaction()
+
+    def _is_in_branch(self) -> bool:
+        return current_task() is not self._handler_task if self.in_coroutine else not is_handler_thread()
+
+    def raise_if_handed_back(self) -> None:
+        """Keeps `finally` blocks, and code that has caught the hand-back, from doing anything that Orbit records."""
+        if self._hand_back is not None:
+            raise self._hand_back
 
     def _call(self, name: str, call: Call) -> Work:
         outer_step = self.current
@@ -236,32 +296,36 @@ class Steps:
         try:
             if before is not None:
                 yield before
-            try:
-                yield self._report(name, "BEGUN", None)
-            except asyncio.CancelledError:
-                yield self._report(name, "UNDONE", None)  # asked to stop before the work began
-                raise
-            reset_token = _inside_once.set(self)
-            try:
-                result = yield from self._call(name, call)
-            except refused:
-                yield self._report(name, "UNDONE", None)
-                raise
-            except Unknown:
-                raise
-            except BaseException as error:
-                raise Unknown(f"step {name!r} raised {type(error).__name__}: {error}", step=name) from error
-            finally:
-                _inside_once.reset(reset_token)
-            try:
-                return (yield from self._record_result(name, result))
-            except (InvalidJson, Fail) as error:
-                raise Unknown(f"the result of step {name!r} cannot be recorded: {error}", step=name) from error
+            with self._begin(name):
+                return (yield from self._open_and_call(name, call, refused))
         except Unknown as unknown:
             self.open_step_error = self.open_step_error or unknown
             raise
         finally:
             finished.set_result(None)
+
+    def _open_and_call(self, name: str, call: Call, refused: tuple[type[BaseException], ...]) -> Work:
+        try:
+            yield self._report(name, "BEGUN", None)
+        except asyncio.CancelledError:
+            yield self._report(name, "UNDONE", None)  # asked to stop before the work began
+            raise
+        reset_token = _inside_once.set(self)
+        try:
+            result = yield from self._call(name, call)
+        except refused:
+            yield self._report(name, "UNDONE", None)
+            raise
+        except Unknown:
+            raise
+        except BaseException as error:
+            raise Unknown(f"step {name!r} raised {type(error).__name__}: {error}", step=name) from error
+        finally:
+            _inside_once.reset(reset_token)
+        try:
+            return (yield from self._record_result(name, result))
+        except (InvalidJson, Fail) as error:
+            raise Unknown(f"the result of step {name!r} cannot be recorded: {error}", step=name) from error
 
     def sleep(self, name: str, seconds: float) -> Work:
         """See `Context.sleep`."""
@@ -428,6 +492,13 @@ class Steps:
         yield self._report(name, "DONE", text)
         self.done[name] = decode(text, numbers=self._numbers)
         return self.done[name]
+
+
+def _is_in_transaction() -> bool:
+    """Whether an exception would roll back a Django transaction, with the queries of steps that are recorded."""
+    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+        return False
+    return any(one.in_atomic_block for one in sys.modules["django.db"].connections.all(initialized_only=True))
 
 
 def perform(action: Future[Any] | Call) -> Any:

@@ -46,3 +46,17 @@ class Observation(models.Model):
 
     def __str__(self) -> str:
         return "latest metrics snapshot"
+
+
+class DatabaseIdentity(models.Model):
+    """One row: the id by which a Django project recognizes this database, wherever it is moved."""
+
+    identity_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
+    database_id = IdField(db_comment="random; chosen by the first node that a project runs")
+
+    class Meta:
+        db_table = "orbit_database_identity"
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.database_id

@@ -1,4 +1,4 @@
-"""Defines the table in which the nodes of `OPTIONS["NODE"]` publish their addresses."""
+"""Defines the tables that record the addresses and the database of the nodes of `OPTIONS["NODE"]`."""
 
 from __future__ import annotations
 
@@ -22,3 +22,20 @@ class NodeAddress(models.Model):
 
     def __str__(self) -> str:
         return f"{self.url} on {self.machine}"
+
+
+class NodeDatabase(models.Model):
+    """The Orbit database that holds the tasks of one of the project's namespaces."""
+
+    namespace: models.Field[str, str] = models.CharField(
+        max_length=129, primary_key=True, help_text="application/namespace"
+    )
+    database_id: models.Field[str, str] = models.CharField(max_length=32, help_text="the database in use")
+    refused_id: models.Field[str, str] = models.CharField(
+        max_length=32, blank=True, help_text="the database that was refused last, and can be confirmed"
+    )
+
+    objects: models.Manager[NodeDatabase] = models.Manager()
+
+    def __str__(self) -> str:
+        return f"{self.namespace} in {self.database_id}"

@@ -137,7 +137,8 @@ def test_a_worker_of_many_handlers_seeks_only_those_of_its_own_that_have_work(te
     with statements() as seen:
         work = work_of(lambda: offers.extend(claims.claim(order).offers))
     assert [offer.task.task_id for offer in offers] == [tasks[name] for name in with_work if name not in "xy"]
-    assert sum(sql.count("SELECT tier, dispatch_at") for sql, _ in seen) <= len(offers)
+    seeks = sum(sql.count("SELECT tier, dispatch_at") for sql, _ in seen)
+    assert min(1, len(offers)) <= seeks <= len(offers)
     assert work < (200 if connection.vendor == "mysql" else 7_000)
 
 

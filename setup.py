@@ -1,12 +1,18 @@
-"""Says which folders the package of the server is made of; everything else is in pyproject.toml."""
+"""Gives the version and the folders of the server's package; everything else is in pyproject.toml."""
+
+from runpy import run_path
 
 from setuptools import find_packages, setup
 
 # Templates and translations are at the top of the checkout and inside the installed package.
 MOVED = {"orbit_project.templates": "templates", "orbit_project.locale": "locale"}
+SHARED = "sdk/orbit_sdk/shared"
+FOLDERS = {**MOVED, "tasks_app.shared": SHARED}
+APPS = ["orbit_project*", "tasks_app*", "workers_app*", "lifecycle_app*"]
 
 setup(
-    packages=[*find_packages(include=["orbit_project*", "tasks_app*", "workers_app*", "lifecycle_app*"]), *MOVED],
-    package_dir=MOVED,
+    version=run_path(f"{SHARED}/version.py")["VERSION"],
+    packages=[*find_packages(include=APPS, exclude=FOLDERS), *FOLDERS],
+    package_dir=FOLDERS,
     package_data={"": [f"**/*.{kind}" for kind in ("html", "css", "js", "svg", "mo")]},
 )

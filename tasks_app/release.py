@@ -1,5 +1,3 @@
-"""Orbit's version, the same for node, SDK and image (a test compares them)."""
+"""The server's version."""
 
-from typing import Final
-
-VERSION: Final = "1.0.0"
+from tasks_app.shared.version import VERSION as VERSION

@@ -1,18 +1,29 @@
-"""The server, the SDK and the image carry one version."""
+"""The server and the SDK have one version, which lets pip upgrade from any release."""
 
-import re
-import tomllib
+import subprocess
+import sys
 
-from orbit_sdk.version import VERSION as SDK_VERSION
+import pytest
+from packaging.version import Version
+
+from orbit_sdk import __version__
 from tasks_app.release import VERSION
+from tests.releases import archive
 from tests.support.server import ROOT
 
 
-def test_server_sdk_and_image_have_one_version_and_the_changelog_knows_it():
-    server, sdk = (
-        tomllib.loads((ROOT / name).read_text())["project"] for name in ("pyproject.toml", "sdk/pyproject.toml")
-    )
-    [image] = re.findall(r'image\.version="(.+?)"', (ROOT / "docs/deploy/Dockerfile").read_text())
+@pytest.mark.parametrize("folder", [".", "sdk"])
+def test_a_package_is_built_with_the_version_that_the_code_reports(folder):
+    program = ["setup.py"] if folder == "." else ["-c", "import setuptools; setuptools.setup()"]
 
-    assert {server["version"], sdk["version"], SDK_VERSION, image} == {VERSION}
+    built = subprocess.check_output([sys.executable, *program, "--version"], cwd=ROOT / folder, text=True)
+
+    assert built.strip() == VERSION == __version__
+
+
+def test_the_version_is_above_that_of_the_last_release():
+    assert Version(VERSION) > Version(archive.version_of(archive.latest()))
+
+
+def test_the_changelog_has_a_section_for_the_version():
     assert f"## {VERSION}" in (ROOT / "CHANGELOG.md").read_text()

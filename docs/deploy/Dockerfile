@@ -1,4 +1,4 @@
-# docker build -f docs/deploy/Dockerfile -t registry.example.com/orbit:1.0.0 .   (from the top of the checkout)
+# docker build -f docs/deploy/Dockerfile -t registry.example.com/orbit:VERSION .   (from the top of the checkout)
 FROM python:3.11-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc pkg-config libmariadb-dev
 COPY requirements/server.txt requirements/mysql.txt /requirements/
@@ -8,12 +8,13 @@ COPY orbit_project /orbit/orbit_project
 COPY tasks_app /orbit/tasks_app
 COPY workers_app /orbit/workers_app
 COPY lifecycle_app /orbit/lifecycle_app
+COPY sdk/orbit_sdk/shared /orbit/sdk/orbit_sdk/shared
 COPY templates /orbit/templates
 COPY locale /orbit/locale
 RUN /venv/bin/pip install --no-cache-dir --no-deps /orbit
 
 FROM python:3.11-slim-bookworm
-LABEL org.opencontainers.image.title="Orbit" org.opencontainers.image.version="1.0.0"
+LABEL org.opencontainers.image.title="Orbit"
 RUN apt-get update && apt-get install -y --no-install-recommends libmariadb3 tzdata && rm -rf /var/lib/apt/lists/* \
     && useradd --system --uid 10001 --home-dir /srv/orbit orbit
 WORKDIR /srv/orbit

@@ -1,5 +1,5 @@
 """The SDK's version and the user agent that it sends."""
 
-VERSION = "1.0.0"
-# "references" distinguishes this SDK from earlier ones with the same version, for which nodes resolve no references.
+from orbit_sdk.shared.version import VERSION as VERSION
+
 USER_AGENT = f"orbit-sdk/{VERSION} (python; references)"

@@ -10,6 +10,7 @@ import hashlib
 import io
 import lzma
 import os
+import re
 import subprocess
 import sys
 import tarfile
@@ -39,6 +40,14 @@ def record(commit: str) -> None:
 
 def latest() -> str:
     return max(RELEASES, key=_committed_at)
+
+
+def version_of(release: str) -> str:
+    with tarfile.open(RECORDED / f"{release}.tar.xz") as archive:
+        files = [archive.extractfile(member) for member in archive if member.name.endswith("/version.py")]
+        source = "".join(file.read().decode() for file in files if file)
+    [version] = re.findall(r'^VERSION = "(.+)"', source, re.MULTILINE)
+    return version
 
 
 def first_of_each_schema() -> list[str]:

@@ -135,7 +135,7 @@ class Supervisor:
                     _signal(process, signal.SIGKILL)
 
     def _stop(self) -> None:
-        """Forwards every signal. A second signal makes a process skip the rest of its drain."""
+        """Forwards each request to stop. A second one makes a process skip the rest of its drain."""
         if not self._stopping.is_set():
             self._stopping.set()
             asyncio.get_running_loop().call_later(self._stop_seconds, self._signal_all, signal.SIGKILL)

@@ -6,6 +6,7 @@ from subprocess import TimeoutExpired
 
 import pytest
 
+from orbit_project.serving.stop_signals import DUPLICATE_SECONDS
 from tests.orbit_project.serving.conftest import StartNode, head
 from tests.orbit_project.serving.test_websockets import opened, read_close
 from tests.support.waiting import eventually
@@ -57,9 +58,10 @@ def test_request_and_part_that_outlast_the_time_out_are_cut_and_the_exit_is_0(st
 def test_part_that_is_not_drained_holds_the_exit_up_until_a_second_signal(start_node: StartNode) -> None:
     node = start_node(drain=600, is_drained=False)
     node.terminate()
+    node.process.send_signal(signal.SIGINT)  # a duplicate that the system cannot merge with the first signal
     eventually(lambda: node.get("/readyz").status == 503)
     with pytest.raises(TimeoutExpired):
-        node.process.wait(1)
+        node.process.wait(DUPLICATE_SECONDS)
     assert "drain ended" not in node.log
     node.process.send_signal(signal.SIGINT)
     assert node.process.wait(20) == 0

@@ -1,11 +1,12 @@
 """Gives each request an id and a W3C trace context, and reads its headers."""
 
-import re
 import secrets
 from dataclasses import dataclass
 from typing import Final
 
 from django.http import HttpRequest
+
+from tasks_app.wire.trace_context import read_traceparent
 
 # The node lists the headers that came more than once; WSGI joins their values with commas (PEP 3333).
 REPEATED_HEADERS: Final = "orbit.repeated_headers"
@@ -13,36 +14,32 @@ REPEATED_HEADERS: Final = "orbit.repeated_headers"
 CLIENT_GONE: Final = "orbit.client_gone"
 _ATTRIBUTE: Final = "orbit_context"
 _CLIENT_ID_LENGTH_MAX: Final = 128
-_TRACEPARENT: Final = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.ASCII)
 
 
 @dataclass(frozen=True)
 class RequestContext:
     request_id: str
-    traceparent: str | None  # this request's own span in its caller's trace
+    own_span: str | None  # the `traceparent` of this request in its caller's trace
+    # The parent of the tasks that the request creates. It is the caller's span if this node records none.
+    traceparent: str | None
 
 
 def context_of(request: HttpRequest, *, traceparent: str | None = None) -> RequestContext:
     """Returns the request's context, creating it on first use. `traceparent` names an existing span, if any."""
     context: RequestContext | None = getattr(request, _ATTRIBUTE, None)
     if context is None:
-        context = RequestContext(
-            secrets.token_hex(16), traceparent or child_traceparent(header_once(request, "traceparent"))
-        )
+        caller = read_traceparent(header_once(request, "traceparent"))
+        context = RequestContext(secrets.token_hex(16), traceparent or child_traceparent(caller), traceparent or caller)
         setattr(request, _ATTRIBUTE, context)
     return context
 
 
 def child_traceparent(traceparent: str | None) -> str | None:
     """The header of a new span in the same trace; None for a missing or invalid header."""
-    match = _TRACEPARENT.fullmatch(traceparent.strip(" \t")) if traceparent else None
-    if match is None:
+    parent = read_traceparent(traceparent)
+    if parent is None:
         return None
-    version, trace_id, parent_id, flags, suffix = match.groups()
-    if version == "ff" or trace_id == "0" * 32 or parent_id == "0" * 16:
-        return None
-    if version == "00" and suffix is not None:
-        return None  # only later versions allow data after the flags
+    _, trace_id, _, flags = parent.split("-")
     return f"00-{trace_id}-{secrets.token_hex(8)}-{flags}"
 
 

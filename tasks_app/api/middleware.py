@@ -35,8 +35,8 @@ class RequestContextMiddleware:
         with structlog.contextvars.bound_contextvars(**logged):
             response = self._respond(request)
         response["X-Request-Id"] = context.request_id
-        if context.traceparent is not None:
-            response["traceparent"] = context.traceparent
+        if context.own_span is not None:
+            response["traceparent"] = context.own_span
         return response
 
     def _respond(self, request: HttpRequest) -> HttpResponse:

@@ -6,7 +6,7 @@ A `Call` is one request together with the function that verifies its response. A
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, invalid_value_path
 from orbit_sdk.encoding.names import is_id
+from orbit_sdk.encoding.trace_context import trace_headers
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
 from orbit_sdk.limits import BODY_BYTES_MAX, WAIT_MS_MAX
@@ -184,6 +185,7 @@ def post(
     method: str = "POST",
     key: str | None = None,
     bytes_max: int = BODY_BYTES_MAX,
+    item_traceparents: Sequence[str | None] = (),
 ) -> Call[T]:
     """A request with a JSON body. Raises InvalidRequest if the body is not valid JSON or is too large."""
     try:
@@ -193,7 +195,7 @@ def post(
         raise InvalidRequest(place, str(error) if place else f"the request {error}") from None
     if len(body) > bytes_max:
         raise InvalidRequest("", f"the request has {len(body)} bytes; at most {bytes_max} are allowed")
-    headers = {"Content-Type": "application/json"}
+    headers = {"Content-Type": "application/json", **trace_headers(item_traceparents)}
     if key is not None:
         headers["Idempotency-Key"] = check_key(key)
     return Call(Request(method, path, headers=headers, body=body), verify, statuses)

@@ -164,7 +164,7 @@ def test_the_queue_of_a_submit_is_found_or_refused_by_the_body(caller: Caller, t
 def test_the_trace_of_the_submit_is_stored_with_the_task(caller: Caller):
     trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
     answer = caller.post("/v1/tasks", caller.task_body(), key="k", HTTP_TRACEPARENT=trace).expect(201)
-    assert factories.row(answer.data["task"]["task_id"]).traceparent == answer.headers["traceparent"]
+    assert factories.row(answer.data["task"]["task_id"]).traceparent == trace, "this node records no span of its own"
 
 
 def test_a_caller_that_may_only_submit_sees_the_task_it_made_without_its_payload(tenant: Tenant):

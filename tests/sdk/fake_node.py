@@ -65,6 +65,7 @@ class FakeNode:
         self.connection: ServerConnection | None = None
         self.connections = 0
         self.handshake_status: deque[int] = deque()  # the next handshakes are refused with these
+        self.proxy_responses: deque[tuple[int, str]] = deque()  # likewise, with a status and a body
         self.recorded: list[wire.StepItem] = []
         self.close_at_hello: deque[int] = deque()  # the next hellos are answered with these close codes
         self.resume = True
@@ -158,7 +159,12 @@ class FakeNode:
     def _handshake(self, connection: ServerConnection, request: Request) -> Response | None:
         self.authorizations.append(request.headers.get("Authorization", ""))
         if self.handshake_status:
-            return connection.respond(self.handshake_status.popleft(), "")
+            envelope = {"request_id": "1" * 32, "error": {"code": "REFUSED", "message": "refused"}}
+            return connection.respond(self.handshake_status.popleft(), json.dumps(envelope))
+        if self.proxy_responses:
+            response = connection.respond(*self.proxy_responses.popleft())
+            response.headers["Location"] = f"{self.url}/login"
+            return response
         assert request.path == "/v1/workers/connect"
         return None
 

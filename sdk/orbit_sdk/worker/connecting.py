@@ -15,6 +15,7 @@ from websockets.typing import Subprotocol
 
 from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.version import USER_AGENT
@@ -34,7 +35,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
     elif proxy is not None:
         proxy_options["sock"] = await asyncio.to_thread(_tunnel, proxy, credentials.url, open_seconds)
     try:
-        websocket = await connect(
+        websocket = await _Connect(
             credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
             subprotocols=[SUBPROTOCOL],
             additional_headers={"Authorization": f"Bearer {credentials.token}"},
@@ -74,11 +75,20 @@ def _tunnel(proxy: str, url: str, timeout: float) -> socket.socket:
     return tunnel
 
 
-def describe_refusal(refusal: exceptions.InvalidStatus) -> str:
-    """The status of a refused handshake, with Orbit's explanation. A proxy's response has none."""
-    status = f"HTTP {refusal.response.status_code}"
+def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
+    """Why Orbit refused a handshake. None if the response is not Orbit's, but for example a proxy's."""
     try:
-        message = json.loads(refusal.response.body or b"")["error"]["message"]
+        envelope = json.loads(refusal.response.body or b"")
+        return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None
     except (ValueError, KeyError, TypeError):
-        return status
-    return f"{status}: {message}"
+        return None
+
+
+class _Connect(connect):
+    def process_redirect(self, exc: Exception) -> Exception | str:
+        """A redirect that cannot be followed, such as a proxy's to its login page, is an ordinary refusal."""
+        try:
+            target = super().process_redirect(exc)
+        except (exceptions.InvalidURI, LookupError, ValueError):
+            return exc
+        return target if isinstance(target, str) else exc

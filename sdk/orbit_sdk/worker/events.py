@@ -9,6 +9,7 @@ from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
 from orbit_sdk.encoding.terminal_text import escape_line
+from orbit_sdk.worker.json_output import is_console
 from orbit_sdk.worker.observers import errors_printed
 
 logger = logging.getLogger("orbit_sdk.worker")
@@ -35,6 +36,11 @@ _PRINTED = {
         ERROR,
         "{handler} {task_id} did not stop after its attempt ended: reusing its slot, {stuck} stuck in total",
     ),
+    "stalled": (
+        ERROR,
+        "the worker could not renew leases for {seconds} s while running {handlers}. Unless the process was suspended "
+        "or short of CPU, a call into C code held the GIL: give that task process=True",
+    ),
     "restart_needed": (ERROR, "the worker needs a restart: {reason}"),
     "supervising": (INFO, "supervisor {pid}: {processes} worker processes"),
     "recycling": (INFO, "replacing worker {name}: {reason}; {running} running"),
@@ -46,8 +52,12 @@ _PRINTED = {
     ),
     "stopped": (INFO, "stopped: {left} attempts left unfinished"),
 }
+# A quiet worker's program does not want a line for each task, so these events are logged at a lower level.
+_LEVELS_WHEN_PRINTED = {"task_ended": INFO, "task_failed": WARNING}
 EVENTS = _PRINTED | {
     "connected": (INFO, "connected to node {node}, session {session}, {held} attempts held"),
+    "node_changed": (INFO, "trying the node at {url}"),
+    "node_not_found": (WARNING, "{reason}; trying {url} again"),
     "credential_renewed": (INFO, "the token was rotated: reloaded {path}"),
     "lease_lost": (WARNING, "attempt {attempt_id} of task {task_id} lost its lease: cancelling its handler"),
     "result_discarded": (
@@ -94,13 +104,29 @@ class EventLog:
             if fields.get(field_name):
                 template = variant
         if event in _PRINTED and not self.quiet and _has_stdout():
+            level = _LEVELS_WHEN_PRINTED.get(event, level)
+            if level < configured_level() or level <= logger.manager.disable:
+                return
             if self.as_json:
-                line = json.dumps({"event": event, **fields}, default=str)
+                if event == "stalled":  # The fields alone do not give the remedy.
+                    fields["message"] = _format(template, fields)
+                line = json.dumps({"event": event, "level": logging.getLevelName(level), **fields}, default=str)
             else:
                 line = f"orbit: {_format(template, fields)}"
             _print(line)
         elif logger.isEnabledFor(level):
             logger.log(level, _format(template, fields), extra={"orbit_event": event, "orbit_fields": fields})
+
+
+def configured_level() -> int:
+    """The level that the program has chosen for the worker's logger, or NOTSET.
+
+    The root logger starts at WARNING, so that level counts as a choice only if the root logger writes to the console.
+    """
+    if level := logger.level or logging.getLogger("orbit_sdk").level:
+        return level
+    root = logging.getLogger()
+    return root.level if root.level != WARNING or any(map(is_console, root.handlers)) else logging.NOTSET
 
 
 def _has_stdout() -> bool:

@@ -1,7 +1,7 @@
 """Runs a worker: one connection in an event loop, handlers in threads, coroutines or processes.
 
-The loop never runs a handler or waits for one, so a slow handler cannot delay lease renewals. Handlers queue their
-reports, and one wake-up of the loop collects all that are ready.
+The loop never runs a handler or waits for one, so a slow handler cannot delay lease renewals unless it holds the
+GIL. Handlers queue their reports, and one wake-up of the loop collects all that are ready.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import asyncio
 import contextlib
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
@@ -22,9 +22,9 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidSta
 from orbit_sdk.client.repeating import jittered
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers
-from orbit_sdk.errors import OrbitError
+from orbit_sdk.errors import ConnectionLost, OrbitError
 from orbit_sdk.worker import stuck
-from orbit_sdk.worker.connecting import describe_refusal, open_websocket
+from orbit_sdk.worker.connecting import open_websocket, orbits_explanation
 from orbit_sdk.worker.events import EventLog, logger
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.flows import built_in_handler
@@ -47,6 +47,7 @@ from orbit_sdk.worker.session.protocol import State, WorkerProtocol
 
 OPEN_SECONDS = 10.0  # The timeout for the handshake, and again for `welcome`.
 CLOSE_SECONDS = 2.0
+LOOKUP_SECONDS = 5.0
 SEND_SECONDS_MAX = 10.0  # If a send blocks for this long, the connection is presumed dead.
 RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
 VIOLATIONS_MAX = 3  # The worker stops reconnecting after this many consecutive protocol errors.
@@ -81,7 +82,12 @@ class Runtime:
         settings: RuntimeSettings,
         log: EventLog,
         recycling: Recycling | None = None,
+        find_nodes: Callable[[], Sequence[str]] | None = None,
     ) -> None:
+        self._find_nodes = find_nodes
+        self._tried_urls: set[str] = set()  # Since the last `welcome`.
+        self._awake_at = elapsed()
+        self._was_asked_to_stop = False
         self._recycling = recycling
         self._is_stopping = False
         self._handover_at = math.inf  # When a process that is being recycled asks for its replacement.
@@ -148,8 +154,13 @@ class Runtime:
 
     def stop(self) -> None:
         """Drain and exit. A second call exits immediately. Like `pause` and `announce`, not thread-safe."""
-        if self._is_stopping:
+        if self._was_asked_to_stop:
             self._exit()
+        self._was_asked_to_stop = True
+        self._drain()
+
+    def _drain(self) -> None:
+        if self._is_stopping:
             return
         self._is_stopping = True
         self.log_event(
@@ -211,6 +222,29 @@ class Runtime:
             delay = jittered(max(1, failures), first=RECONNECT_SECONDS_MIN, longest=RECONNECT_SECONDS_MAX)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._exiting.wait(), delay)
+            if self._find_nodes is not None and not self._exiting.is_set():
+                await self._choose_node(self._find_nodes)
+
+    async def _choose_node(self, find_nodes: Callable[[], Sequence[str]]) -> None:
+        """Try the listed nodes in turn, because a node that was killed stays listed for a while."""
+        try:
+            urls = await asyncio.wait_for(asyncio.to_thread(find_nodes), LOOKUP_SECONDS)
+        except (ConnectionLost, TimeoutError) as error:
+            if self._reachable:
+                reason = str(error) or "the search for a node timed out"
+                self.log_event("node_not_found", reason=reason, url=self._credentials.url)
+            return
+        if self._tried_urls.issuperset(urls):
+            self._tried_urls.clear()
+        untried = [url for url in urls if url not in self._tried_urls]
+        if untried and self._credentials.url not in untried:
+            self.log_event("node_changed", url=untried[0])
+            self._use(replace(self._credentials, url=untried[0]))
+
+    def _use(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+        self._publisher.use(credentials)
+        self._processes.credentials = credentials
 
     async def _serve_connection(self) -> None:
         """Open and serve one connection. Returns after an intended close, and raises _ConnectionFailure otherwise."""
@@ -247,11 +281,17 @@ class Runtime:
                 await websocket.close()
 
     async def _open(self) -> ClientConnection:
+        self._tried_urls.add(self._credentials.url)
         try:
             return await open_websocket(self._credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
         except InvalidStatus as refusal:
-            raise _ConnectionFailure(describe_refusal(refusal), refusal.response.status_code) from refusal
-        except (OSError, TimeoutError, InvalidHandshake) as error:
+            status, explanation = refusal.response.status_code, orbits_explanation(refusal)
+            if explanation is not None:
+                raise _ConnectionFailure(f"HTTP {status}: {explanation}", status) from refusal
+            if status in _CREDENTIAL_REFUSED:  # A proxy may have replaced the body of Orbit's response.
+                self._renew_credential()
+            raise _ConnectionFailure(f"HTTP {status}, not from Orbit but probably from a proxy") from refusal
+        except (OSError, EOFError, TimeoutError, InvalidHandshake) as error:
             raise _ConnectionFailure(str(error) or type(error).__name__) from error
 
     def _receive(self, frame: str | bytes) -> None:
@@ -261,6 +301,7 @@ class Runtime:
 
     def _on_welcome(self) -> None:
         self._reachable = True
+        self._tried_urls.clear()
         if self._was_connected:
             self.log_event("reconnected", node=self.protocol.node_id, running=self.protocol.slots.running)
             return
@@ -291,13 +332,8 @@ class Runtime:
         code = failure.code
         was_established = self.protocol.connection.is_established
         if code in _CREDENTIAL_REFUSED:
-            fresh = self._credentials.read_again()
-            if fresh.token == self._credentials.token:
+            if not self._renew_credential():
                 raise self._refused(failure, "the credential is invalid or no longer valid")
-            self.log_event("credential_renewed", path=str(fresh.path))
-            self._credentials = fresh
-            self._publisher.use(fresh)
-            self._processes.credentials = fresh
         elif code in _FORBIDDEN:
             raise self._refused(failure, failure.reason)
         elif code == _PROTOCOL_ERROR and not was_established and self.protocol.fall_back_to_old_hello():
@@ -315,6 +351,15 @@ class Runtime:
         elif self._reachable:
             self._reachable = False
             self.log_event("unreachable", url=self._credentials.url, reason=failure.reason)
+
+    def _renew_credential(self) -> bool:
+        """Read the credentials file again, and return whether it has another token."""
+        fresh = self._credentials.read_again()
+        if fresh.token == self._credentials.token:
+            return False
+        self.log_event("credential_renewed", path=str(fresh.path))
+        self._use(fresh)
+        return True
 
     def _refused(self, failure: _ConnectionFailure, reason: str) -> WorkerRefused:
         self.log_event("refused", reason=reason)
@@ -354,6 +399,7 @@ class Runtime:
     async def _tick(self) -> None:
         """Run the timers for renewals, heartbeats, lease expiry and dead connections."""
         while True:
+            self._report_stall()
             now = elapsed()
             tick = min(TICK_SECONDS, self.protocol.leases.lease_seconds / 15)
             self.protocol.expire(now + tick)  # Cancelling one tick early is safer than one tick late.
@@ -369,6 +415,14 @@ class Runtime:
             if self.protocol.draining and self._connection is None and self.protocol.slots.idle:
                 self._exit()
             await asyncio.sleep(tick)
+
+    def _report_stall(self) -> None:
+        """Explain a pause of the loop that was long enough to miss a renewal."""
+        before, self._awake_at = self._awake_at, elapsed()
+        seconds = self._awake_at - before
+        if self._contexts and seconds > self.protocol.leases.lease_seconds / 3:
+            handlers = sorted({context.task.handler for context in self._contexts.values()})
+            self.log_event("stalled", seconds=round(seconds, 1), handlers=handlers)
 
     def _free_stuck_slots(self, now: float) -> None:
         """Reuse the slots of handlers that do not stop, and drain when only a restart can help."""
@@ -394,7 +448,7 @@ class Runtime:
         if self._restart_reason is None and not self._is_stopping:
             self._restart_reason = reason
             self.log_event("restart_needed", reason=reason)
-            self.stop()
+            self._drain()
 
     def _follow_supervisor(self, recycling: Recycling, now: float) -> None:
         if recycling.stop_requested and not self._is_stopping:
@@ -433,6 +487,7 @@ class Runtime:
 
     def _collect(self) -> None:
         self._is_wake_up_pending = False  # Reset first, so that an item queued from here on wakes the loop again.
+        self._report_stall()  # While the handler that caused it still counts as running.
         while self._log_lines:
             self.protocol.write_log(*self._log_lines.popleft())
         while self._updates:
@@ -544,7 +599,7 @@ class Runtime:
 
 @dataclass(eq=False)
 class _ConnectionFailure(Exception):
-    """A connection was refused or lost. `code` is the HTTP status of the handshake or the close code."""
+    """A connection was refused or lost. `code` is Orbit's HTTP status for the handshake, or the close code."""
 
     reason: str
     code: int | None = None

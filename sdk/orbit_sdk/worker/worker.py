@@ -5,20 +5,23 @@ import os
 import pickle
 import socket
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any, Self, TypeVar
 
 from orbit_sdk.client.queue_names import with_queue_lookup
+from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.credentials import Credentials, UnknownQueue
 from orbit_sdk.encoding.names import checked_integer, checked_name
-from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
+from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, UnverifiableResponse
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
+from orbit_sdk.worker.json_output import use_json_output
 from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
@@ -30,6 +33,7 @@ DEFAULT_CONCURRENCY = 10
 DEFAULT_DRAIN_SECONDS = 30.0
 _APP_VERSION_LENGTH_MAX = 64
 BACKGROUND_JOIN_SECONDS = 5.0
+PROXY_OUTAGE_SECONDS = 15.0  # How long the lookup of a queue's name tolerates responses that are not Orbit's.
 
 
 class Worker:
@@ -86,6 +90,8 @@ class Worker:
         self._settings = RuntimeSettings(drain_timeout, tracebacks, decimals)
         self.handlers = Handlers()
         self.background: list[Job] = []  # Each runs in a thread while the worker runs.
+        # Lists the URLs to try after a lost connection, if nodes can move. It may block, and raise ConnectionLost.
+        self.find_nodes: Callable[[], Sequence[str]] | None = None
         self._recycling: Recycling | None = None  # Set in a supervised process.
         self._runtime: Runtime | None = None
         self._thread: threading.Thread | None = None
@@ -140,7 +146,7 @@ class Worker:
     # -- Running
 
     def run(self, *, json: bool = False, quiet: bool = False, signals: bool = True) -> int:
-        """Run until SIGTERM, SIGINT or `stop`, then drain. A second signal stops the worker immediately.
+        """Run until SIGTERM, SIGINT or `stop`, then drain. A signal two or more seconds later ends the drain.
 
         Returns the number of attempts left unfinished; 0 means a clean shutdown. Prints a line at startup and on each
         state change. Use `json=True` for JSON output or `quiet` for none.
@@ -151,7 +157,8 @@ class Worker:
         Does nothing in a child process that imports this program for a `process=True` handler.
         """
         try:
-            return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
+            with use_json_output() if json and not quiet else nullcontext():
+                return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
         except WorkerStuck:
             limit_exit_time()
             raise
@@ -165,7 +172,9 @@ class Worker:
             return 0
         if self._runtime is not None:
             raise ConfigError(f"{self!r} is already running")
-        self._runtime = Runtime(self._profile(), self.handlers, self.credentials, self._settings, log, self._recycling)
+        self._runtime = Runtime(
+            self._profile(), self.handlers, self.credentials, self._settings, log, self._recycling, self.find_nodes
+        )
         jobs = ExitStack()
         jobs.enter_context(in_background(*self.background, join_seconds=BACKGROUND_JOIN_SECONDS))
         ready()
@@ -311,11 +320,11 @@ def _with_names_of(credentials: Credentials, queues: Sequence[str]) -> Credentia
 
 def _with_name_of(credentials: Credentials, queue: str) -> Credentials:
     with suppress(UnknownQueue):
-        credentials.queue_id(queue, place="queues")
+        _look_up(credentials, queue)
         return credentials
     with_lookup = with_queue_lookup(credentials)
     try:
-        with_lookup.queue_id(queue, place="queues")
+        _look_up(with_lookup, queue)
     except InvalidRequest:
         raise
     except OrbitError as error:
@@ -323,3 +332,12 @@ def _with_name_of(credentials: Credentials, queue: str) -> Credentials:
             f"queues: {queue!r} is not listed in a credentials file, and looking it up failed: {error}"
         ) from error
     return credentials.with_queues(with_lookup.queues)
+
+
+def _look_up(credentials: Credentials, queue: str) -> str:
+    backoff = RetryBackoff(PROXY_OUTAGE_SECONDS)
+    while True:
+        try:
+            return credentials.queue_id(queue, place="queues")
+        except UnverifiableResponse as error:
+            time.sleep(backoff.delay_after(error))

@@ -65,7 +65,7 @@ class NodeTransport:
         self._transports: dict[tuple[str, str], HttpTransport] = {}
 
     def send(self, request: Request, *, timeout: float) -> Response:
-        *urls, last_url = node_urls(self._node)
+        *urls, last_url = self.urls()
         for url in urls:
             try:
                 return self._send_to(url, request, timeout)
@@ -74,6 +74,10 @@ class NodeTransport:
                 if not was_not_sent and request.method != "GET":
                     raise
         return self._send_to(last_url, request, timeout)
+
+    def urls(self) -> list[str]:
+        """The URLs to try for a request, in order. Raises ConnectionLost."""
+        return node_urls(self._node)
 
     def _send_to(self, url: str, request: Request, timeout: float) -> Response:
         """Try the token of each secret key, because no node may have registered a new key yet."""

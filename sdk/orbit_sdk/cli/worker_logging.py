@@ -1,0 +1,33 @@
+"""Sets up logging for `orbit worker`, unless the loaded program has done so."""
+
+import logging
+
+from orbit_sdk.encoding.terminal_text import escape_text
+from orbit_sdk.worker import events
+from orbit_sdk.worker.json_output import use_json_output
+
+
+def set_up_logging(*, as_json: bool) -> None:
+    root = logging.getLogger()
+    if not root.handlers:
+        handler = logging.StreamHandler()
+        if not as_json:
+            handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+        if events.configured_level() == logging.NOTSET:
+            handler.addFilter(_is_notable)
+        logging.basicConfig(level=logging.INFO if root.level == logging.WARNING else root.level, handlers=[handler])
+        logging.getLogger("httpx2").setLevel(logging.WARNING)  # It logs each request.
+    if as_json:
+        use_json_output()
+
+
+def _is_notable(record: logging.LogRecord) -> bool:
+    """The worker logs each connection. A level on its logger would also hide the lines that it prints."""
+    return record.name != events.logger.name or record.levelno >= logging.WARNING
+
+
+class _EscapingFormatter(logging.Formatter):
+    """Escapes log messages and tracebacks, which often quote a task's payload."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_text(super().format(record))

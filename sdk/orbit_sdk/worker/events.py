@@ -45,6 +45,11 @@ _PRINTED = {
     "supervising": (INFO, "supervisor {pid}: {processes} worker processes"),
     "recycling": (INFO, "replacing worker {name}: {reason}; {running} running"),
     "process_failed": (ERROR, "{reason}; starting another in {seconds} s"),
+    "process_silent": (
+        ERROR,
+        "worker process {pid} has not responded for {seconds} s: {action}. "
+        "If a task holds the GIL, declare it with process=True",
+    ),
     "drain_failed": (ERROR, "{reason} while it was draining"),
     "memory_limit_too_low": (
         WARNING,
@@ -108,7 +113,7 @@ class EventLog:
             if level < configured_level() or level <= logger.manager.disable:
                 return
             if self.as_json:
-                if event == "stalled":  # The fields alone do not give the remedy.
+                if event in ("stalled", "process_silent"):  # The fields alone do not give the remedy.
                     fields["message"] = _format(template, fields)
                 line = json.dumps({"event": event, "level": logging.getLevelName(level), **fields}, default=str)
             else:

@@ -33,6 +33,7 @@ from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.observers import errors_printed
 from orbit_sdk.worker.outcomes import Report
+from orbit_sdk.worker.pulse import Beat, Pulse
 from orbit_sdk.worker.recycling import HANDOVER_SECONDS, Recycling
 from orbit_sdk.worker.running.django_connections import DatabaseThreads, fresh_connections
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
@@ -83,7 +84,10 @@ class Runtime:
         log: EventLog,
         recycling: Recycling | None = None,
         find_nodes: Callable[[], Sequence[str]] | None = None,
+        on_beat: Callable[[Beat], None] = lambda beat: None,
     ) -> None:
+        self._pulse = Pulse(on_beat)
+        self._crash: BaseException | None = None
         self._find_nodes = find_nodes
         self._tried_urls: set[str] = set()  # Since the last `welcome`.
         self._awake_at = elapsed()
@@ -130,6 +134,7 @@ class Runtime:
         Raises WorkerRefused and WorkerStuck.
         """
         ticker = asyncio.ensure_future(self._tick())
+        ticker.add_done_callback(self._exit_if_crashed)
         try:
             with guarded_forks():
                 await self._stay_connected()
@@ -143,6 +148,8 @@ class Runtime:
             self._processes.stop()
             self._publisher.close()
             self.log_event("stopped", left=len(unfinished))
+        if self._crash is not None:
+            raise self._crash
         if self._restart_reason is not None:
             raise stuck.WorkerStuck(f"the worker needs a restart: {self._restart_reason}")
         return len(unfinished)
@@ -157,9 +164,10 @@ class Runtime:
         if self._was_asked_to_stop:
             self._exit()
         self._was_asked_to_stop = True
-        self._drain()
+        self.drain()
 
-    def _drain(self) -> None:
+    def drain(self) -> None:
+        """Like the first `stop`, however often it is called."""
         if self._is_stopping:
             return
         self._is_stopping = True
@@ -196,6 +204,12 @@ class Runtime:
         self._exiting.set()
         self._frames_due.set()
         self.loop.call_later(CLOSE_SECONDS, self._abort_connection)  # In case the closing handshake hangs.
+
+    def _exit_if_crashed(self, task: asyncio.Task[None]) -> None:
+        """Without its timers or its writer, the worker would stay connected and do nothing."""
+        if not task.cancelled() and task.exception() is not None:
+            self._crash = task.exception()
+            self._exit()
 
     def _abort_connection(self) -> None:
         if self._connection is not None:
@@ -258,6 +272,7 @@ class Runtime:
             self._on_welcome()
             self._connection = websocket
             writer = asyncio.ensure_future(self._write(websocket))
+            writer.add_done_callback(self._exit_if_crashed)
             self._frames_due.set()
             while True:
                 self._receive(await websocket.recv())
@@ -403,6 +418,11 @@ class Runtime:
             now = elapsed()
             tick = min(TICK_SECONDS, self.protocol.leases.lease_seconds / 15)
             self.protocol.expire(now + tick)  # Cancelling one tick early is safer than one tick late.
+            self._pulse.tick(
+                is_connected=self.protocol.connection.is_established,
+                running=self.protocol.slots.running,
+                lease_seconds=self.protocol.leases.lease_seconds,
+            )
             self._collect_progress()
             if self._stuck.watching:
                 self._free_stuck_slots(now)
@@ -429,6 +449,7 @@ class Runtime:
         is_loop_blocked = self._coroutines.blocked_seconds(now) > stuck.GRACE_SECONDS / 2
         for attempt in self._stuck.newly_stuck(now):
             self.protocol.abandon(attempt)
+            self._pulse.end(attempt.attempt_id)
             self.log_event("stuck", handler=attempt.task["handler"], **attempt.task_ids, stuck=len(self._stuck))
             if self._run_in[attempt.attempt_id] is RunIn.THREAD:
                 with errors_printed("replacing a stuck thread"):
@@ -448,7 +469,7 @@ class Runtime:
         if self._restart_reason is None and not self._is_stopping:
             self._restart_reason = reason
             self.log_event("restart_needed", reason=reason)
-            self._drain()
+            self.drain()
 
     def _follow_supervisor(self, recycling: Recycling, now: float) -> None:
         if recycling.stop_requested and not self._is_stopping:
@@ -498,6 +519,7 @@ class Runtime:
             if (last_progress := self._progress.pop(attempt, None)) is not None:
                 self.protocol.progress(attempt, last_progress)
             self._contexts.pop(attempt.attempt_id, None)
+            self._pulse.end(attempt.attempt_id)
             run_in = self._run_in.pop(attempt.attempt_id, None)
             if not self._stuck.ended(attempt):
                 self.protocol.report(attempt, report)
@@ -533,9 +555,17 @@ class Runtime:
         if handler.steps:
             report = partial(self._report_step, attempt)
             context._steps = Steps(
-                context.task, attempt.steps, report, in_coroutine=in_coroutine, now=self._now, numbers=self._numbers
+                context.task,
+                attempt.steps,
+                report,
+                in_coroutine=in_coroutine,
+                now=self._now,
+                numbers=self._numbers,
+                # A wait would end a canceled task that is still undoing its work.
+                should_hand_back=lambda: self._is_stopping and not context.cancelled,
             )
         self._run_in[attempt.attempt_id] = handler.run_in
+        self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
         try:
             if in_coroutine:
                 self._coroutines.submit(attempt.attempt_id, self._run_coroutine(attempt, handler, context))

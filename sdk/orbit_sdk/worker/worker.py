@@ -22,6 +22,7 @@ from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
 from orbit_sdk.worker.json_output import use_json_output
+from orbit_sdk.worker.pulse import Beat
 from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
@@ -92,6 +93,7 @@ class Worker:
         self.background: list[Job] = []  # Each runs in a thread while the worker runs.
         # Lists the URLs to try after a lost connection, if nodes can move. It may block, and raise ConnectionLost.
         self.find_nodes: Callable[[], Sequence[str]] | None = None
+        self.on_beat: Callable[[Beat], None] = lambda beat: None  # Reports to a supervisor or a health check.
         self._recycling: Recycling | None = None  # Set in a supervised process.
         self._runtime: Runtime | None = None
         self._thread: threading.Thread | None = None
@@ -173,10 +175,17 @@ class Worker:
         if self._runtime is not None:
             raise ConfigError(f"{self!r} is already running")
         self._runtime = Runtime(
-            self._profile(), self.handlers, self.credentials, self._settings, log, self._recycling, self.find_nodes
+            self._profile(),
+            self.handlers,
+            self.credentials,
+            self._settings,
+            log,
+            self._recycling,
+            self.find_nodes,
+            self.on_beat,
         )
         jobs = ExitStack()
-        jobs.enter_context(in_background(*self.background, join_seconds=BACKGROUND_JOIN_SECONDS))
+        jobs.enter_context(in_background(*self.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=self.drain))
         ready()
         try:
             with stop_signals(self.stop) if signals else nullcontext():
@@ -217,6 +226,10 @@ class Worker:
         """Start draining. A second call stops immediately. Safe to call from any thread or a signal handler."""
         self._call_soon(Runtime.stop)
 
+    def drain(self) -> None:
+        """Start draining. Unlike `stop`, this never cuts a drain short. Safe to call from any thread."""
+        self._call_soon(Runtime.drain)
+
     def close(self) -> int:
         """Drain, wait for the background thread, and return the number of attempts left unfinished.
 
@@ -244,6 +257,11 @@ class Worker:
 
     def resume(self) -> None:
         self._call_soon(Runtime.pause, False)
+
+    @property
+    def drain_timeout(self) -> float:
+        """How many seconds a shutdown waits for running attempts."""
+        return self._settings.drain_timeout
 
     @property
     def connected(self) -> bool:

@@ -23,6 +23,7 @@ from django.db.models.functions import Now
 
 from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.contrib.django.nodes.options import NodeOptions, is_loopback
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
 
@@ -112,6 +113,7 @@ def require_table() -> None:
         addresses.exists()
     except DatabaseError as error:
         raise ConfigError(f"the project's database is not ready ({error}); run `manage.py migrate`") from None
+    release_pooled_connections()
 
 
 @contextmanager
@@ -151,6 +153,8 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
     except DatabaseError as error:
         _log.error("the node's address cannot be written to the project's database: %s", error)
         connections.close_all()  # The next heartbeat reconnects.
+    finally:
+        release_pooled_connections()
 
 
 def _addresses() -> Any:

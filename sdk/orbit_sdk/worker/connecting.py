@@ -16,6 +16,7 @@ from websockets.typing import Subprotocol
 from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import is_id
+from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.version import USER_AGENT
@@ -35,19 +36,20 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
     elif proxy is not None:
         proxy_options["sock"] = await asyncio.to_thread(_tunnel, proxy, credentials.url, open_seconds)
     try:
-        websocket = await _Connect(
-            credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
-            subprotocols=[SUBPROTOCOL],
-            additional_headers={"Authorization": f"Bearer {credentials.token}"},
-            user_agent_header=USER_AGENT,
-            compression=None,
-            open_timeout=open_seconds,
-            close_timeout=close_seconds,
-            ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
-            max_size=FRAME_BYTES_MAX,
-            max_queue=1024,
-            **proxy_options,
-        )
+        with HiddenFrames():
+            websocket = await _Connect(
+                credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
+                subprotocols=[SUBPROTOCOL],
+                additional_headers={"Authorization": f"Bearer {credentials.token}"},
+                user_agent_header=USER_AGENT,
+                compression=None,
+                open_timeout=open_seconds,
+                close_timeout=close_seconds,
+                ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
+                max_size=FRAME_BYTES_MAX,
+                max_queue=1024,
+                **proxy_options,
+            )
     except _UNUSABLE_PROXY as error:
         # Use only `msg`, because the full error contains the proxy's URL and password.
         raise ConfigError(f"the proxy for {credentials.url} cannot be used: {error.msg}") from None

@@ -14,6 +14,7 @@ from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.credentials import Credentials, UnknownQueue
 from orbit_sdk.encoding.names import checked_integer, checked_name
+from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, UnverifiableResponse
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
 from orbit_sdk.states import Policy
@@ -71,6 +72,7 @@ class Worker:
         tracebacks: bool = True,
         decimals: bool = False,
     ) -> None:
+        token = Secret(token)
         credentials = credentials or Credentials(url=url, token=token)
         self.concurrency = checked_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
         self._keeps_reserve = prefetch is None

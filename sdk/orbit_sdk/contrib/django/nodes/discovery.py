@@ -5,13 +5,17 @@ Times come from the database's clock, so the clocks of the machines need not agr
 
 import json
 import logging
+import math
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -22,7 +26,7 @@ from django.db import connections, router
 from django.db.models.functions import Now
 
 from orbit_sdk.client.transport import HttpTransport
-from orbit_sdk.contrib.django.nodes.options import NodeOptions, is_loopback
+from orbit_sdk.contrib.django.nodes.options import NodeOptions, is_loopback, node_options
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
@@ -100,6 +104,59 @@ class NodeTransport:
     def close(self) -> None:
         for transport in list(self._transports.values()):
             transport.close()
+
+
+def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
+    """The value for `Worker.find_nodes`, given a backend's OPTIONS. None if the node's URL is fixed."""
+    node = node_options(options)
+    return None if node is None or known_url(node) else partial(_running_nodes, node)
+
+
+def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
+    """The transport for background jobs, given a backend's OPTIONS. None if the node's URL is fixed."""
+    node = node_options(options)
+    return None if node is None or known_url(node) else _FollowingTransport(node)
+
+
+class _FollowingTransport(NodeTransport):
+    """Reads the addresses once per heartbeat and after a failure, instead of for each request."""
+
+    def __init__(self, node: NodeOptions) -> None:
+        super().__init__(node)
+        self._known: list[str] = []
+        self._read_at = -math.inf
+
+    def send(self, request: Request, *, timeout: float) -> Response:
+        try:
+            return super().send(request, timeout=timeout)
+        except ConnectionLost:
+            self._read_at = -math.inf
+            raise
+
+    def urls(self) -> list[str]:
+        if time.monotonic() - self._read_at > HEARTBEAT_SECONDS:
+            try:
+                self._known = _running_nodes(self._node)
+            except ConnectionLost:
+                if not self._known:  # Otherwise those are tried: a node can outlast an outage of the database.
+                    raise
+            self._read_at = time.monotonic()
+        return self._known
+
+
+def _running_nodes(node: NodeOptions) -> list[str]:
+    """Read the addresses in another thread, so that the caller keeps no connection. Raises ConnectionLost."""
+
+    def read() -> list[str]:
+        try:
+            return node_urls(node)
+        except DatabaseError as error:
+            raise ConnectionLost(f"the nodes' addresses cannot be read from the project's database: {error}") from error
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1, "orbit-node-lookup") as thread:
+        return thread.submit(read).result()
 
 
 def require_table() -> None:

@@ -8,16 +8,15 @@ attempts are recorded in the task rows until they are released, finish or expire
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from operator import attrgetter
 
 from django.db.models import F
 
 from tasks_app import ids
-from tasks_app.databases import crash_points, dialect
+from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.attempts import release_in
 from tasks_app.domain.tasks.registry import handler_refs
-from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
+from tasks_app.domain.tasks.rows import TaskRow, held_by_session
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, reload_principal
 from tasks_app.errors import NotFound, Unauthenticated
@@ -83,7 +82,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             session = WorkerSession.objects.select_for_update().filter(pk=session_id, **owner).first()
             if session is None:
                 continue
-            held = _held_by(tx, session_id, sorted({*json.loads(session.queue_ids), *hello.queue_ids}))
+            held = held_by_session(tx, session_id, sorted({*json.loads(session.queue_ids), *hello.queue_ids}))
             gone_for_us = 0 if session.disconnected_at is None else tx.now_us - from_datetime(session.disconnected_at)
             if held or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
                 WorkerSession.objects.filter(pk=session_id).update(**announced)
@@ -102,18 +101,6 @@ def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
         if queue_id not in known:
             raise NotFound(f"no such queue: {queue_id}")  # the same error for a queue of another namespace
         principal.require_queue(queue_id)
-
-
-def _held_by(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
-    """Returns the session's unexpired attempts in those queues, oldest reservation first."""
-    index = dialect.force_index(tx.connection, "task_to_claim")
-    in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
-        f"SELECT {TASK_COLUMNS} FROM orbit_task{index} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"  # noqa: S608
-        " AND state = %s AND session_id = %s AND lease_until > %s"
-    )
-    params = [value for state in ("RESERVED", "RUNNING") for value in (*queue_ids, state, session_id, tx.now_us)]
-    rows = tx.rows(dialect.union_all(tx.connection, [in_state, in_state]), params)
-    return tuple(sorted(map(from_columns, rows), key=attrgetter("attempt_id")))
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.attempt_start import authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claim_capacity import Capacity
+from tasks_app.domain.tasks.claim_suspects import Suspects, can_survive_loss
 from tasks_app.domain.tasks.claim_types import Candidate, ClaimRequest, Offer
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.transitions import Ledger
@@ -100,7 +101,12 @@ class ResourcePermits:
 
 
 def assign_tasks(
-    ledger: Ledger, request: ClaimRequest, locked: LockedCandidates, capacity: Capacity, permits: ResourcePermits
+    ledger: Ledger,
+    request: ClaimRequest,
+    locked: LockedCandidates,
+    capacity: Capacity,
+    permits: ResourcePermits,
+    suspects: Suspects,
 ) -> list[Offer]:
     """Assigns the locked tasks to the session and subtracts them from `capacity`. Skips expired and blocked ones."""
     permits.lock(locked.unassigned)
@@ -110,11 +116,12 @@ def assign_tasks(
         if task.is_past_deadline(ledger.tx.now_us):
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
             continue
-        if not capacity.is_open(task.queue_id) or not permits.acquire(task):
+        if not capacity.is_open(task.queue_id) or not suspects.admit(task) or not permits.acquire(task):
             continue
         starter = request.starter if _may_start(task, request, locked.consumer, capacity) else None
         _assign(ledger, task, request.claimant.session_id, starter)
         capacity.subtract(task)
+        suspects.note_assigned(task)
         if task.fairness_key is None and task.queue_id in capacity.queues_with_keys:
             ledger.keys.note_claim(task.queue_id, None)  # Tasks without a key take turns like a key.
         assigned.append(replace(offer, is_limited=True) if capacity.is_limited(task) else offer)
@@ -136,9 +143,8 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
 
 def _may_start_ahead(task: TaskRow) -> bool:
     """Whether the task can wait for a slot after its start, and still be retried if the worker is lost meanwhile."""
-    has_spare_attempt = task.attempts + 1 < task.max_attempts and task.losses + 1 < settings.ORBIT.max_losses
     has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
-    return has_spare_attempt and not has_time_limit and task.resource_ref is None
+    return can_survive_loss(task) and not has_time_limit and task.resource_ref is None
 
 
 def _assign(ledger: Ledger, task: TaskRow, session_id: str, starter: Starter | None) -> None:

@@ -17,6 +17,7 @@ from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks import claim_candidates, claim_reservation
 from tasks_app.domain.tasks.claim_capacity import Capacity
 from tasks_app.domain.tasks.claim_reservation import ResourcePermits
+from tasks_app.domain.tasks.claim_suspects import Suspects
 from tasks_app.domain.tasks.claim_types import ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.models import Task
@@ -57,6 +58,7 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: b
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
     permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
+    suspects = Suspects(ledger, request.claimant)
     offers: list[Offer] = []
     tried: set[str] = set()
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
@@ -69,7 +71,7 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: b
         tried.update(candidate.task_id for candidate in chosen)
 
         locked = claim_reservation.lock_tasks(ledger.tx, request, chosen)
-        offers += claim_reservation.assign_tasks(ledger, request, locked, capacity, permits)  # Reduces the capacity.
+        offers += claim_reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Uses capacity.
 
         is_full = capacity.remaining < 1
         chose_all = len(chosen) == len(candidates)
@@ -77,17 +79,17 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: b
         # The read asked for enough tasks to fill the claim. If we got all that it found, the queues are empty.
         if is_full or (chose_all and not lost_any):
             break
-    return _outcome(offers, capacity, permits)
+    return _outcome(offers, capacity, permits, suspects)
 
 
-def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: ResourcePermits) -> ClaimOutcome:
+def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: ResourcePermits, suspects: Suspects) -> ClaimOutcome:
     """Returns the offers, with what the scheduler needs in order to decide when to claim again."""
     reason_if_empty = EmptyReason.KEY_LIMIT if capacity.has_fairness_limits else EmptyReason.NO_WORK
     return ClaimOutcome(
         offers=tuple(offers),
         reason=None if offers else reason_if_empty,
         retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
-        may_have_more=capacity.may_have_more or permits.skipped_a_resource_key,
+        may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or suspects.postponed_any,
         needs_free_slot=capacity.needs_free_slot,
         is_unlimited=not capacity.has_any_limit and not permits.has_resource_keys,
     )

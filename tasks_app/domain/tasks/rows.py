@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
+from operator import attrgetter
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Query, Tx
@@ -145,6 +146,18 @@ class LockedTasks:
     def refusal(self, held: AttemptRef) -> Result:
         """Returns the result for an attempt that does not hold its task."""
         return Result(held.attempt_id, Answer.LOCKED if held.task_id in self.busy else Answer.LOST)
+
+
+def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
+    """Returns the session's unexpired attempts in those queues, oldest reservation first."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
+    in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
+        f"SELECT {TASK_COLUMNS} FROM orbit_task{index} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"
+        " AND state = %s AND session_id = %s AND lease_until > %s"
+    )
+    params = [value for state in ("RESERVED", "RUNNING") for value in (*queue_ids, state, session_id, tx.now_us)]
+    rows = tx.rows(dialect.union_all(tx.connection, [in_state, in_state]), params)
+    return tuple(sorted(map(from_columns, rows), key=attrgetter("attempt_id")))
 
 
 def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:

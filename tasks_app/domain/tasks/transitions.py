@@ -134,6 +134,16 @@ class Ledger:
         if task.state is TaskState.READY:
             self._note_if_claimable(task)
 
+    def postpone(self, task: TaskRow, *, until: int) -> None:
+        """Hides a READY task from claims. A sweep calls `requeue_yielded` when the time is over."""
+        if task.state is not TaskState.READY:
+            raise IllegalMove(f"{task.state} cannot be postponed")
+        self.note(task, changes={"lane": Lane.YIELDED.value, "visible_at": until})
+        if task.resource_ref is not None:
+            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+        if task.fairness_key is not None:
+            self.keys.of(task.queue_id, task.fairness_key).may_be_empty = True
+
     def requeue_yielded(self, task: TaskRow) -> None:
         """Makes a yielded task claimable again, at its old place in the queue."""
         if task.state is not TaskState.READY or task.lane != Lane.YIELDED:

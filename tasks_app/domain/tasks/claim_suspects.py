@@ -1,0 +1,58 @@
+"""Keeps a task that kills its worker from making the tasks that ran beside it fail too.
+
+Nobody knows which task killed a worker, so every task that has lost one is a *suspect*. A suspect that another loss
+would fail never shares a session with another suspect. Other tasks are not restricted, so the worker stays busy.
+"""
+
+import random
+from functools import cached_property
+
+from django.conf import settings
+
+from tasks_app.domain.tasks.rows import TaskRow, held_by_session
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.rules.attempt_items import Claimant
+from tasks_app.states import RetryMode, TaskState
+
+_DELAY_US_MIN, _DELAY_US_MAX = US_PER_SECOND, 30 * US_PER_SECOND
+
+
+class Suspects:
+    """The suspects that one session holds. A claim that meets no suspect makes no query."""
+
+    def __init__(self, ledger: Ledger, claimant: Claimant) -> None:
+        self._ledger = ledger
+        self._claimant = claimant
+        self.postponed_any = False
+
+    def admit(self, task: TaskRow) -> bool:
+        """Returns whether the session may take this locked task. If not, hides the task from claims for a while."""
+        if not task.losses or not self._held or not any(map(_needs_separation, (task, *self._held))):
+            return True
+        now_us = self._ledger.tx.now_us
+        # The delay grows with the wait, so that claims seldom meet the tasks that wait behind a long one.
+        delay_us = min(max((now_us - task.available_at) // 4, _DELAY_US_MIN), _DELAY_US_MAX)
+        self._ledger.postpone(task, until=now_us + random.randint(1, delay_us))  # noqa: S311 - jitter
+        self.postponed_any = True
+        return False
+
+    def note_assigned(self, task: TaskRow) -> None:
+        if task.losses:
+            self._held.append(task)
+
+    @cached_property
+    def _held(self) -> list[TaskRow]:
+        """No lock is needed, because a connection runs one claim at a time."""
+        held = held_by_session(self._ledger.tx, self._claimant.session_id, self._claimant.queue_ids)
+        return [task for task in held if task.losses]
+
+
+def can_survive_loss(task: TaskRow) -> bool:
+    """Whether the task's limits allow a retry if its attempt is lost: the running one, or else the next."""
+    attempt = task.attempts + (task.state is not TaskState.RUNNING)
+    return attempt < task.max_attempts and task.losses + 1 < settings.ORBIT.max_losses
+
+
+def _needs_separation(suspect: TaskRow) -> bool:
+    return suspect.retry_mode == RetryMode.SAFE and not can_survive_loss(suspect)

@@ -1,0 +1,75 @@
+"""A task that kills its worker fails alone, and the tasks that were lost with it finish."""
+
+from dataclasses import replace
+
+import pytest
+
+from tasks_app import ids
+from tasks_app.rules.retries import RetryPolicy
+from tasks_app.states import Lane, TaskState
+from tests.tasks_app import factories as f
+from tests.tasks_app.factories import Tenant
+
+
+def retry(attempts: int) -> RetryPolicy:
+    return replace(f.SAFE_AT_ONCE, max_attempts=attempts)
+
+
+def kill_worker(tenant: Tenant) -> None:
+    for offer in f.run_all(tenant, 10):
+        f.lose(offer)
+
+
+def end_delays(task_ids: list[str]) -> None:
+    for task_id in task_ids:
+        if f.row(task_id).lane == Lane.YIELDED:
+            f.set_columns(task_id, visible_at=f.now())
+    f.sweep()
+
+
+@pytest.mark.parametrize(("of_culprit", "of_others"), [(3, 3), (10, 10), (2, 2), (10, 2), (2, 10)])
+@pytest.mark.parametrize(
+    ("policy", "keys"), [("AGED", {}), ("STRICT", {"resource_key": "r"}), ("AGED", {"fairness_key": "k"})]
+)
+@pytest.mark.usefixtures("database")
+def test_only_the_culprit_fails(of_culprit: int, of_others: int, policy: str, keys: dict[str, str]):
+    tenant = f.make_tenant(policy=policy, resource_limit=3)
+    tasks = [f.submit(tenant, retry=retry(attempts), **keys) for attempts in (of_others, of_culprit, of_others)]
+
+    while offers := f.run_all(tenant, 10):
+        end = f.lose if tasks[1] in map(f.id_of, offers) else f.finish
+        for offer in offers:
+            end(offer)
+        end_delays(tasks)
+
+    assert list(map(f.state, tasks)) == [TaskState.SUCCEEDED, TaskState.FAILED, TaskState.SUCCEEDED]
+
+
+def test_the_tasks_of_a_worker_that_was_killed_once_are_retried_together(tenant: Tenant):
+    tasks = f.submit_many(tenant, 5, retry=retry(3))
+    kill_worker(tenant)
+
+    assert sorted(f.claim_ids(tenant, limit=10, starter=f.starter(tenant))) == sorted(tasks)
+
+
+def test_other_tasks_fill_the_slots_beside_a_last_attempt(tenant: Tenant):
+    suspects = f.submit_many(tenant, 5, retry=retry(2))
+    kill_worker(tenant)
+    others = f.submit_many(tenant, 2)
+
+    first, *rest = f.claim_ids(tenant, limit=3)
+
+    assert first in suspects
+    assert sorted(rest) == sorted(others)
+
+
+def test_a_suspect_in_another_queue_of_the_session_is_left_to_other_workers(tenant: Tenant):
+    queue_ids = (tenant.queue_id, tenant.queue())
+    tasks = [f.submit(tenant, queue_id=queue_id, retry=retry(2)) for queue_id in queue_ids]
+    for queue_id in queue_ids:
+        f.lose(f.run_one(tenant, queue_ids=[queue_id]))
+    f.run_one(tenant)
+
+    assert f.claim_ids(tenant, queue_ids=queue_ids) == []
+    end_delays(tasks)
+    assert f.claim_ids(tenant, queue_ids=queue_ids, session_id=ids.new_id(f.now())) == tasks[1:]

@@ -11,6 +11,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
@@ -139,7 +140,7 @@ def _validation_error(factory: Any) -> str | None:
         return "must have the methods __enter__ and __exit__"
     arguments = [None] if _takes_context(factory) else []
     try:
-        inspect.signature(factory).bind(*arguments)
+        signature_of(factory).bind(*arguments)
     except TypeError:
         return "must take one argument, the task's context, or none"
     return None
@@ -147,7 +148,7 @@ def _validation_error(factory: Any) -> str | None:
 
 def _takes_context(factory: Any) -> bool:
     """Optional parameters are left alone, so that a library's context manager can be listed as it is."""
-    first = next(iter(inspect.signature(factory).parameters.values()), None)
+    first = next(iter(signature_of(factory).parameters.values()), None)
     return first is not None and first.kind <= first.VAR_POSITIONAL and first.default is first.empty
 
 

@@ -13,6 +13,7 @@ from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.typed_json import Reader, TypeMismatch, reader_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
+from orbit_sdk.signatures import signature_of
 from orbit_sdk.worker.outcomes import Fail
 
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
@@ -99,7 +100,7 @@ def _handler(name: str, version: str, function: Callable[..., Any], run_in: RunI
 
 def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
     positional = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
-    parameters = [one for one in inspect.signature(function).parameters.values() if one.kind in positional]
+    parameters = [one for one in signature_of(function).parameters.values() if one.kind in positional]
     needed = [one for one in parameters if one.default is one.empty]
     takes_any_number = any(one.kind is one.VAR_POSITIONAL for one in parameters)
     if (len(parameters) < 2 and not takes_any_number) or len(needed) > 2:

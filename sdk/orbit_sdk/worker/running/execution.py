@@ -27,7 +27,7 @@ def _execute(handler: Handler, context: Context, *, with_traceback: bool) -> Rep
             payload = handler.checked_payload(context.task.payload)
             result = handler.function(context, payload)
             context.require_no_wait()
-            report = _report_of_result(result, context)
+            report = outcomes.report_of_result(result)
         except BaseException as error:
             report = _report_of_error(error, context, with_traceback=with_traceback)
         set_outcome(span, report.outcome)
@@ -41,7 +41,7 @@ async def execute_coroutine(handler: Handler, context: Context, *, with_tracebac
         try:
             payload = handler.checked_payload(context.task.payload)
             result = await context._await_handler(handler.function(context, payload))
-            report = _report_of_result(result, context)
+            report = outcomes.report_of_result(result)
         except BaseException as error:
             stopped = isinstance(error, asyncio.CancelledError) and context.cancelled
             report = Report("CANCELED") if stopped else _report_of_error(error, context, with_traceback=with_traceback)
@@ -49,14 +49,7 @@ async def execute_coroutine(handler: Handler, context: Context, *, with_tracebac
         return report
 
 
-def _report_of_result(result: object, context: Context) -> Report:
-    report = outcomes.report_of_result(result)
-    context._warn_about_caught_exceptions()
-    return report
-
-
 def _report_of_error(error: BaseException, context: Context, *, with_traceback: bool) -> Report:
-    context._warn_about_caught_exceptions(_leaves(error))
     error = context._failure_of(_exception_to_report(error))
     if not isinstance(error, HandlerExit | Unknown | Suspended | Died):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)

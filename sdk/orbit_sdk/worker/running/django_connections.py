@@ -5,18 +5,25 @@ Nothing here imports Django: in a program without it, these functions do nothing
 """
 
 import asyncio
+import os
 import sys
+import threading
 import weakref
-from collections.abc import AsyncIterator, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache
 from types import ModuleType
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.observers import errors_printed
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
+_thread = threading.local()
 _known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
 _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
 
@@ -29,6 +36,75 @@ def fresh_connections() -> Iterator[None]:
         yield
     finally:
         _reset_connections()
+
+
+@contextmanager
+def borrowed_connections() -> Iterator[None]:
+    """Roll back what the block leaves open, but keep the caller's connections and transactions, such as a test's."""
+    if (connections := _connections()) is None:
+        yield
+        return
+    _watch_new_connections()
+    known = connections.all(initialized_only=True)
+    depths = {one.alias: len(one.atomic_blocks) for one in known}
+    in_transaction = {one.alias for one in known if _is_in_transaction(one)}
+    try:
+        yield
+    finally:
+        for one in connections.all(initialized_only=True):
+            with errors_printed(f"resetting the database connection {one.alias!r}"):
+                _leave_atomic_blocks(one, depths.get(one.alias, 0))
+                if one.alias not in in_transaction and one.settings_dict["AUTOCOMMIT"] and _is_in_transaction(one):
+                    one.rollback()
+                    one.set_autocommit(True)
+                    logger.warning(_LEFT_OPEN, one.alias)
+
+
+def _leave_atomic_blocks(connection: Any, depth: int) -> None:
+    if left_open := connection.atomic_blocks[depth:]:
+        for block in reversed(left_open):
+            block.__exit__(RuntimeError, None, None)
+        logger.warning(_LEFT_OPEN, connection.alias)
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    """Also detects a BEGIN in plain SQL, if the driver reports it."""
+    if (driver := connection.connection) is None:
+        return False
+    if not connection.autocommit:
+        return True
+    if connection.vendor == "postgresql":
+        return driver.info.transaction_status in (2, 3)  # libpq's PQTRANS_INTRANS and PQTRANS_INERROR
+    return bool(connection.vendor == "sqlite" and driver.in_transaction)
+
+
+class ResettingExecutor(ThreadPoolExecutor):
+    """The default executor of an event loop. Its threads outlive the tasks, and must not keep their connections."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        def call() -> T:
+            with fresh_connections():
+                return function(*args, **kwargs)
+
+        return super().submit(call)
+
+
+class _ThreadConnections:
+    """Closes a thread's connections when it ends. Django does not, and its pool would never get them back."""
+
+    def __init__(self) -> None:
+        self.by_alias: dict[str, Any] = {}
+        weakref.finalize(self, self._close, self.by_alias, os.getpid()).atexit = False
+
+    @staticmethod
+    def _close(by_alias: dict[str, Any], pid: int) -> None:
+        if pid != os.getpid():  # A fork discards the other threads.
+            _inherited.append(by_alias)
+            return
+        for alias, connection in by_alias.items():
+            if not connection.allow_thread_sharing:
+                with errors_printed(f"closing the database connection {alias!r}"):
+                    connection.close()
 
 
 class DatabaseThreads:
@@ -71,6 +147,11 @@ def known_connections() -> list[Any]:
 def disown(inherited: list[Any]) -> None:
     """In a forked process, leave the parent's connections untouched, so that queries open new ones."""
     _inherited.extend(inherited)
+    for vendor in ("postgresql", "oracle"):  # Their pools belong to the class, so new connections would use them.
+        wrapper = getattr(sys.modules.get(f"django.db.backends.{vendor}.base"), "DatabaseWrapper", None)
+        pools = getattr(wrapper, "_connection_pools", {})
+        _inherited.extend(pools.values())
+        pools.clear()
     if (connections := _connections()) is None:
         return
     for connection in connections.all(initialized_only=True):
@@ -89,6 +170,14 @@ def _connections() -> Any:
 
 def _remember(connection: Any, **signal_arguments: Any) -> None:
     _known.add(connection)
+    if not hasattr(_thread, "connections"):
+        _thread.connections = _ThreadConnections()
+    _thread.connections.by_alias[connection.alias] = connection
+
+
+def _watch_new_connections() -> None:
+    if (signals := sys.modules.get("django.db.backends.signals")) is not None:
+        _remember_new_connections(signals)
 
 
 @cache
@@ -99,8 +188,7 @@ def _remember_new_connections(signals: ModuleType) -> None:
 def _reset_connections() -> None:
     if (connections := _connections()) is None:
         return
-    if (signals := sys.modules.get("django.db.backends.signals")) is not None:
-        _remember_new_connections(signals)
+    _watch_new_connections()
     for connection in connections.all(initialized_only=True):
         _remember(connection)
         is_reusable = False
@@ -115,6 +203,9 @@ def _reset(connection: Any) -> bool:
     connection.queries_log.clear()
     if not connection.in_atomic_block:
         connection.close_if_unusable_or_obsolete()
+        if connection.autocommit and _is_in_transaction(connection):
+            connection.rollback()
+            logger.warning(_LEFT_OPEN, connection.alias)
         return True
     # Django never reconnects inside an atomic block, and the task that opened this one has ended.
     try:
@@ -122,5 +213,5 @@ def _reset(connection: Any) -> bool:
             connection.connection.rollback()
     finally:
         connection.close()
-    logger.warning("a task left a transaction open on the database %r: it was rolled back", connection.alias)
+    logger.warning(_LEFT_OPEN, connection.alias)
     return False

@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.running.django_connections import ResettingExecutor
 
 
 class ThreadPool:
@@ -75,6 +76,7 @@ class CoroutineLoop:
         """Run `coroutine`, which must not raise, under `key`. Raises RuntimeError if the loop cannot start."""
         if self._loop is None:
             loop = asyncio.new_event_loop()
+            loop.set_default_executor(ResettingExecutor())
             threading.Thread(target=self._run, args=(loop,), name=self._name, daemon=True).start()
             self._loop = loop
         self._loop.call_soon_threadsafe(self._start, key, coroutine)

@@ -6,6 +6,7 @@ pipes, it would keep them open after the worker died.
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -35,6 +36,19 @@ def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
             _guards.remove(in_main_thread)
 
 
+@contextmanager
+def stop_signals_blocked() -> Iterator[None]:
+    """A process started inside the block gets no SIGTERM or SIGINT until it unblocks them."""
+    if sys.platform == "win32":  # no process groups that are signalled, and no signals to block
+        yield
+        return
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
 def detach_on_fork(channel: _HasDescriptor) -> None:
     """Processes that handlers fork do not inherit this socket or pipe."""
     _private.difference_update([one for one in list(_private) if _descriptor(one) < 0])
@@ -45,7 +59,7 @@ def _descriptor(channel: _HasDescriptor) -> int:
     """Negative once the channel is closed."""
     try:
         return channel.fileno()
-    except OSError:
+    except (OSError, ValueError):
         return -1
 
 
@@ -67,6 +81,7 @@ def _after_fork_in_child() -> None:
     _guards.clear()
     if _forking.mask is None:
         return
+    _guards.append(True)  # This process may fork in turn.
     try:
         signal.set_wakeup_fd(-1)  # or the worker's event loop would receive this process's signals
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -8,6 +8,7 @@ frozen: a handler whose lease has expired is cancelled, and killed KILL_SECONDS 
 Each child leads a process group, so that the processes which its handlers start end with it.
 """
 
+import io
 import math
 import multiprocessing
 import os
@@ -16,8 +17,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing import resource_tracker
@@ -32,7 +32,7 @@ from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.running.django_connections import fresh_connections
 from orbit_sdk.worker.running.execution import execute
-from orbit_sdk.worker.running.forks import detach_on_fork, guarded_forks
+from orbit_sdk.worker.running.forks import detach_on_fork, guarded_forks, stop_signals_blocked
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, elapsed
 
@@ -40,6 +40,7 @@ _POLL_SECONDS = 0.05
 START_SECONDS_MAX = 60.0  # for a child to import the program
 PROGRESS_SECONDS = 0.2  # between two progress messages of a child
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
+EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buffered events and spans
 
 
 @dataclass(frozen=True)
@@ -71,23 +72,6 @@ class _NotStarted(Exception):
     """The child failed to start, so no handler ran."""
 
 
-@contextmanager
-def _stop_signals_blocked() -> Iterator[None]:
-    """A process started inside the block gets no SIGTERM or SIGINT until it has set its handlers.
-
-    A child killed while it imports the program would look like a broken program, and its task would fail.
-    """
-    if sys.platform == "win32":  # no process groups that are signalled, and no signals to block
-        yield
-        return
-    resource_tracker.ensure_running()  # Starting it unblocks these signals, so it must start first.
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
-
-
 class _Child:
     def __init__(self, credentials: Credentials) -> None:
         context = multiprocessing.get_context("spawn")
@@ -96,7 +80,10 @@ class _Child:
         self._is_killed = False
         self.process = context.Process(target=_serve, args=(child_end, credentials), daemon=True)
         try:
-            with _stop_signals_blocked():
+            if sys.platform != "win32":
+                resource_tracker.ensure_running()  # Starting it unblocks the stop signals, so it must start first.
+            # A child killed while it imports the program would look like a broken program, and its task would fail.
+            with stop_signals_blocked():
                 self.process.start()
         except Exception as error:
             self.pipe.close()
@@ -123,12 +110,25 @@ class _Child:
             with suppress(ProcessLookupError, PermissionError):  # the group is empty, or does not exist yet
                 os.killpg(self.process.pid, signal.SIGKILL)
 
-    def end(self) -> None:
+    def ask_to_exit(self) -> None:
+        with suppress(OSError):  # It has died already.
+            self.pipe.send(None)
+
+    def end(self, *, timeout: float = 1.0) -> None:
         self.pipe.close()
         if self.process.is_alive():
-            self.process.join(1.0)
+            self.process.join(timeout)
         self.kill()
         self.process.join()
+
+
+def _retire(idle: list[_Child]) -> None:
+    """Let the children exit normally, and kill those that take too long."""
+    for child in idle:
+        child.ask_to_exit()
+    deadline = elapsed() + EXIT_SECONDS
+    for child in idle:
+        child.end(timeout=max(0.0, deadline - elapsed()))
 
 
 class ProcessHandlers:
@@ -167,7 +167,7 @@ class ProcessHandlers:
             if not self._stopped:
                 self._idle.append(child)
                 return report
-        child.end()
+        _retire([child])
         return report
 
     def pids(self) -> list[int]:
@@ -208,7 +208,7 @@ class ProcessHandlers:
         child.end()
 
     def stop(self) -> None:
-        """Kill all children, including busy ones. As with threads, the leases of their attempts then expire.
+        """End idle children and kill busy ones. As with threads, the leases of their attempts then expire.
 
         Python waits for its child processes when it exits, so a running child would block the worker's exit.
         """
@@ -218,8 +218,7 @@ class ProcessHandlers:
             busy = list(self._busy)
         for child in busy:
             child.kill()
-        for child in idle:
-            child.end()
+        _retire(idle)
 
     def _supervise(self, child: _Child, job: _Job, context: Context, attempt: Attempt) -> Report:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
@@ -254,6 +253,8 @@ def _serve(pipe: Connection, credentials: Credentials) -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     multiprocessing.current_process().daemon = False  # `multiprocessing` lets no daemon start processes
     detach_on_fork(pipe)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # A child that has to be killed cannot flush its output.
     with guarded_forks(in_main_thread=True):
         _JobRunner(pipe, credentials).run()
 
@@ -272,7 +273,7 @@ class _JobRunner:
         self._pipe = pipe
         self._credentials = credentials
         self._publisher = ChildPublisher(credentials)
-        self._jobs: queue.SimpleQueue[tuple[_Job, Context]] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[tuple[_Job, Context] | None] = queue.SimpleQueue()
         self._running: _Job | None = None
         self._lock = threading.Lock()  # for sending, and for the end of the running job
         self._unsent_progress: Progress | None = None
@@ -282,8 +283,7 @@ class _JobRunner:
         self._pipe.send("ready")
         threading.Thread(target=self._listen, daemon=True).start()
         threading.Thread(target=self._send_progress_regularly, daemon=True).start()
-        while True:
-            job, context = self._jobs.get()
+        for job, context in iter(self._jobs.get, None):
             with fresh_connections():
                 report = execute(job.handler, context, with_traceback=job.with_traceback)
             with self._lock:
@@ -330,6 +330,10 @@ class _JobRunner:
                 reason = f"the handler cannot be loaded in its process: {error}"
                 self._send(None, failure("HANDLER_NOT_LOADED", reason, retryable=True))
                 continue
+            if message is None:
+                self._jobs.put(None)
+                time.sleep(EXIT_SECONDS)  # A thread that a handler left behind can prevent the exit.
+                _exit_with_descendants()
             if isinstance(message, _Job):
                 self._use(message.credentials)
                 context, lease_ends_at = self._start(message), message.lease_ends_at

@@ -1,0 +1,41 @@
+"""A program that waits for its worker to die, then kills the processes that carry the worker's mark. See `orphans`.
+
+It imports only the standard library, so that it starts quickly and stays small.
+"""
+
+import os
+import resource
+import signal
+import sys
+from contextlib import suppress
+
+
+def main(worker: int, session: int, mark: int) -> None:
+    sys.stdin.buffer.read()  # The worker holds the other end of this pipe, and writes nothing.
+    seen = {worker}  # A worker that restarts itself keeps its id and its mark.
+    # A process may start another one before it is killed.
+    while found := [pid for pid in _all_processes() if pid not in seen and _is_orphan(pid, session, mark)]:
+        seen.update(found)
+        for number in (signal.SIGSTOP, signal.SIGKILL):  # A script must not go on to its next command in between.
+            for pid in found:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.kill(pid, number)
+
+
+def _all_processes() -> list[int]:
+    return [int(entry.name) for entry in os.scandir("/proc") if entry.name.isdigit()]
+
+
+def _is_orphan(pid: int, session: int, mark: int) -> bool:
+    try:
+        if os.getsid(pid) != session or resource.prlimit(pid, resource.RLIMIT_RSS)[0] != mark:
+            return False
+        with open(f"/proc/{pid}/cmdline", "rb") as command:
+            # The tracker frees the shared memory of the others, and then exits.
+            return b"multiprocessing.resource_tracker" not in command.read()
+    except (ProcessLookupError, FileNotFoundError, PermissionError):  # It has exited, or belongs to another user.
+        return False
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import UTC, datetime
-from importlib import import_module
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
@@ -17,7 +16,9 @@ from orbit_sdk.worker.handling.handlers import Handler, RunIn
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.outcomes import Died, Report
+from orbit_sdk.worker.running.django_connections import borrowed_connections
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
+from orbit_sdk.worker.running.lasting_loop import lasting_loop
 
 
 class LocalAttempt:
@@ -60,15 +61,15 @@ class LocalAttempt:
         self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:
-        if self._handler.run_in is not RunIn.COROUTINE:
-            return execute(self._handler, self.context, with_traceback=True)
-        if asyncio._get_running_loop() is not None:  # The test is a coroutine, and this call blocks its loop.
-            with ThreadPoolExecutor(1) as thread:
-                return thread.submit(copy_context().run, asyncio.run, self._run_coroutine()).result()
-        if is_in_a_django_project():  # The async ORM must use this thread's connection, with the test's transaction.
-            report: Report = copy_context().run(import_module("asgiref.sync").async_to_sync(self._run_coroutine))
-            return report
-        return asyncio.run(self._run_coroutine())
+        if self._handler.run_in is RunIn.COROUTINE and asyncio._get_running_loop() is not None:
+            with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
+                return thread.submit(copy_context().run, self.run).result()
+        with borrowed_connections():
+            if self._handler.run_in is not RunIn.COROUTINE:
+                return execute(self._handler, self.context, with_traceback=True)
+            # The async ORM must use this thread's connection, with the test's transaction.
+            run = lasting_loop.run_with_django if is_in_a_django_project() else lasting_loop.run
+            return copy_context().run(run, self._run_coroutine, self.context.task)
 
     async def _run_coroutine(self) -> Report:
         if self.context.cancelled and (task := asyncio.current_task()) is not None:

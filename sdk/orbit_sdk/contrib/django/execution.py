@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from asgiref.sync import async_to_sync, iscoroutinefunction
+from asgiref.sync import iscoroutinefunction
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
@@ -39,6 +39,7 @@ from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
+from orbit_sdk.worker.running.lasting_loop import lasting_loop
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _LEASE_LOST = "LEASE_LOST"
@@ -139,15 +140,24 @@ def _call(task: Any, options: TaskOptions, middleware: list[Middleware], result:
         ctx._steps = None  # The in-memory Orbit offers steps to every handler, which would hide a missing option.
     with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):
         args = [context, *ctx.args] if task.takes_context else ctx.args
-        has_timeout = ctx.task.attempt_timeout_ms is not None  # `options` lacks a timeout that `using()` has set.
-        if iscoroutinefunction(task.func) and (ctx._steps is not None or has_timeout):
-            if ctx._steps is not None:
-                ctx._steps.in_coroutine = True
-            value = async_to_sync(ctx._await_handler)(_until_timeout(task.func(*args, **ctx.kwargs), ctx))
+        if iscoroutinefunction(task.func):
+            value = _call_async(partial(task.func, *args, **ctx.kwargs), ctx)
         else:
             value = task.call(*args, **ctx.kwargs)
             ctx.require_no_wait()
         return storable(value)
+
+
+def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> object:
+    if ctx._steps is not None:
+        ctx._steps.in_coroutine = True
+    has_timeout = ctx.task.attempt_timeout_ms is not None  # The task's options lack a timeout that `using()` has set.
+
+    async def call() -> object:
+        is_watched = has_timeout or ctx._steps is not None
+        return await ctx._await_handler(_until_timeout(function(), ctx) if is_watched else function())
+
+    return lasting_loop.run_with_django(call, ctx.task)
 
 
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:

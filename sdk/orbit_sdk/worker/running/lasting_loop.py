@@ -1,0 +1,262 @@
+"""Runs the coroutines of attempts that have a thread, such as async Django tasks, in one event loop per process.
+
+A module-level client binds its connections to a loop, so attempts must share one. But a task that blocks that loop
+holds up the others. Such a task gets a new loop for each attempt instead, unless it keeps connections open.
+"""
+
+import asyncio
+import os
+import selectors
+import sys
+import threading
+import time
+import traceback
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from importlib import import_module
+from typing import Any, TypeVar
+
+from orbit_sdk.worker.events import logger
+from orbit_sdk.worker.handling.context import OfferedTask
+from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.running.django_connections import ResettingExecutor
+
+T = TypeVar("T")
+Call = Callable[[], Coroutine[Any, Any, T]]
+
+BLOCKING_SECONDS = 1.0  # A task counts as blocking after this long, in one attempt or in consecutive ones.
+WAIT_SECONDS_MAX = 10.0  # for a blocked loop, before an attempt starts in a new one
+_SAMPLE_SECONDS = 0.05
+_THREADS_MAX = 1024  # for `asyncio.to_thread`, whose default would be below the worker's concurrency
+
+
+@dataclass
+class _History:
+    """What the attempts of one task have done in the loop."""
+
+    blocked_seconds: float = 0.0
+    is_blocking: bool = False
+    keeps_connections: bool = False
+
+
+@dataclass(eq=False)
+class _Run:
+    """One attempt in the loop."""
+
+    name: str
+    has_blocked: bool = False
+    sockets: dict[int, int | None] = field(default_factory=dict)  # inodes by descriptor
+    subtasks: set[asyncio.Task[Any]] = field(default_factory=set)  # those that end with the attempt
+
+    def has_connections(self) -> bool:
+        return any(_inode(descriptor) == inode for descriptor, inode in self.sockets.copy().items())
+
+
+_current: ContextVar[_Run | None] = ContextVar("orbit_run", default=None)
+
+
+class _LastingLoop:
+    def __init__(self) -> None:
+        self._inherited: list[object] = []
+        self._reset()
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._after_fork)
+
+    def _reset(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._entry = threading.Lock()  # Attempts enter one by one, so that each sees whether the last one blocks.
+        self._histories: defaultdict[str, _History] = defaultdict(_History)
+        self._runs: set[_Run] = set()
+        self._owners: dict[asyncio.Task[Any] | None, _Run] = {}
+        self._in_use = threading.Event()
+        self._blocked_seconds = 0.0
+
+    def _after_fork(self) -> None:
+        self._inherited += [self._loop, self._owners]  # Finalizing them would run the parent's cleanup code.
+        self._reset()
+
+    def run(self, call: Call[T], task: OfferedTask) -> T:
+        """Await `call()`, and block until it ends."""
+        if (loop := self._enter(task)) is None:
+            return asyncio.run(call())
+        return asyncio.run_coroutine_threadsafe(self._await(call, task.handler), loop).result()
+
+    def run_with_django(self, call: Call[T], task: OfferedTask) -> T:
+        """Like `run`, but `sync_to_async` uses this thread, and so its database connections."""
+        sync = import_module("asgiref.sync")
+        state = vars(sync.SyncToAsync.threadlocal)  # `async_to_sync` looks for its loop here.
+        before, outer = state.copy(), state.get("main_event_loop")
+        is_called_from_a_loop = outer is not None and outer.is_running()  # as in an async test
+        result: T
+        try:
+            if is_called_from_a_loop or (loop := self._enter(task)) is None:
+                result = sync.async_to_sync(call)()
+            else:
+                state.update(main_event_loop=loop, main_event_loop_pid=os.getpid())
+                result = sync.async_to_sync(self._await)(call, task.handler)
+        finally:
+            state.clear()
+            state.update(before)
+        return result
+
+    def held_up_seconds(self) -> float:
+        """For how long an attempt has blocked others that are already in the loop."""
+        return self._blocked_seconds if len(self._runs) > 1 else 0.0
+
+    # -- In the attempt's thread
+
+    def _enter(self, task: OfferedTask) -> asyncio.AbstractEventLoop | None:
+        """Wait until the loop is free, or return None if the attempt needs a new one. `_await` releases `_entry`."""
+        if _current.get() is not None or asyncio._get_running_loop() is not None:  # The loop may wait for the caller.
+            return None
+        seconds = WAIT_SECONDS_MAX
+        if task.attempt_timeout_ms is not None:
+            seconds = min(seconds, task.attempt_timeout_ms / 1000 / 4)
+
+        def wait_for(event: Callable[..., bool]) -> bool:
+            while self._blocked_seconds < seconds and not self._needs_own_loop(task.handler):
+                if event(timeout=_SAMPLE_SECONDS):
+                    return True
+            return False
+
+        if not wait_for(self._entry.acquire):
+            return None
+        is_free = False
+        try:
+            loop = self._loop = self._loop or self._start()
+            self._in_use.set()
+            is_free = wait_for(_probe(loop).wait)
+        finally:
+            if not is_free:
+                self._entry.release()
+        return loop if is_free else None
+
+    def _needs_own_loop(self, name: str) -> bool:
+        history = self._histories[name]
+        if not history.is_blocking or history.keeps_connections:
+            return False
+        return not any(run.name == name and run.has_connections() for run in self._runs.copy())
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        # On Windows, a loop with a selector cannot start subprocesses.
+        loop = asyncio.new_event_loop() if sys.platform == "win32" else asyncio.SelectorEventLoop(_Selector())
+        loop.set_default_executor(ResettingExecutor(_THREADS_MAX))
+        loop.set_task_factory(self._create_task)
+        thread = threading.Thread(target=_run_forever, args=(loop,), name="orbit-loop", daemon=True)
+        thread.start()
+        threading.Thread(target=self._watch, args=(loop, thread), name="orbit-loop-watch", daemon=True).start()
+        return loop
+
+    # -- In the loop
+
+    async def _await(self, call: Call[T], name: str) -> T:
+        run, history = _Run(name), self._histories[name]
+        self._runs.add(run)
+        self._in_use.set()
+        self._entry.release()
+        self._owners[asyncio.current_task()] = run
+        _current.set(run)
+        try:
+            return await call()
+        finally:
+            try:
+                await _cancel(run.subtasks)
+                if run.sockets:
+                    await asyncio.sleep(0)  # A closed transport closes its socket in the next iteration.
+                    history.keeps_connections |= run.has_connections()
+            finally:
+                _current.set(None)  # `async_to_sync` copies context variables back to its caller.
+                del self._owners[asyncio.current_task()]
+                self._runs.remove(run)
+                if not run.has_blocked:
+                    history.blocked_seconds = 0.0
+
+    def _create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
+        task = asyncio.Task(coroutine, loop=loop, **options)
+        if (run := _current.get()) is not None:
+            self._owners[task] = run
+            task.add_done_callback(self._owners.pop)
+            if not _is_called_by_a_library(run.name):  # A connection pool needs its background tasks later.
+                run.subtasks.add(task)
+                task.add_done_callback(run.subtasks.discard)
+        return task
+
+    # -- In the watching thread
+
+    def _watch(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
+        while self._in_use.wait():
+            self._in_use.clear()
+            answered = _probe(loop)
+            while not answered.wait(_SAMPLE_SECONDS):
+                self._blocked_seconds += _SAMPLE_SECONDS
+                with errors_printed("watching the event loop"):
+                    if not _is_importing(thread):  # That happens only once.
+                        self._count_blocking(self._owners.get(asyncio.current_task(loop)))
+            self._blocked_seconds = 0.0
+            if self._runs or self._entry.locked():
+                self._in_use.set()
+            time.sleep(_SAMPLE_SECONDS)
+
+    def _count_blocking(self, run: _Run | None) -> None:
+        if run is None:
+            return
+        run.has_blocked, history = True, self._histories[run.name]
+        history.blocked_seconds += _SAMPLE_SECONDS
+        if history.blocked_seconds >= BLOCKING_SECONDS and not history.is_blocking:
+            history.is_blocking = True
+            logger.warning("the task %s blocks its event loop: wrap its blocking calls in sync_to_async()", run.name)
+
+
+class _Selector(selectors.DefaultSelector):
+    """Records which attempt uses which socket."""
+
+    def register(self, fileobj: Any, events: int, data: object = None) -> selectors.SelectorKey:
+        key = super().register(fileobj, events, data)
+        if (run := _current.get()) is not None:
+            run.sockets[key.fd] = _inode(key.fd)
+        return key
+
+
+def _inode(descriptor: int) -> int | None:
+    """None if the descriptor is closed."""
+    try:
+        return os.fstat(descriptor).st_ino
+    except OSError:
+        return None
+
+
+def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
+    asyncio.set_event_loop(loop)
+    while True:  # asyncio leaves `run_forever` when a task raises SystemExit or calls `stop`.
+        with errors_printed("an asyncio task", also=KeyboardInterrupt):
+            loop.run_forever()
+
+
+def _probe(loop: asyncio.AbstractEventLoop) -> threading.Event:
+    answered = threading.Event()
+    loop.call_soon_threadsafe(answered.set)
+    return answered
+
+
+async def _cancel(tasks: set[asyncio.Task[Any]]) -> None:
+    if pending := [task for task in tasks if task.cancel()]:
+        await asyncio.wait(pending)
+
+
+def _is_importing(thread: threading.Thread) -> bool:
+    frames = traceback.walk_stack(sys._current_frames()[thread.ident or 0])
+    return any(frame.f_code.co_filename.startswith("<frozen importlib") for frame, _ in frames)
+
+
+def _is_called_by_a_library(task_name: str) -> bool:
+    """Whether asyncio's caller is in an installed package other than that of the task."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package not in ("asyncio", "orbit_sdk"):
+            return package != task_name.partition(".")[0] and f"-packages{os.sep}" in frame.f_code.co_filename
+    return False
+
+
+lasting_loop = _LastingLoop()

@@ -6,7 +6,7 @@ from orbit_sdk.models.waits import describe_wait
 _AWAITED = {
     "WAITS": "a time, a signal or its child tasks",
     "NOT_DUE": "its scheduled time",
-    "YIELD_DELAY": "a more urgent task to start",
+    "YIELD_DELAY": "another task to go first",
     "QUEUE_PAUSED": "its queue to be resumed",
     "KEY_PAUSED": "its fairness key to be resumed",
     "NO_COMPATIBLE_WORKER": "a worker that can run it",

@@ -26,7 +26,7 @@ def sentence(waiting: Waiting) -> str:
     paused = _("The queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("The queue is paused.")
     texts = {
         Reason.NOT_DUE: _("Scheduled to start at %(available_at)s."),
-        Reason.YIELD_DELAY: _("Yielded to a task with a higher priority. It can start again at %(visible_at)s."),
+        Reason.YIELD_DELAY: _("Yielded to another task. It can start again at %(visible_at)s."),
         Reason.QUEUE_PAUSED: paused,
         Reason.NO_COMPATIBLE_WORKER: _("No connected worker on this queue can run the handler %(handler)s."),
         Reason.APPLICATION_LIMIT: _("The application is at its concurrency limit (%(running)s of %(max_running)s)."),

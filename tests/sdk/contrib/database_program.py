@@ -157,6 +157,48 @@ class OutboxChecks(unittest.TestCase):
             self.assertEqual(future.result(WAIT_SECONDS), [False, True, False])
         self.assertEqual(self.entries.count(), 3)
 
+    def test_many_calls_with_the_same_keys_in_opposite_order_do_not_deadlock(self) -> None:
+        if connections[ALIAS].vendor == "sqlite":
+            self.skipTest("SQLite has one writer at a time")
+        echo = App(Config(outbox=True)).task(name="echo", key=lambda number: f"k{number}")(lambda number: 0)
+        calls = [((number,), {}) for number in range(3000)]
+        both_inserting = threading.Barrier(2, timeout=WAIT_SECONDS)
+
+        def enqueue(direction: int) -> list[Any]:
+            has_met = threading.Event()
+
+            def meet(execute: Any, sql: str, *arguments: Any) -> Any:
+                if sql.startswith("INSERT") and not has_met.is_set():
+                    both_inserting.wait()
+                    has_met.set()
+                return execute(sql, *arguments)
+
+            try:
+                with connections[ALIAS].execute_wrapper(meet):
+                    return echo.enqueue_many(calls[::direction])
+            finally:
+                connections[ALIAS].close()
+
+        with ThreadPoolExecutor(2) as pool:
+            forward, backward = pool.map(enqueue, (1, -1))
+
+        self.assertEqual([handle.id for handle in forward], [handle.id for handle in reversed(backward)])
+        self.assertEqual(self.entries.count(), 3000)
+
+    def test_many_calls_with_keys_are_sent_in_order_and_the_last_of_a_burst_wins(self) -> None:
+        app = App(Config(outbox=True))
+        echo = app.task(name="echo", key=lambda number: f"k{number}")(lambda number: 0)
+        save = app.task(name="save", key=lambda number: f"s{number}", debounce=Debounce("doc", 60))(lambda number: 0)
+        calls = [((number,), {}) for number in range(40)]
+        echoes, saves = echo.enqueue_many(calls), save.enqueue_many(calls)
+
+        with orbit_in_memory() as orbit:
+            call_command("orbit_outbox_relay", "--once", stdout=StringIO())
+
+            newest_first = [row.task_id for row in orbit.list_tasks(handler="echo")]
+            self.assertEqual(newest_first[::-1], [handle.task_id for handle in echoes])
+            self.assertEqual([handle.state for handle in saves], ["CANCELED"] * 39 + ["SCHEDULED"])
+
     def test_commands_follow_the_router(self) -> None:
         echo = App(Config(outbox=True)).task(name="echo")(lambda: 0)
         with orbit_in_memory() as orbit:

@@ -1,8 +1,8 @@
 """Writes many submissions to the outbox with few statements, all or none."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError, connections, transaction
@@ -39,6 +39,7 @@ class NewEntry(NamedTuple):
     request: str
     priority: int
     keys: EntryKeys = NO_KEYS
+    due_at: datetime | None = None  # by default, the time of the write
 
 
 class Written(NamedTuple):
@@ -128,13 +129,40 @@ def _insert_unless_taken(
     if all(entry.is_new for entry in entries):
         _insert(entries, alias, destination, now)
         return {}
+    # SQLite has one writer at a time.
+    ordered = entries if connections[alias].vendor == "sqlite" else _in_lock_order(entries, now)
+    taken: dict[str, OutboxEntry] = {}
     try:
         with transaction.atomic(using=alias):
-            _insert(entries, alias, destination, now)
+            _insert(ordered, alias, destination, now)
     except IntegrityError:
-        models = [_model(entry, destination, now) for entry in entries]
-        return {own.key: stored for own in models if (stored := outbox.get_or_insert(own, alias)) is not own}
-    return {}
+        models = [_model(entry, destination, now) for entry in ordered]
+        taken = {own.key: stored for own in models if (stored := outbox.get_or_insert(own, alias)) is not own}
+    last_calls = {entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in taken}
+    _supersede_overtaking([entry for entry in ordered if entry.key not in taken], last_calls, alias)
+    return taken
+
+
+def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
+    """Sort as the unique index does, so that transactions with the same keys wait at the first and do not deadlock.
+
+    The IDs then do not follow the calls. Due times that are a microsecond apart make relays send them in order.
+    """
+    timed = [
+        entry._replace(due_at=now - timedelta(microseconds=calls_after))
+        for calls_after, entry in enumerate(reversed(entries))
+    ]
+    return sorted(timed, key=lambda entry: outbox.digest_of(entry.key))
+
+
+def _supersede_overtaking(inserted: Sequence[NewEntry], last_calls: Mapping[str, str], alias: str) -> None:
+    """Supersede the entries inserted after their burst's last call, because relays let the highest ID win."""
+    seen: set[str] = set()
+    for entry in inserted:
+        if entry.keys.burst is not None and (last_key := last_calls[entry.keys.burst]) in seen:
+            row = OutboxEntry.objects.using(alias).filter(key_digest=outbox.digest_of(entry.key))
+            row.update(**outbox.superseded_columns(outbox.digest_of(last_key)))
+        seen.add(entry.key)
 
 
 def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:
@@ -152,7 +180,7 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
                     entry.request,
                     entry.priority,
                     destination,
-                    moment,
+                    moment if entry.due_at is None else connection.ops.adapt_datetimefield_value(entry.due_at),
                     moment,
                     moment,
                     *entry.keys,
@@ -180,7 +208,9 @@ def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
 
 
 def _model(entry: NewEntry, destination: str, now: datetime) -> OutboxEntry:
-    return outbox.new_entry(entry.key, entry.request, entry.priority, destination, now, entry.keys)
+    model = outbox.new_entry(entry.key, entry.request, entry.priority, destination, now, entry.keys)
+    model.next_attempt_at = entry.due_at or now
+    return model
 
 
 def _size(text: str) -> int:

@@ -28,9 +28,11 @@ from orbit_sdk.client.repeating import jittered
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import database, decode_request, retry_all
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.relaying.bursts import Bursts
 from orbit_sdk.contrib.django.relaying.command_relay import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, CommandRelay
 from orbit_sdk.contrib.django.relaying.key_rotation import KeyRotation
+from orbit_sdk.contrib.django.relaying.outages import Outage
 from orbit_sdk.contrib.django.relaying.outbox_table import Changes, DueEntry, OutboxTable
 from orbit_sdk.contrib.django.submissions import find_same_call
 from orbit_sdk.contrib.django.wakeups import WakeUps
@@ -42,6 +44,7 @@ _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
 GATHER_SECONDS = 0.02  # the least time between rounds without a backlog, so that a stream of entries forms batches
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
+OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
 WARNING_SECONDS = 60.0  # between two warnings about postponed entries
 PRUNE_SECONDS = 60.0
@@ -89,7 +92,8 @@ class Relay:
         self._table = OutboxTable(self._entries.db, self._destination)
         self._commands = CommandRelay(client, using=self._entries.db, destination=self._destination)
         self._rotation = KeyRotation(self._table)
-        self._bursts = Bursts(client, self._table)
+        self._outage = Outage(client)
+        self._bursts = Bursts(client, self._table, self._outage)
         self._batch = batch
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
@@ -107,6 +111,7 @@ class Relay:
 
         An empty outbox is polled every `interval` seconds, and when a process on this machine commits an entry.
         Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
+        It receives nothing for a round in which Orbit could not be reached.
         """
         with closing(WakeUps(self._entries.db, self._destination)) as wake_ups:
             while not stopping.is_set():
@@ -114,7 +119,9 @@ class Relay:
                 wake_ups.clear()
                 try:
                     done = self.run_once()
-                    report(done)
+                    is_cut_off = self._outage.is_detected and not done.sent
+                    if not is_cut_off:
+                        report(done)
                     has_more_to_prune = self._prune_if_due(kept)
                 except (OrbitError, DatabaseError) as error:
                     # The entries stay PENDING, and are sent once that is fixed.
@@ -122,7 +129,13 @@ class Relay:
                     if isinstance(error, OrbitError):
                         report(error)
                     close_old_connections()
+                    wake_ups.close()
                     stopping.wait(FAILURE_SECONDS)
+                    continue
+                release_pooled_connections()
+                if is_cut_off:
+                    wake_ups.close()
+                    stopping.wait(OUTAGE_SECONDS)
                     continue
                 made_progress = done.seen > done.later
                 if has_more_to_prune or (made_progress and done.seen >= self._batch):
@@ -146,6 +159,7 @@ class Relay:
 
     def run_once(self) -> RoundResult:
         """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
+        self._outage.begin_round()
         work = self._table.find_work()
         entries = self._due(has_keys=work.has_keys) if work.has_entries else []
         done = RoundResult(seen=len(entries))
@@ -154,7 +168,7 @@ class Relay:
         self._send(self._bursts.followers(choice), done)
         done.seen = max(done.seen, done.sent + done.refused + done.later)
         if work.can_deliver or (work.has_commands and done.sent):  # Commands may have been waiting for these entries.
-            outcomes = self._commands.deliver_due()
+            outcomes = self._commands.deliver_due(self._outage)
             done.seen += outcomes.total()
             done.sent += outcomes[OutboxState.SENT]
             done.refused += outcomes[OutboxState.REFUSED]
@@ -189,6 +203,7 @@ class Relay:
 
     def _submit(self, entries: Sequence[DueEntry]) -> Iterator[tuple[DueEntry, Changes]]:
         """Yield each entry with the changes that record its outcome."""
+        release_pooled_connections()
         try:
             items = [BatchItem(entry.key, decode_request(entry.request)) for entry in entries]
             result = self._client.submit_tasks(items)
@@ -235,7 +250,8 @@ class Relay:
         if attempts >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + WARNING_SECONDS
             _log.warning("Outbox entries cannot be sent yet, and will be retried: %s: %s", code, message)
-        return {"attempts": attempts, "next_attempt_at": due_at, "error_code": code[:64], "error_message": message}
+        failure: Changes = {"attempts": attempts, "error_code": code[:64], "error_message": message}
+        return failure if self._outage.explains(error, attempts) else failure | {"next_attempt_at": due_at}
 
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
         """Delete up to `limit` entries that were sent or superseded before a moment, and return how many."""

@@ -97,8 +97,10 @@ class WakeUps:
                 self._socket.recv(1)
 
     def close(self) -> None:
+        """Leave the wake-ups to other relays, until the next `wait`."""
         if self._socket is not None:
             self._socket.close()
+            self._socket = None
 
     def _listen(self) -> None:
         """Bind the socket name, unless another relay has it or a sandbox forbids Unix sockets."""

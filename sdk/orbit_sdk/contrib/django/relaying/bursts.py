@@ -20,14 +20,15 @@ from typing import Any, NamedTuple
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.models import CANCELED, OutboxState
+from orbit_sdk.contrib.django.models import OutboxState
+from orbit_sdk.contrib.django.outbox import superseded_columns
 from orbit_sdk.contrib.django.relaying.command_relay import FIRST_DELAY_SECONDS
+from orbit_sdk.contrib.django.relaying.outages import ATTEMPTS_BEFORE_PROBE, Outage
 from orbit_sdk.contrib.django.relaying.outbox_table import BurstEntry, DueEntry, OutboxTable
 from orbit_sdk.errors import NotFound, OrbitError, PermissionDenied
 
 _log = logging.getLogger("orbit_sdk.outbox")
 BURST_ENTRIES = 500  # the most entries of one burst that are superseded at a time
-SUPERSEDED_MESSAGE = "A newer call of the debounced task replaced this one before it left the outbox."
 
 
 class Choice(NamedTuple):
@@ -40,7 +41,8 @@ class Choice(NamedTuple):
 class Bursts:
     """The debounced entries of one database and destination."""
 
-    def __init__(self, client: OrbitClient, table: OutboxTable) -> None:
+    def __init__(self, client: OrbitClient, table: OutboxTable, outage: Outage) -> None:
+        self._outage = outage
         self._client = client
         self._table = table
 
@@ -103,7 +105,8 @@ class Bursts:
                 return untried[0]
         except OrbitError as error:
             _log.info("The outbox entry %s waits, because a newer task cannot be read: %s", untried[0].id, error)
-            self._hold(untried, until=self._soon())
+            if not self._outage.explains(error, ATTEMPTS_BEFORE_PROBE):  # These failures are not counted.
+                self._hold(untried, until=self._soon())
             return None
         self._supersede(untried, by=sent)
         return None
@@ -124,14 +127,7 @@ class Bursts:
         return {entry.burst: entry._replace(attempts=attempts[entry.id]) for entry in marked}
 
     def _supersede(self, entries: Sequence[BurstEntry], *, by: BurstEntry) -> None:
-        changes = {
-            "state": OutboxState.REFUSED.value,
-            "error_code": CANCELED,
-            "error_message": SUPERSEDED_MESSAGE,
-            "superseded_by": by.key_digest[:32],
-            "burst": None,  # Later reads of the burst need not scan it.
-            "updated_at": self._table.moment(timezone.now()),
-        }
+        changes = {**superseded_columns(by.key_digest), "updated_at": self._table.moment(timezone.now())}
         self._table.update_pending({entry.id: changes for entry in entries}, only_untried=True)
 
     def _hold(self, entries: Sequence[BurstEntry], *, until: Any) -> None:

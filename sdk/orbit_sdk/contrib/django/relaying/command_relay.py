@@ -14,13 +14,14 @@ from collections import Counter
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from django.db.models import QuerySet
+from django.db.models import F, QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import jittered
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import decode_request
+from orbit_sdk.contrib.django.relaying.outages import Outage
 from orbit_sdk.contrib.django.relaying.outbox_table import OutboxTable
 from orbit_sdk.contrib.django.submissions import find_same_call
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
@@ -56,17 +57,19 @@ class CommandRelay:
         self._commands = OutboxCommand.objects.using(using).filter(destination=destination)
         self._table = OutboxTable(using, destination)
 
-    def deliver_due(self) -> Counter[str]:
+    def deliver_due(self, outage: Outage) -> Counter[str]:
         """Deliver some of what is due. Count the commands that are now SENT, REFUSED or still PENDING."""
         outcomes: Counter[str] = Counter()
         for reference in self._table.references_with_commands(COMMANDS_PER_ROUND):
-            self._deliver_in_order(reference, outcomes)
+            self._deliver_in_order(reference, outcomes, outage)
+            if outage.is_detected:
+                break
         return outcomes
 
     def pending(self, reference: str) -> QuerySet[OutboxCommand]:
         return self._commands.filter(reference=reference, state=OutboxState.PENDING).order_by("id")
 
-    def _deliver_in_order(self, reference: str, outcomes: Counter[str]) -> None:
+    def _deliver_in_order(self, reference: str, outcomes: Counter[str], outage: Outage) -> None:
         for command in self.pending(reference):
             try:
                 self.deliver(command)
@@ -74,7 +77,7 @@ class CommandRelay:
                 self._refuse(command, error)
                 outcomes[OutboxState.REFUSED] += 1
             except OrbitError as error:
-                outcomes[OutboxState.PENDING] += self._postpone(command, error)
+                outcomes[OutboxState.PENDING] += self._postpone(command, error, outage)
                 return
             else:
                 outcomes[OutboxState.SENT] += 1
@@ -147,13 +150,14 @@ class CommandRelay:
         _log.error("Orbit refused the %s for the task %s: %s: %s", what, command.reference, code, message)
         self._commands.filter(pk=command.pk).update(state=OutboxState.REFUSED, error_code=code, error_message=message)
 
-    def _postpone(self, command: OutboxCommand, error: OrbitError) -> int:
-        """Postpone the command and those behind it, and return how many there are."""
+    def _postpone(self, command: OutboxCommand, error: OrbitError, outage: Outage) -> int:
+        """Postpone the command and those behind it, except in an outage, and return how many there are."""
         attempts, code = command.attempts + 1, type(error).__name__
         delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
         if isinstance(error, ApiError):
             code, delay = error.code, max(delay, error.retry_after or 0.0)
-        due_at = timezone.now() + timedelta(seconds=delay)
+        later = timezone.now() + timedelta(seconds=delay)
+        due_at = F("next_attempt_at") if outage.explains(error, attempts) else later
         waiting = self.pending(command.reference)
         return waiting.update(attempts=attempts, next_attempt_at=due_at, error_code=code[:64], error_message=str(error))
 

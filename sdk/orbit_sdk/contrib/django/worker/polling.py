@@ -7,6 +7,7 @@ from collections.abc import Callable
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
 
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.errors import OrbitError, PermissionDenied
 
 _log = logging.getLogger("orbit_sdk.tasks")
@@ -36,3 +37,5 @@ def poll(stopping: threading.Event, check: Callable[[], float], purpose: str) ->
                 _log.error("This worker cannot %s: %s. It will retry.", purpose, error)
             close_old_connections()
             pause, last_failure = FAILURE_SECONDS, type(error)
+        finally:
+            release_pooled_connections()

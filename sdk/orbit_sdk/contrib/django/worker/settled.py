@@ -23,6 +23,7 @@ from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.payloads import known_task, read_payload
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, project_task
 from orbit_sdk.errors import ApplicationFull, IdempotencyConflict, InvalidRequest, OrbitError, QueueFull
@@ -63,6 +64,7 @@ class SettledTasks:
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""
         position = _position_of(self._destination)
+        release_pooled_connections()
         page, restarted = read_feed(self._client, position.cursor or None, wait_ms=wait_ms)
         if page.items or restarted:
             self._follow_app_tasks([event for event in page.items if event.type is EventType.RECONCILED])

@@ -137,8 +137,9 @@ class QueueKeys(Endpoint):
         action=Action.QUEUES_MANAGE,
         summary="Set the weight and limits of a fairness key, or pause it",
         description=(
-            "Replaces all settings of the key: an omitted one returns to the queue's default. The change also "
-            "affects tasks that are already queued. This request is idempotent."
+            "Replaces the weight and the limits of the key: an omitted one returns to the queue's default. A paused "
+            "key is resumed only by `paused: false`, or by a request without any setting. The change also affects "
+            "tasks that are already queued. This request is idempotent."
         ),
         body="QueueKeyRequest",
         responses={200: Returns(response_object(key=ref("QueueKey")), "The key after the change.")},
@@ -146,9 +147,29 @@ class QueueKeys(Endpoint):
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
         fields = self.fields()
-        key, settings = fields.required_string("key"), _settings(fields)
-        paused = fields.boolean("paused") or False
-        queue_keys.change(self.principal, queue_id, key, KeySettings(paused=paused, **settings), actor=self.actor)
+        given, defaults = _settings(fields), KeySettings()._asdict()
+        if given:
+            del defaults["paused"]
+        return self._change(queue_id, fields.required_string("key"), defaults | given)
+
+    @operation(
+        "update_queue_key",
+        action=Action.QUEUES_MANAGE,
+        summary="Change some settings of a fairness key",
+        description=(
+            "Omitted settings stay unchanged. The change also affects tasks that are already queued. This request is "
+            "idempotent."
+        ),
+        body="QueueKeyRequest",
+        responses={200: Returns(response_object(key=ref("QueueKey")), "The key after the change.")},
+        error_statuses=[409],
+    )
+    def patch(self, request: Request, queue_id: str) -> HttpResponse:
+        fields = self.fields()
+        return self._change(queue_id, fields.required_string("key"), _settings(fields))
+
+    def _change(self, queue_id: str, key: str, changes: dict[str, Any]) -> HttpResponse:
+        queue_keys.amend(self.principal, queue_id, key, changes, actor=self.actor)
         return self.respond({"key": key_document(keys.get(queue_id, key))})
 
     @operation(
@@ -181,6 +202,8 @@ def _settings(fields: Fields) -> dict[str, Any]:
             settings[name] = rate.required_integer("starts"), rate.required_integer("per_ms")
     if "weight" in fields:
         settings["weight"] = fields.integer("weight")
+    if "paused" in fields:
+        settings["paused"] = fields.boolean("paused")
     if "retry_priority" in fields:
         settings["retry_priority"] = fields.string("retry_priority")
     return settings

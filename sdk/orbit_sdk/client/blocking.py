@@ -18,6 +18,7 @@ from orbit_sdk.client import answers
 from orbit_sdk.client.answers import Page, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.cancellations import cancel_all_pages
+from orbit_sdk.client.queue_keys import change_key
 from orbit_sdk.client.queue_lookup import after_lookup, fetch_queue_names, looks_up_queues
 from orbit_sdk.client.repeating import RetryBackoff, Script, until_answered, until_ended, until_known
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
@@ -418,18 +419,23 @@ class OrbitClient(BaseClient[Transport]):
         queue: str,
         key: str,
         *,
-        weight: int | None = None,
-        max_running: int | None = None,
-        start_rate: StartRate | None = None,
+        weight: int | None | Unset = UNSET,
+        max_running: int | None | Unset = UNSET,
+        start_rate: StartRate | None | Unset = UNSET,
         paused: bool | None = None,
     ) -> QueueKey:
-        """Replace all settings of one fairness key. Omitted ones return to the queue's defaults. Safe to retry.
+        """Change the given settings of one fairness key. None restores the default weight or limit. Safe to retry.
 
-        A paused key is resumed unless you pass `paused=True`.
+        A call without any setting restores all defaults, which also resumes the key.
         """
-        settings = {"weight": weight, "max_running": max_running, "start_rate": _rate(start_rate), "paused": paused}
-        path = f"/v1/queues/{self.credentials.queue_id(queue)}/keys"
-        return self.call(post(path, {"key": key, **without_none(settings)}, one(QueueKey, "key", key=key)))
+        settings = {
+            "weight": 1 if weight is None else weight,
+            "max_running": max_running,
+            "start_rate": _rate(start_rate),
+            "paused": UNSET if paused is None else paused,
+        }
+        changes = {name: value for name, value in settings.items() if value is not UNSET}
+        return self._drive(change_key(f"/v1/queues/{self.credentials.queue_id(queue)}/keys", key, changes))
 
     @looks_up_queues
     def list_queue_keys(
@@ -451,13 +457,23 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(post("/v1/plans", document, one(Plan, "plan", name=name), _CREATED))
 
     def sync_plans(
-        self, source: str, plans: Mapping[str, Mapping[str, Any]], *, worker_id: str, stopping: bool = False
+        self,
+        source: str,
+        plans: Mapping[str, Mapping[str, Any]],
+        *,
+        worker_id: str,
+        stopping: bool = False,
+        aliases: Mapping[str, Sequence[str]] | None = None,
     ) -> PlanSync:
         """Make the plans of `source` equal to `plans`, which maps names to definitions. Workers call this for you.
 
         `worker_id` is 32 hex digits that identify the process. A request with `stopping` changes no plan.
+        `aliases` maps a plan's name to its former names, whose pause it takes over.
         """
-        items = [{"name": name, "definition": definition} for name, definition in plans.items()]
+        items: list[dict[str, Any]] = [{"name": name, "definition": definition} for name, definition in plans.items()]
+        for item in items:
+            if aliases and (former := aliases.get(item["name"])):
+                item["aliases"] = list(former)
         document = {"source": source, "worker_id": worker_id, "plans": items, "stopping": stopping}
         return self.call(post("/v1/plans:sync", document, one(PlanSync, "sync")))
 

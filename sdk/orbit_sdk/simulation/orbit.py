@@ -283,7 +283,7 @@ class _MemoryTransport:
                 return {"stats": self._stats(store.queue(queue_id))}
             case "GET /v1/queues/{id}/keys":
                 return _page_of_keys(list_keys(store, store.queue(queue_id)), dict(request.query))
-            case "POST /v1/queues/{id}/keys":
+            case "POST /v1/queues/{id}/keys" | "PATCH /v1/queues/{id}/keys":
                 return {"key": set_key(store, store.queue(queue_id), document)}
             case "PATCH /v1/queues/{id}":
                 check_key_limits(document, prefix="key_")
@@ -294,7 +294,8 @@ class _MemoryTransport:
                 return _queue(queue)
             case "POST /v1/queues/{id}:pause" | "POST /v1/queues/{id}:resume":
                 queue = store.queue(queue_id)
-                queue.paused, queue.pause_reason = route.endswith(":pause"), document.get("reason")
+                queue.paused = route.endswith(":pause")
+                queue.pause_reason = document.get("reason", queue.pause_reason) if queue.paused else None
                 return _queue(queue)
         return None
 

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import timedelta
 from typing import Any
 
@@ -18,7 +18,7 @@ _RATE_RANGES = {"starts": (1, 1_000_000), "per_ms": (1, 31 * 86_400_000)}
 
 
 def set_key(store: Store, queue: QueueRow, document: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace the overrides of one key, and return the key as the API shows it."""
+    """Change the given overrides of one key, or remove all if none is given. Return the key as the API shows it."""
     given = {name: value for name, value in document.items() if value is not None}
     key = given.pop("key", "")
     check_name(key, "key")
@@ -26,7 +26,9 @@ def set_key(store: Store, queue: QueueRow, document: Mapping[str, Any]) -> dict[
     check_key_limits(given)
     if not isinstance(given.get("paused", False), bool):
         raise invalid("paused", "must be true or false")
-    queue.keys.change(key, KeySettings(**given), queue.key_defaults, now=store.now())
+    changes = {name: value for name, value in document.items() if name != "key"}
+    settings = replace(queue.keys.overrides.get(key, KeySettings()), **changes) if changes else KeySettings()
+    queue.keys.change(key, settings, queue.key_defaults, now=store.now())
     return next(shown for shown in list_keys(store, queue, also=key) if shown["key"] == key)
 
 

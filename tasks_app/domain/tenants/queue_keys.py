@@ -19,14 +19,6 @@ from tasks_app.wire.json_fields import Faults
 from tasks_app.wire.printable import printable_fault
 
 
-def change(principal: Principal, queue_id: str, key: str, settings: KeySettings, *, actor: Actor) -> None:
-    """Replaces all settings of the key, also for tasks that are already queued. Idempotent.
-
-    Raises InvalidArgument, NotFound, PermissionDenied, and FailedPrecondition at the limit of keys with exceptions.
-    """
-    amend(principal, queue_id, key, settings._asdict(), actor=actor)
-
-
 def amend(
     principal: Principal,
     queue_id: str,
@@ -36,7 +28,10 @@ def amend(
     actor: Actor,
     reason: str | None = None,
 ) -> None:
-    """Like `change`, but sets only the given fields of `KeySettings` and keeps the others."""
+    """Sets the given fields of `KeySettings`, also for tasks that are already queued. Idempotent.
+
+    Raises InvalidArgument, NotFound, PermissionDenied, and FailedPrecondition at the limit of keys with exceptions.
+    """
     require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
     if refusal := _faults_of(key, changes).refusal():
         raise refusal

@@ -276,3 +276,19 @@ def test_a_task_that_expires_before_its_debounce_ends_replaces_nothing(orbit: Or
     first = debounced(orbit, queue)
     assert refused_field(debounced, orbit, queue, expires_in_ms=1000) == "expires_in_ms"
     assert orbit.get_task(first.task_id).state is TaskState.SCHEDULED
+
+
+def test_changing_one_setting_of_a_key_keeps_the_others(orbit: OrbitClient, queue: str) -> None:
+    rate = StartRate(2, 1000)
+    orbit.set_queue_key(queue, "a", max_running=3, start_rate=rate, paused=True)
+
+    weighted = orbit.set_queue_key(queue, "a", weight=2)
+    resumed = orbit.set_queue_key(queue, "a", max_running=None, paused=False)
+
+    assert (weighted.weight, weighted.max_running, weighted.start_rate, weighted.paused) == (2, 3, rate, True)
+    assert (resumed.weight, resumed.max_running, resumed.start_rate, resumed.paused) == (2, None, rate, False)
+
+
+def test_pausing_a_queue_again_keeps_the_reason(orbit: OrbitClient, queue: str) -> None:
+    orbit.pause_queue(queue, reason="incident")
+    assert orbit.pause_queue(queue).pause_reason == "incident"

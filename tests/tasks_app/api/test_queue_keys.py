@@ -35,9 +35,9 @@ def test_a_key_is_listed_with_its_exceptions_in_its_own_queue_only(caller: Calle
 
 
 @in_turn("members", [{}, DEFAULTS])
-def test_omitted_settings_return_to_the_defaults_and_an_idle_key_is_removed(members: dict[str, Any], caller: Caller):
+def test_omitted_limits_return_to_the_defaults_and_an_idle_key_is_removed(members: dict[str, Any], caller: Caller):
     set_key(caller, **EXCEPTIONS)
-    assert set_key(caller, weight=2) == {"key": "a", **DEFAULTS, "weight": 2, **IDLE}
+    assert set_key(caller, weight=2) == {"key": "a", **DEFAULTS, "weight": 2, "paused": True, **IDLE}
     assert set_key(caller, **members) == {"key": "a", **DEFAULTS, **IDLE}
     assert caller.items(path(caller)) == []
 

@@ -15,7 +15,6 @@ from orbit_sdk.models.queues import Queue, QueueKey
 
 KeyName = Annotated[str, Argument(metavar="KEY", help="The fairness key.")]
 _HEADERS = ("key", "paused", "weight", "max running", "start rate", "waiting", "running", "oldest wait")
-_SETTINGS = ("weight", "max_running", "start_rate", "paused")
 
 
 def keys(queue: QueueName, limit: Limit = 50, cursor: Cursor = None) -> None:
@@ -66,11 +65,8 @@ def resume_key(queue: QueueName, key: KeyName) -> None:
 
 
 def _change(queue: str, key: str, **changes: Any) -> QueueKey:
-    """The API replaces all settings of a key, so the current ones are sent with the changes."""
     checked_name(key, "KEY")
-    current = next(session.client.list_queue_keys(queue, key=key), None)
-    kept = {} if current is None else {name: getattr(current, name) for name in _SETTINGS}
-    return session.client.set_queue_key(queue, key, **(kept | changes))
+    return session.client.set_queue_key(queue, key, **changes)
 
 
 def _row(key: QueueKey, queue: Queue) -> tuple[object, ...]:

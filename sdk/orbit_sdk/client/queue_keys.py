@@ -1,0 +1,33 @@
+"""Changes some settings of a fairness key, also on a server that can only replace all of them."""
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+from orbit_sdk.client.answers import one
+from orbit_sdk.client.repeating import Script
+from orbit_sdk.encoding.wire import Answer, Call, Request, post, query_of
+from orbit_sdk.errors import MethodNotAllowed, UnverifiableResponse
+from orbit_sdk.models.queues import QueueKey
+
+_SETTINGS = ("weight", "max_running", "start_rate", "paused")
+
+
+def change_key(path: str, key: str, changes: Mapping[str, Any]) -> Script[QueueKey]:
+    """Without `changes`, the key returns to the defaults."""
+    verify = one(QueueKey, "key", key=key)
+    changed: QueueKey
+    try:
+        changed = yield post(path, {"key": key, **changes}, verify, method="PATCH" if changes else "POST")
+    except MethodNotAllowed:
+        current = yield Call(Request("GET", path, query_of(key=key)), partial(_read_settings, key), (200,))
+        changed = yield post(path, {"key": key, **current, **changes}, verify)
+    return changed
+
+
+def _read_settings(key: str, answer: Answer) -> dict[str, Any]:
+    listed: list[QueueKey] = answer.member("items", list[QueueKey])
+    if any(found.key != key for found in listed):
+        raise UnverifiableResponse("the response lists another key")
+    return {name: asdict(listed[0])[name] for name in _SETTINGS} if listed else {}

@@ -24,21 +24,21 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
 
 
 def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list[int]) -> int:
-    """Send the child SIGTERM for a changed file and for each signal (a second one makes it exit at once), and wait.
+    """Make the child drain after a changed file or a request to stop, and wait. A second request makes it exit.
 
     A child that ended by itself (an error in the code) is not restarted before the code changes; a killed one is.
     """
-    forwarded = 0
-    changed = False
+    changed = is_draining = False
     while True:
         time.sleep(SIGNAL_POLL_SECONDS)
-        newly_changed = not changed and fingerprint(folder) != seen
-        changed = changed or newly_changed
+        # A slow scan must not delay a signal: the child may have received its own copy, and would count two requests.
+        changed = changed or (not signals and fingerprint(folder) != seen)
         code = child.poll()
         if code is not None and (changed or signals or code < 0):
             return code
-        if code is None and (newly_changed or forwarded < len(signals)):
-            forwarded = len(signals)
+        # A second request is repeated, because the child may take it for a duplicate.
+        if code is None and (len(signals) > 1 or ((changed or signals) and not is_draining)):
+            is_draining = True
             child.terminate()
 
 

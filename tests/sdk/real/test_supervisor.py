@@ -1,4 +1,4 @@
-"""`--processes`, `--max-tasks`, `--max-memory` and `--queue`, with real processes and a real node."""
+"""`--processes`, `--max-tasks`, `--max-memory`, `--queue` and `--health-addr`, with real processes and a real node."""
 
 import os
 import signal
@@ -9,11 +9,13 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import httpx2
 import pytest
 
 from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
 from orbit_sdk.stop_signals import DUPLICATE_SECONDS
 from tests.sdk.shell import ORBIT, Shell
+from tests.support.mariadb import free_port
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
@@ -22,11 +24,17 @@ APP_WORKER = (*ORBIT, "worker", "jobs:worker")
 DJANGO_WORKER = ("-m", "django", "orbit")
 FILES = {
     "jobs.py": """
-import os, pathlib, time
+import ctypes, os, pathlib, time
 from concurrent.futures import ThreadPoolExecutor
 from orbit_sdk import ConfigError, Worker
 from orbit_sdk.worker import stuck
+from orbit_sdk.worker.supervision import child, health
 
+child.SILENT_SECONDS_MIN = float(os.environ.get("SILENT", child.SILENT_SECONDS_MIN))
+child.STARTUP_SECONDS = float(os.environ.get("STARTUP", child.STARTUP_SECONDS))
+health.LIVE_SECONDS = 2
+if "STARTUP" in os.environ and os.getpid() != os.getsid(0):
+    time.sleep(600)
 if os.path.exists("broken"):
     raise ConfigError("the setting is wrong")
 stuck.GRACE_SECONDS = 0.5
@@ -50,6 +58,10 @@ def hold(ctx, payload):
 def hang(ctx, payload):
     time.sleep(600)
 
+@worker.handler("hold_gil")
+def hold_gil(ctx, payload):
+    ctypes.PyDLL(None).sleep(600)
+
 @worker.handler("hang_in_pool")
 def hang_in_pool(ctx, payload):
     ThreadPoolExecutor().submit(hold, ctx, payload).result()
@@ -71,6 +83,22 @@ SECRET_KEY = "test"
 INSTALLED_APPS = ["orbit_sdk.contrib.django", "shop"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES": ["default", "mail"]}}
+""",
+    "impatient.py": """
+from settings import *
+from orbit_sdk.worker import background
+from orbit_sdk.worker.supervision import health
+
+background.RESTART_SECONDS, health.READY_SECONDS = 0.01, 2
+""",
+    "faulty.py": """
+import django
+from django.core.management import execute_from_command_line
+
+django.setup()
+from orbit_sdk.contrib.django.relay import Relay
+Relay.run_once = lambda self: 1 / 0
+execute_from_command_line()
 """,
     "shop/__init__.py": "",
     "shop/tasks.py": """
@@ -145,7 +173,9 @@ class Site:
 
     def hold(self):
         """Start a task that runs until `release`, and return its id and the id of its process."""
-        task_id, holding = self.submit("hold"), self.folder / "holding"
+        holding = self.folder / "holding"
+        holding.unlink(missing_ok=True)
+        task_id = self.submit("hold")
         self.wait(lambda: holding.exists() and holding.read_text())
         return task_id, int(holding.read_text())
 
@@ -158,6 +188,22 @@ def site(orbit_server, tmp_path):
     site = Site(tmp_path, orbit_server)
     with site.client:
         yield site
+
+
+@pytest.fixture
+def site_with_short_leases(start_orbit_server, tmp_path):
+    node = start_orbit_server(ORBIT_LEASE_MS="3000", ORBIT_RESERVATION_MS="2500", ORBIT_FINISH_GRACE_MS="1000")
+    site = Site(tmp_path, node)
+    with site.client:
+        yield site
+
+
+def probe(address, path):
+    try:
+        response = httpx2.get(f"http://{address}/{path}", trust_env=False, timeout=SECONDS)
+    except httpx2.ConnectError:
+        return None
+    return response.status_code, response.text.strip()
 
 
 def is_running(pid):
@@ -178,6 +224,74 @@ def test_a_process_takes_exactly_max_tasks_and_a_long_task_neither_is_lost_nor_b
         assert pids.pop(first) == 1 and sorted(pids.values()) == [1, 2]
         supervisor.terminate()
         assert supervisor.wait(SECONDS) == 0, site.log()
+
+
+def test_long_tasks_in_several_recycled_processes_leave_the_other_slots_working(site):
+    with site.running(*APP_WORKER, "--max-tasks", "1"):
+        held = dict([site.hold(), site.hold()])
+
+        assert site.result(site.submit("pid")) not in held.values()
+        site.release()
+        assert {task_id: site.result(task_id) for task_id in held} == held
+
+
+@pytest.mark.slow
+def test_a_process_that_holds_the_gil_is_killed_only_after_its_timeouts(site_with_short_leases):
+    site = site_with_short_leases
+    with site.running(*APP_WORKER, "--processes", "1", SILENT="0", DRAIN="1") as supervisor:
+        unlimited = site.result(site.submit("pid"))
+        site.submit("hold_gil")
+        site.wait_for_line("starting another alongside it")
+        limited = site.result(site.submit("pid"))
+        site.submit("hold_gil", attempt_timeout_ms=1000)
+        site.wait(lambda: not is_running(limited))
+
+        site.result(site.submit("pid"))
+        assert is_running(unlimited)
+        supervisor.terminate()
+        assert supervisor.wait(SECONDS) == 1 and not is_running(unlimited)
+
+
+def test_a_process_that_hangs_during_its_startup_is_replaced(site):
+    with site.running(*APP_WORKER, "--processes", "1", STARTUP="0.5"):
+        site.wait_for_line("killed by signal 9; starting another")
+
+        assert "has not responded" in site.log()
+
+
+def test_the_health_checks_fail_while_the_worker_is_frozen(site):
+    address = f"127.0.0.1:{free_port()}"
+    with site.running(*APP_WORKER, "--processes", "1", "--health-addr", address):
+        site.wait(lambda: probe(address, "readyz") == (200, "ok"))
+        pid = site.result(site.submit("pid"))
+        os.kill(pid, signal.SIGSTOP)
+        site.wait(lambda: probe(address, "livez") == (503, "the worker does not respond"))
+
+        assert probe(address, "readyz")[0] == 503
+        os.kill(pid, signal.SIGCONT)
+        site.wait(lambda: probe(address, "livez") == (200, "ok"))
+
+
+@pytest.mark.parametrize("command", ["orbit_tasks_worker", "orbit_outbox_relay"])
+def test_a_command_is_ready_only_if_its_relay_works(site, command):
+    address = f"127.0.0.1:{free_port()}"
+    site.shell.environ["DJANGO_SETTINGS_MODULE"] = "impatient"
+    with site.running("-m", "django", command, "--health-addr", address) as process:
+        site.wait_for_line("the outbox cannot be sent")
+        site.wait(lambda: probe(address, "readyz") == (503, "the relay cannot send the outbox"))
+        assert probe(address, "livez") == (200, "ok")
+        site.shell.bash("python -m django migrate").check_returncode()
+
+        site.wait(lambda: probe(address, "readyz") == (200, "ok"))
+        process.terminate()
+        assert process.wait(SECONDS) == 0, site.log()
+
+
+@pytest.mark.parametrize("command", ["orbit", "orbit --processes 1", "orbit_outbox_relay"])
+def test_a_relay_that_keeps_crashing_ends_the_command(site, command):
+    with site.running("faulty.py", *command.split(), DJANGO_SETTINGS_MODULE="impatient") as process:
+        assert process.wait(SECONDS) == 1
+        assert "CommandError: the background job Relay.run crashed 5 times" in site.log()
 
 
 def test_a_process_is_replaced_when_it_exceeds_max_memory(site):
@@ -218,6 +332,20 @@ def test_sigterm_for_the_whole_group_drains_every_process(site):
         site.release()
 
         assert supervisor.wait(SECONDS) == 0, site.log()
+        site.result(held)
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "1"), ("--reload",)], ids=["alone", "supervised", "reloading"])
+def test_a_duplicated_sigterm_interrupts_nothing(site, flags):
+    with site.running(*APP_WORKER, *flags) as command:
+        held, pid = site.hold()
+        for receiver in (command.pid, pid, command.pid):
+            os.kill(receiver, signal.SIGTERM)
+            time.sleep(0.05)  # The system would merge signals that are pending together.
+        site.wait_for_line("draining")
+        site.release()
+
+        assert command.wait(SECONDS) == 0, site.log()
         site.result(held)
 
 

@@ -15,6 +15,7 @@ from orbit_sdk.encoding.terminal_text import escape_text
 from orbit_sdk.reloading import run_reloading
 from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.supervision.health import serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS
@@ -43,6 +44,9 @@ def worker(
     max_memory: Annotated[
         int | None, Option(metavar="MIB", help="Replace a process that uses this much memory.")
     ] = None,
+    health_addr: Annotated[
+        str | None, Option(metavar="[HOST:]PORT", help="Answer /livez and /readyz on this address.")
+    ] = None,
     reload: Annotated[bool, Option("--reload", help="Restart when a Python file in this directory changes.")] = False,
 ) -> None:
     """Run a worker until SIGTERM or Ctrl-C, then drain. Exits with 1 if any attempts were left unfinished."""
@@ -66,12 +70,22 @@ def worker(
     unfinished = 0
     if supervised is not None:
         unfinished = supervised.run(found, json=session.json)
-    elif options.need_supervisor:
-        with in_background(*found.background, join_seconds=BACKGROUND_JOIN_SECONDS):
-            Supervisor(command, options.processes or 1, EventLog(quiet=False, as_json=session.json)).run()
     else:
-        with restarting_when_stuck(command):
-            unfinished = run_unsupervised(found, json=session.json)
+        with (
+            restarting_when_stuck(command),
+            serving_health(health_addr) as health,
+            health.watching(worker=True, relay=False),
+        ):
+            if options.need_supervisor:
+                log = EventLog(quiet=False, as_json=session.json)
+                supervisor = Supervisor(command, options.processes or 1, log, found, health.record_beat)
+                with in_background(
+                    *found.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=supervisor.drain
+                ):
+                    supervisor.run()
+            else:
+                found.on_beat = health.record_beat
+                unfinished = run_unsupervised(found, json=session.json)
     raise Exit(ExitCode.REFUSED if unfinished else ExitCode.OK)
 
 

@@ -8,16 +8,19 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import astuple
 from typing import Self
 
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.stop_signals import STOP_SIGNALS, stop_signals
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.pulse import Beat
 from orbit_sdk.worker.recycling import Recycling, resident_mib
 from orbit_sdk.worker.running.forks import detach_on_fork
 from orbit_sdk.worker.runtime import WorkerRefused
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
-from orbit_sdk.worker.supervision.supervisor import SOCKET_VARIABLE, Notice, ProcessOptions
+from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
+from orbit_sdk.worker.supervision.supervisor import ProcessOptions
 from orbit_sdk.worker.worker import Worker
 
 SIGNAL_AGAIN_SECONDS = 1.0
@@ -26,8 +29,9 @@ SIGNAL_AGAIN_SECONDS = 1.0
 class SupervisedProcess:
     """The child's side of the link to its supervisor."""
 
-    def __init__(self, link: socket.socket, options: ProcessOptions) -> None:
+    def __init__(self, link: socket.socket, pulse: socket.socket | None, options: ProcessOptions) -> None:
         self._link = link
+        self._pulse = pulse
         self._recycling = Recycling(options.max_tasks, options.max_memory_mib, lambda: self._send(Notice.REPLACE))
         self._is_working = False
         self._sent: set[Notice] = set()
@@ -35,13 +39,10 @@ class SupervisedProcess:
     @classmethod
     def attach(cls, options: ProcessOptions) -> Self | None:
         """Return None unless a supervisor started this process. Call it early: it begins to watch the supervisor."""
-        descriptor = os.environ.pop(SOCKET_VARIABLE, None)  # Programs that tasks start must not inherit it.
-        if descriptor is None:
+        link = _inherited_socket(SOCKET_VARIABLE)
+        if link is None:
             return None
-        link = socket.socket(fileno=int(descriptor))
-        link.set_inheritable(False)
-        detach_on_fork(link)
-        process = cls(link, options)
+        process = cls(link, _inherited_socket(PULSE_VARIABLE), options)
         threading.Thread(target=process._watch_supervisor, name="orbit-supervisor", daemon=True).start()
         return process
 
@@ -57,6 +58,7 @@ class SupervisedProcess:
         if limit is not None and used >= limit:
             EventLog(quiet=False, as_json=json).emit("memory_limit_too_low", limit=limit, used=used)
         worker._recycling = self._recycling
+        worker.on_beat = self._send_beat
         worker.background.clear()  # The supervisor runs these jobs.
         unfinished: int | None = None
         try:
@@ -66,6 +68,8 @@ class SupervisedProcess:
             self._send(Notice.REFUSED)
             raise
         finally:
+            for number in STOP_SIGNALS:  # Python removes handlers as it exits, and a signal would look like a crash.
+                signal.signal(number, signal.SIG_IGN)
             # A thread that a task left behind must not delay the replacement.
             limit_exit_time(status=0 if unfinished == 0 else 1)
 
@@ -86,6 +90,22 @@ class SupervisedProcess:
         self._sent.add(notice)
         with suppress(ConnectionError):  # The supervisor is gone, which `_watch_supervisor` handles.
             self._link.sendall(notice.value)
+
+    def _send_beat(self, beat: Beat) -> None:
+        if self._pulse is not None:
+            with suppress(OSError):  # The supervisor is gone or frozen, and the event loop must not wait for it.
+                self._pulse.send(BEAT_FORMAT.pack(*astuple(beat)), socket.MSG_DONTWAIT)
+
+
+def _inherited_socket(variable: str) -> socket.socket | None:
+    descriptor = os.environ.pop(variable, None)  # Programs that tasks start must not inherit it.
+    if descriptor is None:
+        return None
+    inherited = socket.socket(fileno=int(descriptor))
+    inherited.set_inheritable(False)
+    inherited.setblocking(True)  # The program may have set a default timeout.
+    detach_on_fork(inherited)
+    return inherited
 
 
 def run_unsupervised(worker: Worker, *, json: bool) -> int:

@@ -1,38 +1,24 @@
-"""Keeps a number of worker processes running. Each one is the same command line, started again.
+"""Keeps a number of worker processes running. Each one is the same command line, started again."""
 
-The supervisor holds one end of a socket pair for each child. The child sends `Notice` bytes on it, and drains when it
-reads the end of the stream. The system closes the socket of a killed supervisor, so that has the same effect.
-"""
-
-import enum
 import os
 import select
-import socket
-import subprocess
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.pulse import Beat
+from orbit_sdk.worker.supervision.child import Child, Notice
+from orbit_sdk.worker.worker import Worker
 
-SOCKET_VARIABLE = "_ORBIT_SUPERVISOR_SOCKET"
 PROCESSES_MAX = 256
 POLL_SECONDS = 0.1
 RESTART_SECONDS_MIN, RESTART_SECONDS_MAX = 0.5, 30.0
 STABLE_SECONDS = 30.0  # The restart delay is reset when a process has run for this long.
 CONFIG_ERROR_STATUS = 2
-
-
-class Notice(bytes, enum.Enum):
-    """What a child tells its supervisor."""
-
-    CONFIGURED = b"c"  # Its worker starts. From now on, an exit status may come from a task.
-    REPLACE = b"r"  # It is draining, and its replacement need not wait for it.
-    REFUSED = b"x"  # Orbit refused its worker, and would refuse a replacement too.
 
 
 @dataclass(frozen=True)
@@ -57,43 +43,12 @@ class ProcessOptions:
         return any(value is not None for value in (self.processes, self.max_tasks, self.max_memory_mib))
 
 
-class _Child:
-    """One worker process."""
-
-    def __init__(self, command: Sequence[str]) -> None:
-        self.socket, child_end = socket.socketpair()
-        with child_end:
-            environ = {**os.environ, SOCKET_VARIABLE: str(child_end.fileno())}
-            try:
-                self.process = subprocess.Popen(command, env=environ, pass_fds=[child_end.fileno()])  # noqa: S603
-            except OSError:
-                self.socket.close()
-                raise
-        self.socket.setblocking(False)
-        self.started_at = time.monotonic()
-        self.notices: set[Notice] = set()
-        self.is_connected = True
-
-    def poll(self) -> int | None:
-        """Read new notices, and return the exit status if the process has ended."""
-        status = self.process.poll()  # First, so that no notice of an ended process is missed.
-        with suppress(BlockingIOError):
-            received = self.socket.recv(64)
-            self.is_connected = bool(received)
-            self.notices.update(Notice(bytes([byte])) for byte in received)
-        return status
-
-    def drain(self) -> None:
-        with suppress(OSError):  # It has already exited.
-            self.socket.shutdown(socket.SHUT_WR)
-
-
 @dataclass
 class _Position:
-    """One of the `--processes`. At most one predecessor drains alongside its process, to bound memory use."""
+    """One of the `--processes`, with the processes that it has replaced and that are still draining."""
 
-    current: _Child | None = None
-    predecessor: _Child | None = None
+    current: Child | None = None
+    predecessors: list[Child] = field(default_factory=list)
     start_at: float = 0.0
     restart_seconds: float = RESTART_SECONDS_MIN
 
@@ -105,11 +60,14 @@ class Supervisor:
     command: Sequence[str]
     processes: int
     log: EventLog
+    worker: Worker  # It is not run, but has the same options as the children's workers.
+    on_beat: Callable[[Beat], None]
+    _is_draining: bool = False
     _positions: list[_Position] = field(default_factory=list)
     _failure: OrbitError | None = None
 
     def run(self) -> None:
-        """Run until SIGTERM or SIGINT, then drain every process. A second signal kills them.
+        """Run until SIGTERM, SIGINT or `drain`, then drain every process. A second request kills them.
 
         Raises ConfigError if a process reports one, and OrbitError if one is refused or does not stop cleanly.
         """
@@ -117,7 +75,7 @@ class Supervisor:
         self.log.emit("supervising", processes=self.processes, pid=os.getpid())
         with stop_signals() as signals:
             try:
-                while not signals and self._failure is None:
+                while not signals and not self._is_draining and self._failure is None:
                     for position in self._positions:
                         self._maintain(position)
                     self._wait()
@@ -128,9 +86,13 @@ class Supervisor:
         if unclean:
             raise OrbitError(f"{unclean} worker processes did not finish draining; their leases will expire")
 
+    def drain(self) -> None:
+        """Make `run` drain every process and return. Safe to call from any thread."""
+        self._is_draining = True
+
     @property
-    def _children(self) -> list[_Child]:
-        return [child for one in self._positions for child in (one.current, one.predecessor) if child is not None]
+    def _children(self) -> list[Child]:
+        return [child for one in self._positions for child in (one.current, *one.predecessors) if child is not None]
 
     def _wait(self) -> None:
         """Sleep until the next poll, or until a child sends a notice or closes its socket."""
@@ -141,30 +103,50 @@ class Supervisor:
         poller.poll(POLL_SECONDS * 1000)
 
     def _maintain(self, position: _Position) -> None:
-        predecessor = position.predecessor
-        if predecessor is not None and (status := predecessor.poll()) is not None:
-            predecessor.socket.close()
-            position.predecessor = None
-            if status != 0:
-                self.log.emit("drain_failed", reason=_describe_exit(predecessor, status))
+        for predecessor in list(position.predecessors):
+            if (status := predecessor.poll()) is not None:
+                predecessor.close()
+                position.predecessors.remove(predecessor)
+                if status != 0:
+                    self.log.emit("drain_failed", reason=_describe_exit(predecessor, status))
+            elif predecessor.is_overdue:
+                self._kill_silent(predecessor)
         child = position.current
         if child is None:
             if time.monotonic() >= position.start_at:
                 self._start(position)
         elif (status := child.poll()) is not None:
-            child.socket.close()
+            child.close()
             position.current = None
             self._on_exit(position, child, status)
-        elif Notice.REPLACE in child.notices and position.predecessor is None:
-            position.current, position.predecessor = None, child
+        elif child.is_overdue:
+            self._kill_silent(child)
+        elif (Notice.REPLACE in child.notices or child.is_silent) and self._may_replace(position):
+            if child.is_silent:
+                self._report_silence(child, "starting another alongside it")
+                child.drain()
+            position.current = None
+            position.predecessors.append(child)
+
+    def _may_replace(self, position: _Position) -> bool:
+        """Bounds the number of processes. No slot is wasted once the predecessors alone run `concurrency` tasks."""
+        return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
+
+    def _kill_silent(self, child: Child) -> None:
+        if not child.was_killed:
+            self._report_silence(child, "killing it")
+            child.kill()
+
+    def _report_silence(self, child: Child, action: str) -> None:
+        self.log.emit("process_silent", pid=child.process.pid, seconds=round(child.silent_seconds), action=action)
 
     def _start(self, position: _Position) -> None:
         try:
-            position.current = _Child(self.command)
+            position.current = Child(self.command, self.on_beat)
         except OSError as error:  # The system may be out of memory or processes.
             self._restart_later(position, f"a worker process could not be started: {error}")
 
-    def _on_exit(self, position: _Position, child: _Child, status: int) -> None:
+    def _on_exit(self, position: _Position, child: Child, status: int) -> None:
         name = f"worker process {child.process.pid}"
         is_configured = Notice.CONFIGURED in child.notices
         is_recycled = is_configured and status == 0
@@ -187,16 +169,19 @@ class Supervisor:
         children = self._children
         for child in children:
             child.drain()
+        deadline = time.monotonic() + self.worker.drain_timeout  # A silent child cannot enforce this itself.
         while running := [child for child in children if child.poll() is None]:
-            if len(signals) > 1:
-                for child in running:
-                    child.process.kill()
+            for child in running:
+                if len(signals) > 1:
+                    child.kill()
+                elif child.is_overdue or (child.is_silent and time.monotonic() >= deadline):
+                    self._kill_silent(child)
             self._wait()
         for child in children:
-            child.socket.close()
+            child.close()
         return sum(Notice.CONFIGURED in child.notices and child.process.returncode != 0 for child in children)
 
 
-def _describe_exit(child: _Child, status: int) -> str:
+def _describe_exit(child: Child, status: int) -> str:
     ending = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
     return f"worker process {child.process.pid} {ending}"

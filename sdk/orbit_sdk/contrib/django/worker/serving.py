@@ -20,6 +20,7 @@ from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
+from orbit_sdk.worker.supervision.health import Health
 
 CONNECT_SECONDS = 2.0
 
@@ -49,9 +50,8 @@ class ProjectService:
             f"priority or be refused. {advice}"
         )
 
-    def background_jobs(self, *, relay: bool) -> list[Job]:
+    def background_jobs(self, health: Health, *, has_relay: bool) -> list[Job]:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
-        has_relay = relay and self._may_submit()
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
             partial(settled.run, is_needed=lambda: self._tasks.uses_on_settled),
@@ -59,10 +59,10 @@ class ProjectService:
             project_schedules(self._tasks, self.client).run,
         ]
         if has_relay:
-            jobs.append(Relay(self.client, backend=self._alias).run)
+            jobs.append(partial(Relay(self.client, backend=self._alias).run, report=health.record_round))
         return jobs
 
-    def _may_submit(self) -> bool:
+    def may_relay(self) -> bool:
         """Orbit would refuse the outbox entries if the credential cannot submit."""
         actions = self.client.credentials.actions  # empty if there is no credentials file
         if actions and "tasks:submit" not in actions:
@@ -114,5 +114,5 @@ class ProjectService:
     @contextmanager
     def discovering_tasks(self, worker: ExtensibleWorker) -> Iterator[None]:
         """During the block, extend `worker` by the tasks that it did not know at its start."""
-        with in_background(UnservedTasks(self.client, worker, self._alias).run):
+        with in_background(UnservedTasks(self.client, worker, self._alias).run, on_failure=worker.drain):
             yield

@@ -17,14 +17,17 @@ from django.utils.autoreload import get_child_arguments
 from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.launch.development import USER, DevelopmentNode, list_queues_in_credentials
 from orbit_sdk.contrib.django.launch.production import production_node
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.serving import ProjectService
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.reloading import run_reloading
+from orbit_sdk.stop_signals import exit_on_stop_signal
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS
@@ -52,6 +55,7 @@ class Command(BaseCommand):
         )
         parser.add_argument("--prefetch", type=int, help="attempts to hold at once (default: automatic)")
         parser.add_argument("--drain-timeout", type=float, default=DEFAULT_DRAIN_SECONDS, metavar="SECONDS")
+        parser.add_argument("--health-addr", metavar="[HOST:]PORT", help="answer /livez and /readyz on this address")
         parser.add_argument("--json", action="store_true", help="print each line as JSON")
         parser.add_argument(
             "--no-relay", action="store_true", help="do not relay the outbox; another process or the node does it"
@@ -72,9 +76,10 @@ class Command(BaseCommand):
                 report = self._warn if options["json"] else self._report
                 with (
                     restarting_when_stuck(_command_line()) if is_program else nullcontext(),
+                    serving_health(options["health_addr"]) as health,
                     production_node(options["backend"], report, starts=self.starts_node),
                 ):
-                    self._serve(processes, options)
+                    self._serve(processes, health, options)
 
     def _run_development(self, alias: str) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
@@ -82,11 +87,13 @@ class Command(BaseCommand):
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
         folder, credentials = connection.development_folder(), connection.development_credentials()
         # The node and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
             self.stdout.write(f"orbit: creating a development node in {folder}")
-        with DevelopmentNode(folder.parent.name, self._report, policy=orbit_backend(alias).policy) as node:
+        with (
+            exit_on_stop_signal(),
+            DevelopmentNode(folder.parent.name, self._report, policy=orbit_backend(alias).policy) as node,
+        ):
             if node.is_shared:
                 self._report(f"using the node {node.url}, which another `manage.py orbit` runs")
             else:
@@ -100,7 +107,7 @@ class Command(BaseCommand):
     def _warn(self, message: str) -> None:
         self.stderr.write(f"orbit: {message}")
 
-    def _serve(self, processes: ProcessOptions, options: dict[str, Any]) -> None:
+    def _serve(self, processes: ProcessOptions, health: Health, options: dict[str, Any]) -> None:
         """Run the background jobs, and either the worker or the supervisor of the worker processes."""
         service = ProjectService(options["backend"], self._warn)
         with service.client:
@@ -108,12 +115,18 @@ class Command(BaseCommand):
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
             if connection.is_development_node(service.client.credentials):
                 self._list_queues(service)
-            with in_background(*service.background_jobs(relay=not options["no_relay"])):
+            has_relay = not options["no_relay"] and service.may_relay()
+            jobs = service.background_jobs(health, has_relay=has_relay)
+            release_pooled_connections()
+            with health.watching(worker=True, relay=has_relay):
                 if processes.need_supervisor:
                     log = EventLog(quiet=False, as_json=options["json"])
-                    Supervisor(_command_line(), processes.processes or 1, log).run()
+                    supervisor = Supervisor(_command_line(), processes.processes or 1, log, worker, health.record_beat)
+                    with in_background(*jobs, on_failure=supervisor.drain):
+                        supervisor.run()
                 else:
-                    with service.discovering_tasks(worker):
+                    worker.on_beat = health.record_beat
+                    with in_background(*jobs, on_failure=worker.drain), service.discovering_tasks(worker):
                         _require_finished(run_unsupervised(worker, json=options["json"]))
 
     def _list_queues(self, service: ProjectService) -> None:
@@ -127,6 +140,7 @@ class Command(BaseCommand):
         service = ProjectService(options["backend"], self._warn)
         with service.client:
             worker = _create_worker(service, options)
+            release_pooled_connections()
             with service.discovering_tasks(worker):
                 _require_finished(supervised.run(worker, json=options["json"]))
 

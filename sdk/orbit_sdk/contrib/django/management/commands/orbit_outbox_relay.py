@@ -1,7 +1,7 @@
 """`manage.py orbit_outbox_relay`: relays the outbox without running a worker."""
 
 import math
-import time
+import threading
 from argparse import ArgumentParser
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
@@ -18,11 +18,13 @@ from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.connection import create_client
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.relay import KEPT, POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.supervision.health import Health, serving_health
 
 PRUNE_DAYS_MAX = 365_000  # keeps the cutoff within the range of dates
 
@@ -42,6 +44,7 @@ class Command(BaseCommand):
             metavar="SECONDS",
             help="time between polls of an empty outbox",
         )
+        add("--health-addr", metavar="[HOST:]PORT", help="answer /livez and /readyz on this address")
         add("--once", action="store_true", help="send the entries that are due, then exit")
         add("--retry-refused", action="store_true", help="requeue refused entries before sending")
         add(
@@ -54,18 +57,32 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         _check_options(options)
         kept = None if options["prune_after"] is None else timedelta(days=options["prune_after"])
-        with stop_signals() as signals, command_errors(), _client(options["backend"]) as client:
+        with (
+            stop_signals() as signals,
+            command_errors(),
+            serving_health(options["health_addr"]) as health,
+            _client(options["backend"]) as client,
+        ):
             make_missing_queues(client)
             relay = Relay(client, using=options["database"], batch=options["batch"], backend=options["backend"])
             if options["retry_refused"]:
                 self.stdout.write(f"{relay.retry_refused()} refused entries will be sent again")
             if options["once"]:
                 self._send_due(relay, kept, signals)
-                return
-            kept = KEPT if kept is None else kept
-            with in_background(partial(relay.run, interval=options["interval"], kept=kept, report=self._report)):
-                while not signals:
-                    time.sleep(POLL_SECONDS)
+            else:
+                self._keep_sending(relay, options["interval"], KEPT if kept is None else kept, health, signals)
+
+    def _keep_sending(self, relay: Relay, interval: float, kept: timedelta, health: Health, signals: list[int]) -> None:
+        def report(outcome: RoundResult | Exception) -> None:
+            health.record_round(outcome, interval=interval)
+            self._report(outcome)
+
+        job = partial(relay.run, interval=interval, kept=kept, report=report)
+        failed = threading.Event()
+        release_pooled_connections()
+        with health.watching(worker=False, relay=True), in_background(job, on_failure=failed.set):
+            while not signals and not failed.is_set():
+                failed.wait(POLL_SECONDS)
 
     def _send_due(self, relay: Relay, kept: timedelta | None, signals: list[int]) -> None:
         while not signals:

@@ -1,0 +1,105 @@
+"""The supervisor's side of the link to one worker process.
+
+The link has two socket pairs. On the stream, the child sends `Notice` bytes, and drains when it reads the end. The
+system closes the socket of a killed supervisor, so that has the same effect. On the other pair, the child sends each
+`Beat` as a datagram. After an upgrade in place, an older supervisor starts new children without that pair.
+"""
+
+import enum
+import os
+import socket
+import struct
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+
+from orbit_sdk.worker.pulse import BEAT_SECONDS, Beat
+
+SOCKET_VARIABLE = "_ORBIT_SUPERVISOR_SOCKET"
+PULSE_VARIABLE = "_ORBIT_SUPERVISOR_PULSE"
+BEAT_FORMAT = struct.Struct("?Idd")  # The fields of `Beat`.
+SILENT_SECONDS_MIN = 10.0
+STARTUP_SECONDS = 600.0
+
+
+class Notice(bytes, enum.Enum):
+    """What a child tells its supervisor."""
+
+    CONFIGURED = b"c"  # Its worker starts. From now on, an exit status may come from a task.
+    REPLACE = b"r"  # It is draining, and its replacement need not wait for it.
+    REFUSED = b"x"  # Orbit refused its worker, and would refuse a replacement too.
+
+
+class Child:
+    """One worker process. Raises OSError."""
+
+    def __init__(self, command: Sequence[str], on_beat: Callable[[Beat], None]) -> None:
+        with ExitStack() as own_ends, ExitStack() as child_ends:
+            descriptors: dict[str, int] = {}
+
+            def connect(variable: str, kind: socket.SocketKind) -> socket.socket:
+                own_end, child_end = socket.socketpair(type=kind)
+                descriptors[variable] = child_ends.enter_context(child_end).fileno()
+                own_end.setblocking(False)
+                return own_ends.enter_context(own_end)
+
+            self.socket = connect(SOCKET_VARIABLE, socket.SOCK_STREAM)
+            self._pulse = connect(PULSE_VARIABLE, socket.SOCK_DGRAM)
+            environ = os.environ | {variable: str(number) for variable, number in descriptors.items()}
+            self.process = subprocess.Popen(command, env=environ, pass_fds=list(descriptors.values()))  # noqa: S603
+            self._sockets = own_ends.pop_all()
+        self.started_at = self._polled_at = time.monotonic()
+        self.notices: set[Notice] = set()
+        self.is_connected = True
+        self.was_killed = False
+        self.silent_seconds = 0.0
+        self._on_beat = on_beat
+        self._beat: Beat | None = None
+
+    def poll(self) -> int | None:
+        """Read new notices and beats, and return the exit status if the process has ended."""
+        status = self.process.poll()  # First, so that no notice of an ended process is missed.
+        with suppress(BlockingIOError):
+            received = self.socket.recv(64)
+            self.is_connected = bool(received)
+            self.notices.update(Notice(bytes([byte])) for byte in received)
+        self._read_beats()
+        return status
+
+    def _read_beats(self) -> None:
+        now = time.monotonic()
+        # After a longer gap, the supervisor was frozen too, as by `docker pause`. That is not the child's fault.
+        self.silent_seconds += min(now - self._polled_at, BEAT_SECONDS)
+        self._polled_at = now
+        with suppress(BlockingIOError, ConnectionError):  # macOS reports the exit of the child as a reset.
+            while datagram := self._pulse.recv(BEAT_FORMAT.size):
+                self._beat, self.silent_seconds = Beat(*BEAT_FORMAT.unpack(datagram)), 0.0
+                self._on_beat(self._beat)
+
+    @property
+    def running(self) -> int:
+        return 0 if self._beat is None else self._beat.running
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether its event loop has stood still for so long that every lease is lost."""
+        return self._beat is not None and self.silent_seconds > max(self._beat.lease_seconds, SILENT_SECONDS_MIN)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it hangs during its startup, or is silent although all of its tasks have timed out."""
+        if Notice.CONFIGURED not in self.notices:
+            return self.silent_seconds > STARTUP_SECONDS
+        return self._beat is not None and self.is_silent and self.silent_seconds > self._beat.timeout_seconds
+
+    def drain(self) -> None:
+        with suppress(OSError):  # It has already exited.
+            self.socket.shutdown(socket.SHUT_WR)
+
+    def kill(self) -> None:
+        self.was_killed = True
+        self.process.kill()
+
+    def close(self) -> None:
+        self._sockets.close()

@@ -1,0 +1,141 @@
+"""Answers `/livez` and `/readyz` for a command that runs a worker or a relay."""
+
+import math
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.pulse import Beat
+from orbit_sdk.worker.running.forks import detach_on_fork
+
+LIVE_SECONDS = 60.0  # How long the worker may be silent.
+READY_SECONDS = 15.0  # How long a part may go without success. It bridges a reconnect or the replacement of a process.
+REQUEST_SECONDS = 5.0
+PORT_MAX = 65_535
+
+
+class Health:
+    """What the parts of a command have reported. A part counts as broken unless it keeps reporting."""
+
+    def __init__(self) -> None:
+        self._is_running = False
+        self._beat_at = self._connected_at = self._round_due_at = math.inf  # Infinite if there is no such part.
+
+    @contextmanager
+    def watching(self, *, worker: bool, relay: bool) -> Iterator[None]:
+        """Expect reports from these parts during the block. Outside it, the command is live but not ready."""
+        if worker:
+            self._beat_at, self._connected_at = time.monotonic(), -math.inf
+        if relay:
+            self._round_due_at = -math.inf
+        self._is_running = True
+        try:
+            yield
+        finally:
+            self._is_running = False
+
+    def record_beat(self, beat: Beat) -> None:
+        self._beat_at = time.monotonic()
+        if beat.is_connected:
+            self._connected_at = self._beat_at
+
+    def record_round(self, outcome: object, *, interval: float = 0.0) -> None:
+        """Record a round of the relay, which then pauses for up to `interval` seconds."""
+        if not isinstance(outcome, Exception):
+            self._round_due_at = time.monotonic() + interval
+
+    def liveness_problems(self) -> list[str]:
+        """What a restart can fix. A background job that is beyond recovery ends the command instead."""
+        is_silent = self._is_running and time.monotonic() - self._beat_at > LIVE_SECONDS
+        return ["the worker does not respond"] if is_silent else []
+
+    def readiness_problems(self) -> list[str]:
+        if not self._is_running:
+            return ["the command is starting or stopping"]
+        problems, oldest = self.liveness_problems(), time.monotonic() - READY_SECONDS
+        if self._connected_at < oldest:
+            problems.append("the worker is not connected to a node")
+        if self._round_due_at < oldest:
+            problems.append("the relay cannot send the outbox")
+        return problems
+
+
+@contextmanager
+def serving_health(address: str | None) -> Iterator[Health]:
+    """Answer health checks on `[HOST:]PORT` during the block, unless `address` is None. Raises ConfigError."""
+    health = Health()
+    if address is None:
+        yield health
+        return
+    try:
+        server = _Server(*parse_address(address), health)
+    except OSError as error:
+        raise ConfigError(f"--health-addr: cannot listen on {address}: {error}") from None
+    detach_on_fork(server.socket)
+    with server, in_background(server.serve_health_checks):
+        yield health
+
+
+def parse_address(address: str) -> tuple[str, int]:
+    """The host and port of `--health-addr`. An empty host means every IPv4 interface. Raises ConfigError."""
+    host, _, port = address.rpartition(":")
+    if not (address.isascii() and port.isdigit() and len(port) <= len(str(PORT_MAX)) and 1 <= int(port) <= PORT_MAX):
+        raise ConfigError(f"--health-addr must be PORT or HOST:PORT with a port from 1 to {PORT_MAX}, not {address!r}")
+    return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+class _Server(ThreadingTCPServer):
+    """Unlike `http.server`'s, it does not look up its host name, which can be slow in a container."""
+
+    allow_reuse_address = True
+    daemon_threads = True
+    timeout = 0.2
+
+    def __init__(self, host: str, port: int, health: Health) -> None:
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self.checks = {"/livez": health.liveness_problems, "/readyz": health.readiness_problems}
+        super().__init__((host, port), _Request)
+
+    def serve_health_checks(self, stopping: threading.Event) -> None:
+        while not stopping.is_set():
+            self.handle_request()
+
+
+class _Request(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = REQUEST_SECONDS
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # The probe has stopped waiting.
+            super().handle()
+
+    def do_GET(self) -> None:
+        check = self.server.checks.get(self.path.partition("?")[0])
+        if check is None:
+            self._respond(HTTPStatus.NOT_FOUND, "use /livez or /readyz")
+        elif problems := check():
+            self._respond(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join(problems))
+        else:
+            self._respond(HTTPStatus.OK, "ok")
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def _respond(self, status: HTTPStatus, text: str) -> None:
+        body = f"{text}\n".encode()
+        self.send_response_only(status)
+        self.send_header("Content-Type", "text/plain; charset=utf-8")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(body)
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Keep probes out of the worker's output."""

@@ -1,6 +1,5 @@
 """`orbit worker`: run a worker from the command line, with a restart on every change for development."""
 
-import logging
 import os
 import sys
 from pathlib import Path
@@ -11,23 +10,17 @@ from typer import Argument, BadParameter, Exit, Option
 from orbit_sdk.app import App
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
-from orbit_sdk.encoding.terminal_text import escape_text
+from orbit_sdk.cli.worker_logging import set_up_logging
 from orbit_sdk.reloading import run_reloading
 from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.json_output import use_json_output
 from orbit_sdk.worker.supervision.health import serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS
 
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
-
-
-class _EscapingFormatter(logging.Formatter):
-    """Escapes log messages and tracebacks, which often quote a task's payload."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        return escape_text(super().format(record))
 
 
 def worker(
@@ -55,8 +48,10 @@ def worker(
     if reload and RELOADED not in os.environ:
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     supervised = SupervisedProcess.attach(options)
+    if session.json:
+        use_json_output()
     found = load_worker_target(target)
-    _set_up_logging()
+    set_up_logging(as_json=session.json)
     if isinstance(found, App):
         found = found.worker(
             queues=list(dict.fromkeys(queue)) if queue else None,
@@ -87,12 +82,3 @@ def worker(
                 found.on_beat = health.record_beat
                 unfinished = run_unsupervised(found, json=session.json)
     raise Exit(ExitCode.REFUSED if unfinished else ExitCode.OK)
-
-
-def _set_up_logging() -> None:
-    if not logging.getLogger().handlers:  # unless the loaded program has set up logging itself
-        handler = logging.StreamHandler()
-        handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-        logging.basicConfig(level=logging.INFO, handlers=[handler])
-        for noisy in ("httpx2", "orbit_sdk.worker"):  # they log each request and each connection
-            logging.getLogger(noisy).setLevel(logging.WARNING)

@@ -9,6 +9,8 @@ from typing import Any
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.contrib.django import connection
+from orbit_sdk.contrib.django.nodes.discovery import following_transport, node_finder
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
@@ -33,8 +35,10 @@ class ProjectService:
         self._warn = warn
         self._tasks = ProjectTasks(alias)
         credentials = connection.find_credentials(self._tasks.backend.options)
-        self._existing = with_queue_lookup(credentials)  # Unlike the client, this creates no queue.
-        self.client = OrbitClient.from_credentials(credentials)
+        release_pooled_connections()
+        self.client = OrbitClient.from_credentials(
+            credentials, transport=following_transport(self._tasks.backend.options)
+        )
         make_missing_queues(self.client)
 
     def warn_if_policy_differs(self) -> None:
@@ -89,6 +93,7 @@ class ProjectService:
                 has_warned = True
                 time.sleep(CONNECT_SECONDS)
         worker.adopts_queues = not only_queues
+        worker.find_nodes = node_finder(self._tasks.backend.options)
         self._tasks.register(worker.handlers)
         if not len(worker.handlers):
             self._warn("no `tasks` module of an installed app defines a task; waiting for enqueued tasks")
@@ -100,13 +105,16 @@ class ProjectService:
         """Refuse a name that neither the project nor Orbit knows: a worker would create that queue and stay idle."""
         declared = self._tasks.queues or ["default"]
         for name in queues:
+            if name in declared:
+                continue
+            # Unlike the client, this creates no queue.
+            existing = with_queue_lookup(connection.find_credentials(self._tasks.backend.options))
             try:
-                if name not in declared:
-                    self._existing.queue_id(name)
+                existing.queue_id(name)
             except InvalidRequest as error:
                 if isinstance(error.__cause__, LookupDenied):
                     raise ConfigError(f"--queue: {error.reason}") from None
-                known = ", ".join(sorted({*declared, *self._existing.queues}))
+                known = ", ".join(sorted({*declared, *existing.queues}))
                 advice = "To add a queue, list it in QUEUES of TASKS."
                 raise ConfigError(f"--queue: there is no queue {name!r}. The queues are: {known}. {advice}") from None
         return list(dict.fromkeys(queues))

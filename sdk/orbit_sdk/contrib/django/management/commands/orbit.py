@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.utils.autoreload import get_child_arguments
 
 from orbit_sdk.contrib.django import connection
@@ -27,6 +27,7 @@ from orbit_sdk.stop_signals import exit_on_stop_signal
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.json_output import use_json_output
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
@@ -60,6 +61,12 @@ class Command(BaseCommand):
         parser.add_argument(
             "--no-relay", action="store_true", help="do not relay the outbox; another process or the node does it"
         )
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        if options["json"] and self._called_from_command_line:  # type: ignore[attr-defined]
+            use_json_output()  # Never undone, because Django prints a CommandError after this method.
+            self.stdout, self.stderr = OutputWrapper(sys.stdout), OutputWrapper(sys.stderr)
+        return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> None:
         with command_errors():

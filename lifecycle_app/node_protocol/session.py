@@ -53,7 +53,7 @@ class Closed:
 #   Identity         authenticates the node, then calls `accept` or `close`
 #   StorageProtocol  what was negotiated
 #   TaskReport       applies it; then, for a report with an id, `acknowledge`, and only after the commit
-#   FrameType        a reserved legacy message was ignored: worth a log line, nothing else
+#   FrameType        a reserved legacy message or a late hello was ignored: worth a log line, nothing else
 Event = Identity | StorageProtocol | TaskReport | FrameType | Closed
 
 RESERVED_TYPES = frozenset(FrameType(code) for code in range(FrameType.LEGACY_4, FrameType.LEGACY_9 + 1))
@@ -65,7 +65,9 @@ ALLOWED = {
         {*RESERVED_TYPES, FrameType.PROTOCOL_HELLO, FrameType.GALLERY_STATUS}, limits.FRAME_BYTES_MAX
     ),
     SessionState.V2: dict.fromkeys({*RESERVED_TYPES, FrameType.TASK_REPORT}, limits.FRAME_BYTES_MAX),
-    SessionState.LEGACY: dict.fromkeys({*RESERVED_TYPES, FrameType.GALLERY_STATUS}, limits.FRAME_BYTES_MAX),
+    SessionState.LEGACY: dict.fromkeys(
+        {*RESERVED_TYPES, FrameType.PROTOCOL_HELLO, FrameType.GALLERY_STATUS}, limits.FRAME_BYTES_MAX
+    ),
 }
 
 
@@ -149,7 +151,7 @@ class NodeSession:
         events: list[Event] = []
         try:
             while self.state in ALLOWED and (frame := self._decoder.next_frame(ALLOWED[self.state])):
-                event = frame.type if frame.type in RESERVED_TYPES else messages.parse(frame)
+                event = frame.type if self._ignores(frame.type) else messages.parse(frame)
                 if isinstance(event, Identity):
                     self.state, self.deadline = SessionState.IDENTIFYING, None
                 elif isinstance(event, StorageProtocol):
@@ -158,6 +160,11 @@ class NodeSession:
         except FrameRefused as refused:
             events += self._closed_by(refused)
         return events
+
+    def _ignores(self, frame_type: FrameType) -> bool:
+        """A late hello cannot change the protocol, because legacy commands may already have been sent."""
+        is_late_hello = frame_type is FrameType.PROTOCOL_HELLO and self.state is SessionState.LEGACY
+        return is_late_hello or frame_type in RESERVED_TYPES
 
     def _closed_by(self, refused: FrameRefused) -> list[Event]:
         reason = CloseReason.OVERSIZE if isinstance(refused, FrameTooLarge) else CloseReason.PROTOCOL

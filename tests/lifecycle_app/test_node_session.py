@@ -131,6 +131,12 @@ class TestNegotiation:
         assert session.tick(now=T0 + 5.9) == []
         assert session.tick(now=T0 + 6) == [StorageProtocol.LEGACY]
 
+    def test_a_late_hello_leaves_the_connection_open_with_the_legacy_protocol(self):
+        session = legacy()
+        events = session.receive(frame(10, HELLO) + frame(3, STATUS))
+        assert [type(event) for event in events] == [FrameType, TaskReport]
+        assert session.protocol is StorageProtocol.LEGACY
+
     def test_a_hello_without_the_feature_makes_it_legacy(self):
         session = negotiating()
         assert session.receive(frame(10, {"protocolVersion": 2, "features": []})) == [StorageProtocol.LEGACY]
@@ -186,7 +192,7 @@ class TestLegacy:
         (opened, range(1, 14)),
         (negotiating, [0, 1, 2, 11, 12, 13]),
         (v2, [0, 1, 2, 3, 10, 11, 13]),
-        (legacy, [0, 1, 2, 10, 11, 12, 13]),
+        (legacy, [0, 1, 2, 11, 12, 13]),
     ],
 )
 def test_a_type_that_may_not_come_in_this_state_closes(make, codes):

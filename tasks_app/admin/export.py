@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from types import SimpleNamespace
@@ -14,6 +15,10 @@ from tasks_app.admin.control_characters import escape_controls
 CONTENT_TYPES: Final = {"csv": "text/csv; charset=utf-8", "jsonl": "application/x-ndjson"}
 # Spreadsheets in East Asian locales also accept the full-width signs.
 _FORMULA_SIGNS: Final = tuple("=+-@\uff1d\uff0b\uff0d\uff20")
+# A spreadsheet that expects semicolons or tabs ignores the quotes around a cell, and starts a new cell at these.
+_SEPARATOR: Final = re.compile(r"([;\t\r\n])")
+_PADDING: Final = re.compile(r'^[\s"]+')
+_BYTE_ORDER_MARK: Final = "\ufeff"  # Without it, Excel does not read the file as UTF-8.
 
 Row = Mapping[str, Any]
 
@@ -32,7 +37,7 @@ def download(rows: Iterable[Row], columns: Sequence[str], *, name: str, file_for
 
 def _csv_lines(rows: Iterable[Row], columns: Sequence[str]) -> Iterator[str]:
     writer = csv.writer(SimpleNamespace(write=lambda line: line))  # `writerow` returns what `write` returns.
-    yield writer.writerow(columns)
+    yield _BYTE_ORDER_MARK + writer.writerow(columns)
     for row in rows:
         yield writer.writerow([_cell(row[name]) for name in columns])
 
@@ -41,9 +46,18 @@ def _cell(value: Any) -> Any:
     """Puts an apostrophe before text that a spreadsheet would run as a formula."""
     if isinstance(value, datetime):
         return value.isoformat()
-    if isinstance(value, str) and (value.startswith(("\t", "\r")) or value.lstrip().startswith(_FORMULA_SIGNS)):
-        return f"'{value}"
-    return value
+    if not isinstance(value, str):
+        return value
+    if isinstance(value, RawJson) and any(map(_is_formula, _SEPARATOR.split(value)[1:])):
+        # An apostrophe would change the document, but JSON can say the same without separators.
+        value = _SEPARATOR.sub(" ", value.replace(";", r"\u003b"))
+    first, *others = _SEPARATOR.split(value)
+    text = first + "".join(f"'{part}" if _is_formula(part) else part for part in others)
+    return f"'{text}" if text.startswith(("\t", "\r")) or text.lstrip().startswith(_FORMULA_SIGNS) else text
+
+
+def _is_formula(text: str) -> bool:
+    return _PADDING.sub("", text).startswith(_FORMULA_SIGNS)
 
 
 def _json_line(row: Row, columns: Sequence[str]) -> str:

@@ -25,7 +25,7 @@ def download(client: Client, query: str = "", **options: Any) -> str:
 
 
 def csv_rows(client: Client, query: str = "", **options: Any) -> list[dict[str, str]]:
-    return list(csv.DictReader(io.StringIO(download(client, query, format="csv", **options))))
+    return list(csv.DictReader(io.StringIO(download(client, query, format="csv", **options).removeprefix("\ufeff"))))
 
 
 def test_the_file_has_every_match_beyond_the_limits_of_a_page(world: World, operator, monkeypatch):
@@ -50,6 +50,26 @@ def test_formulas_stay_text_in_csv(world: World, operator, formula: str):
     (row,) = csv_rows(operator)
     assert row["idempotency_key"] == row["handler"] == row["resource_key"] == f"'{formula}"
     assert json.loads(download(operator, format="jsonl"))["handler"] == formula
+
+
+def test_only_csv_starts_with_a_byte_order_mark(world: World, operator):
+    world.ready()
+    assert download(operator, format="csv").startswith("\ufefftask_id,")
+    assert download(operator, format="jsonl").startswith("{")
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+def test_no_cell_is_a_formula_whichever_separator_a_spreadsheet_expects(world: World, operator, separator: str):
+    payload = '{"note": "a;=1+1;", "steps": [\n-1,\t-2]}'
+    submit(world.tenant, key="acme;=1+1;", resource_key='acme;"@SUM(A1)', payload=payload)
+
+    text = download(operator, format="csv", with_payloads="on")
+
+    cells = [cell for row in csv.reader(io.StringIO(text), delimiter=separator) for cell in row]
+    assert [cell for cell in cells if cell.startswith(tuple("=+-@"))] == []
+    [row] = csv.DictReader(io.StringIO(text))
+    assert row["idempotency_key"] == "acme;'=1+1;"
+    assert json.loads(row["payload"]) == json.loads(payload)
 
 
 def test_payloads_are_exported_without_losing_precision(world: World, operator):

@@ -51,14 +51,14 @@ def test_an_operator_finds_dead_letters_by_prefix_and_payload_and_exports_them(
     picture(page, "task-export")
     with page.expect_download() as started:
         page.click("button:text-is('Download')")
-    rows = list(csv.DictReader(Path(started.value.path()).read_text().splitlines()))
+    rows = list(csv.DictReader(Path(started.value.path()).read_text("utf-8-sig").splitlines()))
     assert [(row["idempotency_key"], row["payload"]) for row in rows] == [
         (key, '{"customer": "customer-1"}') for key in ("order-1", "order-3")
     ]
     page.get_by_label("JSON Lines").check()
     with page.expect_download() as started:
         page.click("button:text-is('Download')")
-    lines = Path(started.value.path()).read_text().splitlines()
+    lines = Path(started.value.path()).read_text("utf-8-sig").splitlines()
     assert [json.loads(line)["payload"] for line in lines] == [{"customer": "customer-1"}] * 2
 
     page.goto(TASKS + "?q=order-&attention=DEAD")

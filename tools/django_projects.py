@@ -1,12 +1,13 @@
 """`make test-django`: tests whole Django projects, and part of the server, on each supported Django and database.
 
 The projects' tests are the files `tests/**/project_*.py`, which `make test` does not collect. Nothing is skipped: a
-missing PostgreSQL or Python 3.12 is an error.
+missing PostgreSQL or Python is an error. It also runs the SDK's tests on the newest Python.
 """
 
 import argparse
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 from tests.support import postgres, project_environments
 from tools import suite
@@ -24,11 +25,14 @@ SERVER_PARTS = [
     # On SQLite, starting parallel processes would take longer than the tests.
     for engine, processes, paths in (("sqlite", 0, DATABASE_TESTS), ("mysql", 2, (*DATABASE_TESTS, *PAGE_TESTS)))
 ]
+SDK_PART = suite.Part(
+    f"SDK on Python {project_environments.NEWEST_PYTHON}", "not slow and not processes", "sqlite", 2, ("tests/sdk",)
+)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Test on each supported Django; other arguments go to pytest.")
-    parser.add_argument("--only", choices=("environments", "projects", "server"), help="run only this part")
+    parser.add_argument("--only", choices=("environments", "projects", "server", "sdk"), help="run only this part")
     options, arguments = parser.parse_known_args()
     if postgres.find_programs() is None:
         raise StepFailed("PostgreSQL is not installed", next_command="apt-get install postgresql")
@@ -39,7 +43,8 @@ def main() -> int:
     files = tuple(str(path.relative_to(ROOT)) for path in sorted(ROOT.glob("tests/**/project_*.py")))
     tests = tuple(file for file in files if not file.startswith("tests/support/"))
     projects = suite.Part("Django projects", "", "mysql", 3, tests, ("worksteal",))
-    parts = {"projects": [projects], "server": SERVER_PARTS, None: [projects, *SERVER_PARTS]}
+    sdk = replace(SDK_PART, python=project_environments.newest_python())
+    parts = {"projects": [projects], "server": SERVER_PARTS, "sdk": [sdk], None: [projects, *SERVER_PARTS, sdk]}
     return suite.run(parts[options.only], arguments)
 
 
@@ -51,6 +56,7 @@ def build_environments() -> None:
         }
         for django in SERVER_VERSIONS:
             builds[f"server-{django}"] = for_server.submit(project_environments.server_python, django)
+        builds["newest Python"] = for_server.submit(project_environments.newest_python)
         steps = Steps("Orbit · preparing environments for the Django versions", len(builds))
         for name, build in builds.items():
             with steps.step(name):

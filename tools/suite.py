@@ -38,6 +38,7 @@ class Part:
     # How tests are shared out. Those of a file may share a node and what is on it, so they stay together and in order.
     dist: tuple[str, ...] = ("loadfile", "--no-loadscope-reorder")
     django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
+    python: Path = PYTHON  # used if `django` is empty
 
 
 # Tests without a database run once, with SQLite. Tests of layers above the domain (pages, commands, requests, most
@@ -128,7 +129,7 @@ def _pytest(part: Part, environ: dict[str, str], arguments: list[str]) -> int:
     # If tests are named, only those are run.
     is_named = any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
     options = ("-q", "-m", part.selection, "-n", str(part.processes), "--dist", *part.dist)
-    python = python_with(part.django) if part.django else PYTHON
+    python = python_with(part.django) if part.django else part.python
     command = [str(python), "-m", "pytest", *options, *(() if is_named else part.paths), *arguments]
     environ = {**environ, "ORBIT_TEST_DJANGO": part.django}
     return subprocess.run(command, env=environ, cwd=ROOT, stdin=subprocess.DEVNULL, check=False).returncode

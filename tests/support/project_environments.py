@@ -21,9 +21,9 @@ ROOT = Path(__file__).resolve().parents[2]
 REQUIREMENTS = ROOT / "requirements" / "projects"
 FOLDER = ROOT / "var" / "projects"
 SERVER_REQUIREMENTS = ROOT / "requirements" / "django"
-_CONDA_PYTHON = FOLDER / "python"
+DJANGO_6_PYTHON, NEWEST_PYTHON = "3.12", "3.14"
 _INSTALL = ("-m", "pip", "install", "--no-input", "--disable-pip-version-check", "--no-deps", "--no-compile")
-_IS_SUITABLE = "import ensurepip, sqlite3, ssl, sys; sys.exit(sys.version_info < (3, 12))"
+_IS_SUITABLE = "import ensurepip, sqlite3, ssl, sys; sys.exit(sys.version_info < ({}, {}))"
 
 
 class EnvironmentUnavailable(Exception):
@@ -62,6 +62,14 @@ def server_python(django_version: str) -> Path:
     return python
 
 
+def newest_python() -> Path:
+    """Return a Python of the version NEWEST_PYTHON that runs the SDK's tests. Raises EnvironmentUnavailable."""
+    groups = [ROOT / "requirements" / f"{group}.txt" for group in TEST_GROUPS]
+    python = environment(FOLDER / f"sdk-{NEWEST_PYTHON}", groups, _base_python(NEWEST_PYTHON))
+    (_site_packages(python) / "sdk.pth").write_text(f"{SDK}\n")
+    return python
+
+
 def environment(folder: Path, requirements: list[Path], base: Path | None = None) -> Path:
     """Return the Python of the environment in `folder`, after building it if its pins have changed.
 
@@ -70,9 +78,7 @@ def environment(folder: Path, requirements: list[Path], base: Path | None = None
     python = folder / "bin" / "python"
     with _rebuilding(folder, [_pins(file) for file in requirements]) as is_outdated:
         if is_outdated:
-            with _locked(_CONDA_PYTHON):
-                base = base or _base_python()
-            _run(base, "-m", "venv", folder)
+            _run(base or _base_python(DJANGO_6_PYTHON), "-m", "venv", folder)
             _run(python, *_INSTALL, *(f"--requirement={file}" for file in requirements))
     return python
 
@@ -109,15 +115,18 @@ def _pins(requirements: Path) -> str:
     return "\n".join(_pins(requirements.parent / line[3:]) if line.startswith("-r ") else line for line in lines)
 
 
-def _base_python() -> Path:
-    """Return a Python that can run Django 6. If none is installed, get one from conda-forge."""
-    for candidate in _installed_pythons():
-        if subprocess.run([candidate, "-c", _IS_SUITABLE], capture_output=True, check=False).returncode == 0:
-            return candidate
-    if shutil.which("micromamba") is None:
-        raise EnvironmentUnavailable("Django 6 needs Python 3.12 or newer. Install it on PATH, or install micromamba.")
-    _run("micromamba", "create", "--yes", "--prefix", _CONDA_PYTHON, "--channel", "conda-forge", "python=3.12")
-    return _CONDA_PYTHON / "bin" / "python"
+def _base_python(version: str) -> Path:
+    """Return a Python of that version or a newer one. If none is installed, get one from conda-forge."""
+    prefix = FOLDER / f"python-{version}"
+    probe = _IS_SUITABLE.format(*version.split("."))
+    with _locked(prefix):
+        for candidate in (*_installed_pythons(), *prefix.glob("bin/python")):
+            if subprocess.run([candidate, "-c", probe], capture_output=True, check=False).returncode == 0:
+                return candidate
+        if shutil.which("micromamba") is None:
+            raise EnvironmentUnavailable(f"The tests need Python {version}. Install it on PATH, or install micromamba.")
+        _run("micromamba", "create", "--yes", "--prefix", prefix, "--channel", "conda-forge", f"python={version}")
+    return prefix / "bin" / "python"
 
 
 def _installed_pythons() -> Iterator[Path]:
@@ -126,7 +135,6 @@ def _installed_pythons() -> Iterator[Path]:
     yield Path(sys.executable)
     yield from (Path(found) for found in on_path if found is not None)
     yield from sorted(pyenv.glob("versions/3.*/bin/python"))
-    yield from _CONDA_PYTHON.glob("bin/python")
 
 
 def _run(*command: str | Path) -> None:

@@ -22,6 +22,7 @@ from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
@@ -62,7 +63,7 @@ class AppTask(Generic[P, R]):
         self.queue = checked_name(queue or app.config.default_queue, "a task's queue")
         self.priority = app.config.checked_priority(priority, f"the priority of task {self.name!r}")
         self.app = app
-        signature = inspect.signature(function)
+        signature = signature_of(function)
         parameters = list(signature.parameters.values())
         if takes_context and not (parameters and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD):
             raise ConfigError(f"task {self.name!r}: takes_context needs a first parameter for the context")

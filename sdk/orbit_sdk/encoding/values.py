@@ -13,6 +13,7 @@ from types import NoneType, UnionType
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, MarkedDecimal
+from orbit_sdk.signatures import class_annotations, signature_of
 
 
 def marked(value: Any) -> Any:
@@ -40,7 +41,7 @@ def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: t
 
 def annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
     """The annotations by parameter name, and "return". One that cannot be resolved at run time is `Any`."""
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     written = {name: parameter.annotation for name, parameter in signature.parameters.items()}
     written["return"] = signature.return_annotation
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
@@ -57,7 +58,10 @@ def _resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
 
 def restored(value: Any, annotation: Any) -> Any:
     """A decoded value with the tuples and enum members that `annotation` names. What does not fit stays unchanged."""
-    annotation = getattr(annotation, "__value__", annotation)  # an alias made by the `type` statement
+    try:
+        annotation = getattr(annotation, "__value__", annotation)  # an alias made by the `type` statement
+    except NameError:  # The alias names what is imported for type checkers only.
+        return value
     kind, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
     if kind in (typing.Union, UnionType):
         return _restored_union(value, arguments)
@@ -104,4 +108,4 @@ def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> An
 
 def _member_annotation(kind: type, name: str) -> Any:
     namespace = getattr(inspect.getmodule(kind), "__dict__", {})
-    return _resolved(inspect.get_annotations(kind).get(name, Any), namespace)
+    return _resolved(class_annotations(kind).get(name, Any), namespace)

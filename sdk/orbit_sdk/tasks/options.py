@@ -14,6 +14,7 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.signatures import signature_of
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks import cron
 from orbit_sdk.tasks.celery_names import advice_on_option
@@ -123,7 +124,7 @@ class TaskOptions:
             raise ConfigError("process cannot be used with an async function")
         if self.schedule is not None:
             try:
-                inspect.signature(function).bind(*([None] if takes_context else []))
+                signature_of(function).bind(*([None] if takes_context else []))
             except TypeError as error:
                 raise ConfigError(f"schedule needs a function that can be called without arguments: {error}") from None
 
@@ -228,7 +229,7 @@ def _result_of(
 
 def _needs_arguments(function: Callable[..., str]) -> bool:
     try:
-        inspect.signature(function).bind()
+        signature_of(function).bind()
     except TypeError:
         return True
     except ValueError:  # Some built-in functions have no signature.

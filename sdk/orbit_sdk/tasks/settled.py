@@ -5,6 +5,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from orbit_sdk import signatures
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import InvalidArgument, NotFound
 from orbit_sdk.limits import PAGE_LIMIT_MAX
@@ -64,7 +65,7 @@ def follower_kwargs(
 ) -> dict[str, Any]:
     """`kwargs` with `outcome`, and with `result` if the function has that parameter and no other argument binds it."""
     with_outcome = {**kwargs, "outcome": str(settled.state)}
-    signature = inspect.signature(function)
+    signature = signatures.signature_of(function)
     context = [None] if takes_context else []
     try:
         signature.bind_partial(*context, *args, **with_outcome, result=None)
@@ -88,7 +89,7 @@ def can_follow(original: inspect.Signature, follower: inspect.Signature) -> bool
 
 def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspect.Signature:
     """The signature of a task's function as its callers see it."""
-    signature = inspect.signature(function)
+    signature = signatures.signature_of(function)
     return signature.replace(parameters=list(signature.parameters.values())[1:]) if takes_context else signature
 
 

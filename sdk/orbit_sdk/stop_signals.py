@@ -6,12 +6,13 @@ forwards its own copy. Signals within DUPLICATE_SECONDS of a request belong to t
 
 import atexit
 import math
+import os
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import FrameType
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -31,27 +32,17 @@ def stop_signals(callback: Callable[[], None] = lambda: None) -> Iterator[list[i
     `Event.wait()` that it has interrupted. A SIGINT that was ignored stays ignored: a shell script ignores it for
     `command &`, so that Ctrl-C stops only the foreground command.
     """
-    received: list[int] = []
-    duplicates_until = -math.inf
-
-    def on_signal(number: int, frame: object) -> None:
-        nonlocal duplicates_until
-        now = time.monotonic()
-        if now >= duplicates_until:
-            duplicates_until = now + DUPLICATE_SECONDS
-            received.append(number)
-            callback()
-
+    requests = _Requests(callback)
     previous = {}
     if threading.current_thread() is threading.main_thread():
         for number in STOP_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:
-                previous[number] = signal.signal(number, on_signal)
+                previous[number] = signal.signal(number, requests)
     try:
-        yield received
+        yield requests.received
     finally:
         for number, handler in previous.items():
-            _restore(number, handler, duplicates_until)
+            _restore(number, handler, requests.duplicates_until)
 
 
 @contextmanager
@@ -63,6 +54,30 @@ def exit_on_stop_signal() -> Iterator[None]:
 
     with stop_signals(leave) as received:
         yield
+
+
+def request_stop() -> None:
+    """Stop this program as SIGTERM does, unless it is already stopping. Safe to call from any thread."""
+    handler = signal.getsignal(signal.SIGTERM)
+    is_stopping = isinstance(handler, _DeferredHandler) or (isinstance(handler, _Requests) and handler.received)
+    if not is_stopping:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+@dataclass
+class _Requests:
+    """The signal handler of one `stop_signals` block."""
+
+    callback: Callable[[], None]
+    received: list[int] = field(default_factory=list)
+    duplicates_until: float = -math.inf
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        now = time.monotonic()
+        if now >= self.duplicates_until:
+            self.duplicates_until = now + DUPLICATE_SECONDS
+            self.received.append(number)
+            self.callback()
 
 
 @dataclass(frozen=True)

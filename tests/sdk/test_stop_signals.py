@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from orbit_sdk.stop_signals import DUPLICATE_SECONDS, STOP_SIGNALS, exit_on_stop_signal, stop_signals
+from orbit_sdk.stop_signals import DUPLICATE_SECONDS, STOP_SIGNALS, exit_on_stop_signal, request_stop, stop_signals
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -42,6 +43,16 @@ def test_a_duplicate_is_ignored_after_nested_blocks_and_a_later_signal_reaches_t
     program.now += DUPLICATE_SECONDS
     signal.raise_signal(signal.SIGTERM)
     assert program.handled == [signal.SIGTERM]
+
+
+def test_the_programs_own_request_is_never_a_second_one(program):
+    with stop_signals() as received:
+        request_stop()
+        eventually(lambda: received)
+        program.now += DUPLICATE_SECONDS
+        request_stop()
+
+    assert received == [signal.SIGTERM]
 
 
 def test_a_duplicate_does_not_interrupt_the_cleanup(program):

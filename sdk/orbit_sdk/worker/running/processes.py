@@ -29,6 +29,7 @@ from orbit_sdk.stop_signals import STOP_SIGNALS
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.json_output import inherit_json_output
 from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.running.django_connections import fresh_connections
 from orbit_sdk.worker.running.execution import execute
@@ -244,6 +245,7 @@ class ProcessHandlers:
 
 
 def _serve(pipe: Connection, credentials: Credentials) -> None:
+    inherit_json_output()
     for number in STOP_SIGNALS:  # a service manager sends them to every process of the worker
         # Not SIG_IGN, which programs that a handler starts would inherit.
         signal.signal(number, lambda number, frame: None)
@@ -284,6 +286,7 @@ class _JobRunner:
         threading.Thread(target=self._listen, daemon=True).start()
         threading.Thread(target=self._send_progress_regularly, daemon=True).start()
         for job, context in iter(self._jobs.get, None):
+            inherit_json_output()  # Loading a task may have added log handlers.
             with fresh_connections():
                 report = execute(job.handler, context, with_traceback=job.with_traceback)
             with self._lock:
@@ -344,7 +347,7 @@ class _JobRunner:
                     context._cancel(cancel_reason)
 
     def _use(self, credentials: Credentials) -> None:
-        if credentials.token != self._credentials.token:
+        if (credentials.url, credentials.token) != (self._credentials.url, self._credentials.token):
             self._credentials = credentials
             self._publisher.use(credentials)
 

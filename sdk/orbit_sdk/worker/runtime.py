@@ -39,6 +39,8 @@ from orbit_sdk.worker.running.django_connections import DatabaseThreads, fresh_c
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.running.forks import guarded_forks
+from orbit_sdk.worker.running.lasting_loop import lasting_loop
+from orbit_sdk.worker.running.orphans import guard_against_orphans
 from orbit_sdk.worker.running.processes import ProcessHandlers
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.connection import ConnectionState
@@ -133,6 +135,7 @@ class Runtime:
 
         Raises WorkerRefused and WorkerStuck.
         """
+        orphan_guard = guard_against_orphans()
         ticker = asyncio.ensure_future(self._tick())
         ticker.add_done_callback(self._exit_if_crashed)
         try:
@@ -146,6 +149,8 @@ class Runtime:
             self._threads.stop(timeout=0.0 if unfinished or self._stuck else JOIN_SECONDS)
             self._coroutines.stop()
             self._processes.stop()
+            if not unfinished and not self.has_stuck_handlers:  # Otherwise their subprocesses end with this process.
+                orphan_guard.close()
             self._publisher.close()
             self.log_event("stopped", left=len(unfinished))
         if self._crash is not None:
@@ -457,6 +462,8 @@ class Runtime:
             elif is_loop_blocked:
                 # The loop cannot be replaced, because the program's clients and locks are bound to it.
                 self._drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
+        if self._stuck and lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
+            self._drain_for_restart("a task blocks the event loop of other async Django tasks")
         # One outage can make every running handler lose its lease. That alone must not stop the worker.
         if len(self._stuck) > self.protocol.profile.concurrency:
             reason = f"{len(self._stuck)} handlers did not stop after their attempts ended"

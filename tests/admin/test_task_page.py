@@ -13,6 +13,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from orbit_sdk import SubmitTask
+from orbit_sdk.driven import drive
 from orbit_sdk.worker.handling.gather_parts import GatherParts, new_part
 from orbit_sdk.worker.handling.steps import Gather, Steps, Work, perform
 from orbit_sdk.worker.outcomes import Suspended
@@ -80,6 +81,36 @@ class TestTimeline:
             page = text(operator.get(detail(workflow), {"tab": tab}))
             assert "Waiting for signal “approved”" in page and "gather 1" not in page and "-00:01" not in page
 
+    def test_caught_exceptions_and_loose_matches_are_shown(self, world: World, operator):
+        offer = world.started()
+        steps, child_id, warnings = sdk_steps(offer), factories.submit_child(world.tenant, offer), []
+
+        def gather(row_id: str) -> Gather:
+            children = [SubmitTask("q", "h", row_id)]
+            return Gather("rows", children, "rows", lambda _: [child_id], list, lambda _: None, warnings.append)
+
+        for name in ("card", "mail"):
+            with pytest.raises(ValueError, match="declined") as raised:
+                drive(steps.step(name, int, ["<declined>"], {}, once=False, refused=()), perform)
+        run(steps.gather(gather("a" * 32)))
+        run(steps.fail(raised.value))
+        assert "other UUIDs" not in text(operator.get(detail(task(offer.task.task_id))))
+        resumed = sdk_steps(offer)
+        resumed.done.update(steps.done)
+        run(resumed.gather(gather("b" * 32)))
+        wait(offer, children=True)
+
+        workflow = task(offer.task.task_id)
+        assert rows(operator, workflow)[1:-1] == [
+            ("step", "card", "Exception caught"),
+            ("step", "mail", "Failed"),
+            ("gather", "rows", "Waiting"),
+        ]
+        assert "ValueError: invalid literal" in text(operator.get(detail(workflow)))
+        for tab in ("timeline", "events"):
+            page = text(operator.get(detail(workflow), {"tab": tab}))
+            assert "other UUIDs" in page and "of step" not in page and "of gather" not in page
+
     def test_the_records_of_the_sdk_are_recognized(self, world: World, operator):
         offer = world.started()
         steps, child_id = sdk_steps(offer), factories.submit_child(world.tenant, offer)
@@ -99,6 +130,7 @@ class TestTimeline:
                     lambda positions: [child_id],
                     lambda ids: None,
                     lambda ids: None,
+                    pytest.fail,
                 )
             )
         )

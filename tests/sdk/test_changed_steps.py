@@ -80,6 +80,23 @@ def test_payloads_may_contain_the_current_time_and_new_uuids() -> None:
     assert resumed(with_generated_values, with_generated_values) == 7
 
 
+@pytest.mark.parametrize("has_fingerprint", [True, False])
+@pytest.mark.parametrize(
+    ("row", "strict", "expected", "warnings"),
+    [("a", False, ["a" * 32], 0), ("a", True, ["a" * 32], 0), ("b", False, ["a" * 32], 1), ("b", True, CHANGED, 0)],
+)
+def test_a_child_with_another_uuid_is_reported_or_refused(
+    row, strict, expected, warnings, has_fingerprint, caplog, monkeypatch
+) -> None:
+    def for_row(digit: str) -> Code:
+        return lambda ctx: ctx.gather([ctx.child("echo", digit * 32)], strict=strict)
+
+    if not has_fingerprint:
+        omit_fingerprints(monkeypatch)
+    assert resumed(for_row("a"), for_row(row)) == expected
+    assert caplog.text.count("The children of 'gather 1' have other UUIDs") == warnings
+
+
 KINDS: dict[str, Code] = {
     "step": lambda ctx: ctx.step("a", lambda: {"until": "2020-01-01T00:00:00.000001Z"}),
     "sleep": lambda ctx: ctx.sleep("a", 60),
@@ -109,13 +126,17 @@ def test_a_skipped_step_does_not_shift_the_children_after_it() -> None:
 def test_a_gather_recorded_without_a_fingerprint_is_compared_with_its_children(
     after: Code, expected: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    omit_fingerprints(monkeypatch)
+    assert resumed(lambda ctx: echo(ctx, {"n": 1}), after) == expected
+
+
+def omit_fingerprints(monkeypatch: pytest.MonkeyPatch) -> None:
     record = Steps.record
 
     def record_as_5c42f5a(steps: Steps, name: str, result: Any) -> Any:
         return record(steps, name, {**result, "parent": result["parent"][:32]} if name == "gather 1" else result)
 
     monkeypatch.setattr(Steps, "record", record_as_5c42f5a)
-    assert resumed(lambda ctx: echo(ctx, {"n": 1}), after) == expected
 
 
 def test_a_step_returns_the_same_value_when_it_runs_and_when_it_is_skipped() -> None:

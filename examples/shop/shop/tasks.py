@@ -25,7 +25,7 @@ def fulfil(context, order_id):
         orders.update(payment="FAILED")
         return
     orders.update(payment="PAID", receipt=receipt)
-    context.gather([context.child(write_invoice, args=(order_id,))])
+    context.gather([context.child(write_invoice, args=(order_id,))], strict=True)
 
 
 @task(retry=3)

@@ -95,12 +95,18 @@ def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tu
     """Return the label and the details of an event. `waits` has the entry of each of the SDK's own records."""
     data = json.loads(event.data or "{}")
     step = data.get("step")
+    if step in waits and waits[step].kind is Kind.EXCEPTION:
+        return _("Exception caught") if step == waits[step].first.name else _("Failed"), waits[step].name
     if step in waits:
         return _wait_label(waits[step], step), waits[step].name
     if step is not None and step_records.is_result_marker(step):
         return _("Step result checked"), ""
     if step is not None and step_records.is_gather_part(step):
         return _("Waiting for room for more child tasks"), ""
+    if step is not None and step_records.is_loose_match(step):
+        return _("Child tasks"), _(
+            "A later attempt passed other UUIDs or timestamps, and got the results of these tasks."
+        )
     if event.type == EventType.REPLAYED and not data.get("replayed_as"):
         return _("Replay undone"), ""
     details = [

@@ -205,6 +205,7 @@ class Timeline:
             Kind.SLEEP: self._sleep_row,
             Kind.SIGNAL: self._signal_row,
             Kind.GATHER: self._gather_row,
+            Kind.EXCEPTION: self._exception_row,
         }
         row = builders[entry.kind](entry)
         if row.start is not None and row.start < self.task.created_at:
@@ -224,6 +225,16 @@ class Timeline:
         row = Row("step", entry.name, _("Completed"), "success", start, end, result=self._result(step))
         if step.decided_by:
             row.notes.append(_("Result entered by %(user)s") % {"user": step.decided_by})
+        return row
+
+    def _exception_row(self, entry: Entry) -> Row:
+        row = Row("step", entry.name, _("Failed"), "danger", entry.first.done_at)
+        if entry.last is None:
+            row.status, row.tone = _("Exception caught"), "warning"
+            row.notes.append(_("Later attempts get this exception without running the step."))
+        if self.may_read:
+            row.error = shortened(entry.error, ERROR_SHOWN_MAX)
+            row.error_address = document_address(self.task.task_id, "step", entry.first.step_id)
         return row
 
     def _sleep_row(self, entry: Entry) -> Row:
@@ -255,7 +266,8 @@ class Timeline:
         if self._wait is not None and attempt.number == self._wait.attempt:
             is_awaited = signal.name.partition(":")[2] in self._awaited_signals
         else:
-            others = (entry for entry in self._entries if entry.kind is not Kind.STEP and entry.first is not signal)
+            waits = (entry for entry in self._entries if entry.kind not in (Kind.STEP, Kind.EXCEPTION))
+            others = (entry for entry in waits if entry.first is not signal)
             is_awaited = all(entry.first.attempt != attempt.number for entry in others)
         return attempt.finished_at if is_awaited else None
 
@@ -265,6 +277,9 @@ class Timeline:
         if (finished_at := self._gathered_at(entry)) is not None:
             row.status, row.tone, row.end = _("Finished"), "success", finished_at
         row.notes.append(_("Tasks: %(count)s") % {"count": len(entry.child_ids)})
+        if entry.matched_loosely:
+            row.tone = "warning"
+            row.notes.append(_("A later attempt passed other UUIDs or timestamps, and got the results of these tasks."))
         row.address = children_address(entry.parent_id or self.task.task_id)
         return row
 

@@ -9,6 +9,9 @@ The SDK stores all of them as steps (see `orbit_sdk/worker/handling/steps.py`):
     NAME:ended                the outcomes of that gather's children
     result of step DIGEST     a step's own result only looks like one of these records
     part N of gather DIGEST   the children that a gather submitted before it waited for room in a queue
+    loose match of gather DIGEST          a later attempt passed other UUIDs or timestamps to that gather
+    exception N of step DIGEST            {"step": ..., "exception": ...}, which the task caught
+    exception N of step DIGEST:released   that exception ended an attempt after all, so the step can run again
 
 Anything else, such as the records of another SDK, is an ordinary step.
 """
@@ -33,6 +36,8 @@ _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
 _GENERATED_NAME: Final = re.compile(r"gather \d+(?: in step [0-9a-f]+)?")
 _RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
 _GATHER_PART: Final = re.compile(r"part \d+ of gather [0-9a-f]{16}")
+_LOOSE_MATCH: Final = re.compile(r"loose match of gather [0-9a-f]{16}")
+_EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
 _ID_DIGITS: Final = 32
 
 
@@ -41,6 +46,7 @@ class Kind(Enum):
     SLEEP = "sleep"
     SIGNAL = "signal"
     GATHER = "gather"
+    EXCEPTION = "exception"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +60,8 @@ class Entry:
     until: datetime | None = None
     parent_id: str | None = None  # of a gather's children; for a replay, this is the original task
     child_ids: tuple[str, ...] = ()
+    matched_loosely: bool = False
+    error: str = ""  # the class and message of an exception
 
 
 def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
@@ -67,7 +75,8 @@ def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:
     """Group the records of one task into entries, keeping their order."""
     records = {step.name: step for step in steps}
-    shown = [step for name, step in records.items() if not is_result_marker(name) and not is_gather_part(name)]
+    hidden = (is_result_marker, is_gather_part, is_loose_match)
+    shown = [step for name, step in records.items() if not any(matches(name) for matches in hidden)]
     found = [_entry(step, records, awaited_signals) for step in shown]
     endings = {entry.last.name for entry in found if entry.last is not None and entry.last is not entry.first}
     return [entry for entry in found if entry.first.name not in endings]
@@ -81,9 +90,22 @@ def is_gather_part(name: str) -> bool:
     return _GATHER_PART.fullmatch(name) is not None
 
 
+def is_loose_match(name: str) -> bool:
+    return _LOOSE_MATCH.fullmatch(name) is not None
+
+
+def _digest(name: str) -> str:
+    return blake2b(name.encode(), digest_size=8).hexdigest()
+
+
 def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Entry:
     if step.state == StepState.SIGNAL:
         return Entry(Kind.SIGNAL, step.name.removeprefix(SIGNAL_PREFIX), step, step)
+    if _EXCEPTION.fullmatch(step.name):
+        match json.loads(step.result or "null", parse_int=float):
+            case {"step": str(name), "exception": {"classes": [str(path), *_], "message": str(message)}}:
+                error = path.rpartition(".")[2] + (f": {message}" if message else "")
+                return Entry(Kind.EXCEPTION, name, step, records.get(f"{step.name}:released"), error=error)
     members = _wait_members(step, records)
     # A result with an invalid date or invalid base64 belongs to an ordinary step.
     with contextlib.suppress(ValueError, OverflowError):
@@ -101,7 +123,16 @@ def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[
             child_ids = tuple(digits[start : start + _ID_DIGITS] for start in range(0, len(digits), _ID_DIGITS))
             name = "" if _GENERATED_NAME.fullmatch(step.name) else step.name
             last = records.get(f"{step.name}:ended")
-            return Entry(Kind.GATHER, name, step, last, parent_id=parent["task_id"], child_ids=child_ids)
+            is_loose = f"loose match of gather {_digest(step.name)}" in records
+            return Entry(
+                Kind.GATHER,
+                name,
+                step,
+                last,
+                parent_id=parent["task_id"],
+                child_ids=child_ids,
+                matched_loosely=is_loose,
+            )
     return Entry(Kind.STEP, step.name, step)
 
 
@@ -112,7 +143,7 @@ def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
     text = step.result or ""
     if not text.startswith("{") or not ('"until"' in text or '"children"' in text):
         return {}
-    if f"result of step {blake2b(step.name.encode(), digest_size=8).hexdigest()}" in records:
+    if f"result of step {_digest(step.name)}" in records:
         return {}
     members = json.loads(text, parse_int=float)  # `int` refuses very long numbers.
     return members if all(isinstance(value, str) for value in members.values()) else {}

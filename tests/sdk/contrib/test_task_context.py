@@ -349,3 +349,40 @@ def test_a_step_or_a_wait_inside_a_transaction_logs_a_warning(either, caplog):
         "The step 'wrong'",
         "sleep()",
     ]
+
+
+def fail_once(name):
+    seen.append(name)
+    if seen.count(name) == 1:
+        raise Group.DoesNotExist(name)
+
+
+def pay(context):
+    try:
+        context.step("card", fail_once, "card")
+    except Group.DoesNotExist:
+        context.step("wallet", seen.append, "wallet")
+    try:
+        context.step("mail", fail_once, "mail")
+    finally:
+        context.step("clean up", str)
+
+
+async def apay(context):
+    try:
+        await context.step("card", fail_once, "card")
+    except Group.DoesNotExist:
+        await context.step("wallet", seen.append, "wallet")
+    try:
+        await context.step("mail", fail_once, "mail")
+    finally:
+        await context.step("clean up", str)
+
+
+@pytest.mark.parametrize("function", [pay, apay])
+def test_a_retry_keeps_a_caught_exception_and_repeats_an_uncaught_one(function):
+    with project(middleware=()) as memory:
+        result = memory.run(task(function, takes_context=True, steps=True).enqueue())
+        memory.orbit.advance(600)
+
+        assert (memory.run(result).status, seen) == ("SUCCESSFUL", ["card", "wallet", "mail", "mail"])

@@ -65,6 +65,31 @@ def place(either_orbit: OrbitClient) -> Iterator[Place]:
     made.worker.close()
 
 
+def test_a_replay_keeps_a_caught_exception_and_repeats_an_uncaught_one(place: Place) -> None:
+    calls: list[str] = []
+
+    def fail_once(name: str) -> None:
+        calls.append(name)
+        if calls.count(name) == 1:
+            raise Fail("DECLINED")
+
+    def order(ctx: Context, payload: Any) -> None:
+        try:
+            ctx.step("card", fail_once, "card", once=True, refused=(Fail,))
+        except Fail:
+            ctx.step("wallet", calls.append, "wallet", once=True)
+        try:
+            ctx.step("mail", fail_once, "mail")
+        finally:
+            ctx.step("clean up", str)
+
+    task_id = place.submit(order)
+    place.until(task_id, TaskState.FAILED)
+    place.until(place.replay(task_id), TaskState.SUCCEEDED)
+
+    assert calls == ["card", "wallet", "mail", "mail"]
+
+
 def test_signals_and_what_is_recorded_can_be_seen(place: Place) -> None:
     def order(ctx: Context, payload: Any) -> Any:
         paid = ctx.step("charge", lambda: {"id": 7, "sum": payload}, once=True)

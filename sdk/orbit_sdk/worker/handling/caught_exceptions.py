@@ -1,50 +1,119 @@
-"""Finds the steps whose exception a task has caught before it continued with other steps.
+"""Decides which exceptions of steps are recorded, so that later attempts take the same branch.
 
-An exception is not recorded, so a later attempt runs that step again. If it then succeeds, the task takes the other
-branch too: it charges the card after it has charged the wallet instead.
+An exception is recorded when the task continues with a step, a wait or a child. Later attempts get it instead of
+running the step. If it ends the attempt after all, as after a cleanup step, a second record releases it, and a retry
+runs the step again:
+
+    exception N of step DIGEST            {"step": NAME, "exception": ...}; a loop can make one step raise many times
+    exception N of step DIGEST:released
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+import threading
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Any
 
-_WARNING = (
-    "Step {step!r} raised {exception}, and the task continued. Orbit does not record exceptions, so the step will run "
-    "again after a wait, a retry or a replay. To keep this outcome, catch the exception inside the step's function and "
-    "return a value."
-)
+from orbit_sdk.worker.handling.branches import current_task, sibling_tasks
+from orbit_sdk.worker.handling.exception_records import is_faithful, rebuilt, record_of
+from orbit_sdk.worker.handling.fingerprints import digest
 
 
-@dataclass
+@dataclass(eq=False)
 class _Raised:
+    step: str
+    record_name: str
     error: Exception
     outer_step: str | None  # the step whose function called this one
-    was_followed: bool = False  # by another step or a wait
+    siblings: Collection[object] = field(default_factory=sibling_tasks)  # They continue without having seen it.
+    is_recorded: bool = False
+    commit: Future[None] | None = None  # if this attempt recorded it
+    may_diverge: bool = False  # It was rebuilt in part, and the task has not continued after it yet.
+    led_to_other_work: bool = False  # other than sleeping and trying the step again
 
 
 class CaughtExceptions:
-    """The steps of one attempt that have raised an exception."""
+    """The exceptions of one attempt's steps. `done` has the task's records by name, and `write` adds one."""
 
-    def __init__(self) -> None:
-        self._by_step: dict[str, _Raised] = {}
+    def __init__(self, done: Mapping[str, Any], write: Callable[[str, object], Future[None]]) -> None:
+        self._done = done
+        self._write = write
+        self._raised: list[_Raised] = []
+        self._numbers: Counter[str] = Counter()  # of the latest exception, by step
+        self._failures_in_a_row = 0
+        self._lock = threading.Lock()
 
-    def step_ended(self, name: str, error: Exception | None, *, outer_step: str | None) -> None:
+    def recorded(self, step: str, *, outer_step: str | None, in_branch: Callable[[], bool]) -> Exception | None:
+        """The exception that this call of the step raised in an earlier attempt, if any."""
+        with self._lock:
+            while (name := self._next_name(step)) in self._done:
+                self._numbers[step] += 1
+                if f"{name}:released" not in self._done:
+                    record = self._done[name]["exception"]
+                    error = rebuilt(record)
+                    # That of a branch may have been recorded only because another branch continued.
+                    may_diverge = not is_faithful(error, record) and not in_branch()
+                    self._add(_Raised(step, name, error, outer_step, is_recorded=True, may_diverge=may_diverge))
+                    return error
+        return None
+
+    def step_ended(self, step: str, error: Exception | None, *, outer_step: str | None) -> None:
         """The outcome of a step replaces those of the steps inside it."""
-        for inner, raised in self._by_step.copy().items():
-            if raised.outer_step == name:
-                del self._by_step[inner]
-        if error is not None:
-            self._by_step[name] = _Raised(error, outer_step)
+        with self._lock:
+            self._raised = [one for one in self._raised if one.outer_step != step]
+            if error is None:
+                self._failures_in_a_row = 0
+            else:
+                self._add(_Raised(step, self._next_name(step), error, outer_step))
+                self._numbers[step] += 1
 
-    def task_continues(self) -> None:
-        """Called when a step or a wait begins."""
-        for raised in self._by_step.copy().values():
-            raised.was_followed = True
+    def task_continues(self, step: str | None = None, *, is_sleep: bool = False) -> list[Future[None]]:
+        """Record the exceptions so far. The caller waits for the returned commits before it does anything else."""
+        with self._lock:
+            seen = [one for one in self._raised if not one.siblings or current_task() not in one.siblings]
+            for one in seen:
+                one.may_diverge = False
+                one.led_to_other_work |= not is_sleep and step != one.step
+                if not one.is_recorded:
+                    one.commit = self._write(one.record_name, {"step": one.step, "exception": record_of(one.error)})
+                    one.is_recorded = True
+            return [one.commit for one in seen if one.commit and (not one.commit.done() or one.commit.exception())]
 
-    def warnings(self, uncaught: Sequence[BaseException]) -> list[str]:
-        """`uncaught` are the exceptions that end the attempt. A task may clean up before it re-raises one."""
-        propagated = {id(one) for error in uncaught for one in (error, error.__cause__)}
-        return [
-            _WARNING.format(step=name, exception=type(raised.error).__name__)
-            for name, raised in self._by_step.copy().items()
-            if raised.was_followed and id(raised.error) not in propagated
-        ]
+    @property
+    def diverged_step(self) -> str | None:
+        """In a failed attempt, a step whose rebuilt exception the task did not handle as it handled the original."""
+        return next((one.step for one in self._raised if one.may_diverge), None)
+
+    def release(self, error: BaseException, *, outer_step: str | None = None) -> list[Future[None]]:
+        """Let the steps run again that caused `error`, which ends the attempt or `outer_step`. Returns the commits."""
+        with self._lock:
+            own = [one for one in self._raised if one.outer_step == outer_step and not one.may_diverge]
+            causes, handled = _chain(error, "__cause__"), _chain(error, "__context__")
+            # A loop has used up its tries. If its last try succeeded, the task failed for another reason.
+            gave_up = self._failures_in_a_row > 1
+            released = [
+                one
+                for one in own
+                if id(one.error) in causes or (not one.led_to_other_work and (gave_up or id(one.error) in handled))
+            ]
+            self._raised = [one for one in self._raised if one not in released]
+            return [self._write(f"{one.record_name}:released", None) for one in released if one.is_recorded]
+
+    def _add(self, raised: _Raised) -> None:
+        self._raised.append(raised)
+        self._failures_in_a_row += 1
+
+    def _next_name(self, step: str) -> str:
+        return f"exception {self._numbers[step] + 1} of step {digest([step])}"
+
+
+def _chain(error: BaseException, link: str) -> set[int]:
+    """The ids of `error`, of the exceptions that the attribute `link` leads to, and of the members of groups."""
+    found: set[int] = set()
+    unvisited: list[BaseException | None] = [error]
+    while unvisited:
+        if (one := unvisited.pop()) is not None and id(one) not in found:
+            found.add(id(one))
+            unvisited += [getattr(one, link), *(one.exceptions if isinstance(one, BaseExceptionGroup) else ())]
+    return found

@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
@@ -27,7 +27,7 @@ from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
-from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, Suspended, clean_message
+from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]  # percent and message
@@ -211,9 +211,10 @@ class Context:
         worker is then lost or the function raises, the task is UNKNOWN until an operator reconciles it. `refused` lists
         exceptions that mean the step had no effect: they propagate, and the step can be retried.
 
-        An exception is never recorded. To branch on a failure, catch it inside `function` and return a value.
+        If the task catches the function's exception and continues with a step, a wait or a child, later attempts get a
+        copy of that exception without calling the function.
 
-        Raises DuplicateStep if this attempt has already used `name`.
+        Raises DuplicateStep if this attempt has already used `name`, except for a step that raised an exception.
         """
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
@@ -262,6 +263,9 @@ class Context:
             unknown = None if self._steps is None else self._steps.open_step_error
             if unknown is not None and isinstance(error, Suspended):
                 raise unknown from unknown.__cause__
+            # `_failure_of` would block the event loop to do this.
+            if self._steps is not None and (failure := await adrive(self._steps.fail(error), aperform)) is not error:
+                raise failure from error
             raise
         were_awaited = await self.steps_ended()
         self.require_no_wait()
@@ -288,10 +292,6 @@ class Context:
             raise Fail(
                 "WAIT_CAUGHT", "the task caught the exception that suspends it: catch Exception, not BaseException"
             )
-
-    def _warn_about_caught_exceptions(self, uncaught: Sequence[BaseException] = ()) -> None:
-        for warning in () if self._steps is None else self._steps.caught.warnings(uncaught):
-            self.log.warning("%s", warning)
 
     def _require_steps(self) -> Steps:
         if self._steps is None:
@@ -322,6 +322,8 @@ class Context:
         uncaught conflict fails the task with STEP_CHANGED.
         """
         child_key = self._child_key(key)
+        if self._steps is not None:
+            drive(self._steps.move_on(), perform)
         return self._publish(child_key, build_child(self, handler, payload, options), is_numbered=key is None)
 
     async def apublish(
@@ -335,6 +337,8 @@ class Context:
         """`publish` for coroutines."""
         child_key = self._child_key(key)
         child = build_child(self, handler, payload, options)
+        if self._steps is not None:
+            await adrive(self._steps.move_on(), aperform)
         return await asyncio.to_thread(self._publish, child_key, child, is_numbered=key is None)
 
     def _publish(self, key: str, child: SubmitTask, *, is_numbered: bool) -> Accepted:
@@ -346,7 +350,12 @@ class Context:
             raise
 
     def _failure_of(self, error: BaseException) -> BaseException:
-        """The exception to report for one that the handler did not catch."""
+        """The exception to report for one that the handler did not catch. Lets a retry repeat the failed step."""
+        if self._steps is not None and not self._steps.in_coroutine:
+            try:
+                error = drive(self._steps.fail(error), perform)
+            except Died as crash:
+                return crash
         if error in self._conflicts:
             return Fail(STEP_CHANGED, "an earlier attempt published another child at this position: pass a key=")
         return error
@@ -359,7 +368,12 @@ class Context:
         return replace(build_child(self, handler, payload, options), debounce=options.get("debounce"))
 
     def gather(
-        self, children: Iterable[SubmitTask], *, return_exceptions: bool = False, name: str | None = None
+        self,
+        children: Iterable[SubmitTask],
+        *,
+        return_exceptions: bool = False,
+        name: str | None = None,
+        strict: bool = False,
     ) -> Any:
         """Submit child tasks (`ctx.child(…)`), wait for all of them, and return their results in order.
 
@@ -371,12 +385,15 @@ class Context:
 
         `name` names the step that records the children (default: `gather 1`, `gather 2`, …). It is required when
         concurrent branches of a coroutine call `gather`. The task fails with STEP_CHANGED if an earlier attempt
-        submitted different children for this call.
+        submitted different children for this call. Without `strict`, children that differ only in UUIDs and recent
+        timestamps get the earlier children's results, and a warning is logged.
         """
         site = call_site(inspect.currentframe()) if name is None else name
-        return self._run(self._gather(adopt(self, children), return_exceptions, name, site))
+        return self._run(self._gather(adopt(self, children), return_exceptions, name, site, strict))
 
-    def _gather(self, children: list[SubmitTask], return_exceptions: bool, name: str | None, site: str) -> Work:
+    def _gather(
+        self, children: list[SubmitTask], return_exceptions: bool, name: str | None, site: str, strict: bool
+    ) -> Work:
         steps, publisher = self._require_steps(), self._require_publisher()
         default_name = steps.next_gather_name()
         if not children:
@@ -397,6 +414,8 @@ class Context:
             submit=lambda positions: self._request(publisher.publish_all, [items[one] for one in positions]),
             read_tasks=partial(self._request, publisher.tasks),
             read_outcomes=partial(self._request, publisher.outcomes),
+            warn=self.log.warning,
+            strict=strict,
         )
         outcomes = yield from steps.gather(gather)
         if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):

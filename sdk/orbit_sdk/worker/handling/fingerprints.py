@@ -63,6 +63,11 @@ def positions(children: Sequence[SubmitTask], submitted: Sequence[Task]) -> list
     return [free[content].pop() for content in wanted]
 
 
+def are_identical(children: Sequence[SubmitTask], submitted: Sequence[Task]) -> bool:
+    """Whether they differ at most in their order."""
+    return sorted(map(_content, children)) == sorted(map(_content, submitted))
+
+
 def call_site(frame: FrameType | None) -> str:
     """A digest of the code from the handler down to `frame`. Its file and its place in the file do not count."""
     parts = []

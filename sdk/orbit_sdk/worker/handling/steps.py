@@ -30,10 +30,10 @@ from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX, STEP_RESULTS
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.handling.branches import current_task, is_handler_thread
 from orbit_sdk.worker.handling.caught_exceptions import CaughtExceptions
-from orbit_sdk.worker.handling.fingerprints import Fingerprint, digest, positions
+from orbit_sdk.worker.handling.fingerprints import Fingerprint, are_identical, digest, positions
 from orbit_sdk.worker.handling.gather_parts import GatherParts, fits_step_limits, new_part, packed, unpacked
 from orbit_sdk.worker.handling.publishing import BacklogFull, ChildOutcome
-from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
+from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fail, Suspended, Unknown
 
 if TYPE_CHECKING:
     from orbit_sdk.worker.handling.context import OfferedTask
@@ -70,6 +70,11 @@ def _children_changed(name: str) -> Fail:
     return Fail(STEP_CHANGED, f"an earlier attempt submitted different children for {name!r}: {advice}")
 
 
+def _exception_changed(name: str, error: Exception) -> Fail:
+    problem = f"the task raised {type(error).__name__} instead of handling the recorded exception of step {name!r}"
+    return Fail(STEP_CHANGED, f"{problem}: keep that exception's class, and read only its JSON attributes")
+
+
 def _is_wait_record(value: Any) -> bool:
     """Whether the value has the form in which a sleep, a wait for a signal or a gather is recorded."""
     if not isinstance(value, dict):
@@ -94,6 +99,8 @@ class Gather:
     submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
     read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]
     read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]
+    warn: Callable[[str], None]
+    strict: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +151,7 @@ class Steps:
         self._named: set[str] = set()
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._gathers: Counter[str | None] = Counter()  # by the step that made the call, if any
-        self.caught = CaughtExceptions()
+        self._caught = CaughtExceptions(self.done, lambda name, value: report(name, "DONE", _encoded(name, value)))
         self._should_hand_back = should_hand_back
         self._hand_back: Suspended | None = None  # what ends the attempt, once it is being handed back
         self._handler_task: asyncio.Task[object] | None = None  # set while a coroutine handler runs
@@ -188,7 +195,23 @@ class Steps:
         if name in self._named:
             raise DuplicateStep(name)
         self._named.add(name)
-        self.caught.task_continues()
+
+    def move_on(self, step: str | None = None, *, is_sleep: bool = False) -> Work:
+        """Record the exceptions that the task has caught, before a step, a wait or a child can depend on them."""
+        self.raise_if_handed_back()
+        yield from self._caught.task_continues(step, is_sleep=is_sleep)
+
+    def fail(self, error: BaseException) -> Work:
+        """Prepare the retry of an attempt that `error` ends, and return the exception to report."""
+        if not isinstance(error, Exception) or isinstance(error, Cancelled):
+            return error
+        if (name := self._caught.diverged_step) is not None:
+            return _exception_changed(name, error)
+        try:
+            yield from self._caught.release(error)
+        except (Fail, Cancelled) as refusal:  # a step limit, or a lost lease
+            return refusal
+        return error
 
     def _use_outside_once_step(self, name: str) -> None:
         """`use`, for operations that are not allowed inside a once step."""
@@ -210,11 +233,31 @@ class Steps:
     ) -> Work:
         """See `Context.step`."""
         call = Call(function, args, kwargs)
-        if once:
-            return (yield from self._once(name, call, refused))
-        self.use(name)
+        (self._use_outside_once_step if once else self.use)(name)
+        yield from self.move_on(name)
+        outer_step = self.current
+        if (caught := self._caught.recorded(name, outer_step=outer_step, in_branch=self._is_in_branch)) is not None:
+            self._named.remove(name)
+            caught.add_note(f"Step {name!r} raised this in an earlier attempt, and did not run again.")
+            raise caught
         if name in self.done:
-            return self._result_of(name)
+            result = self._result_of(name)
+        else:
+            try:
+                result = yield from (self._once(name, call, refused) if once else self._repeatable(name, call))
+            except (Cancelled, ChildFailed):  # One is about this attempt only, and the other has a record of its own.
+                raise
+            except Exception as error:
+                if (inner_step := self._caught.diverged_step) is not None:
+                    raise _exception_changed(inner_step, error) from error
+                yield from self._caught.release(error, outer_step=name)
+                self._caught.step_ended(name, error, outer_step=outer_step)
+                self._named.remove(name)  # A loop may try it again.
+                raise
+        self._caught.step_ended(name, None, outer_step=outer_step)
+        return result
+
+    def _repeatable(self, name: str, call: Call) -> Work:
         with self._begin(name):
             result = yield from self._call(name, call)
             try:
@@ -257,17 +300,11 @@ class Steps:
             raise self._hand_back
 
     def _call(self, name: str, call: Call) -> Work:
-        outer_step = self.current
         reset_token = _current_step.set((self, name))
         try:
-            result = yield call
-        except Exception as error:
-            self.caught.step_ended(name, error, outer_step=outer_step)
-            raise
+            return (yield call)
         finally:
             _current_step.reset(reset_token)
-        self.caught.step_ended(name, None, outer_step=outer_step)
-        return result
 
     def _result_of(self, name: str) -> Any:
         """The recorded result of a step. Raises Fail if the name belonged to a wait before."""
@@ -283,9 +320,6 @@ class Steps:
 
     def _once(self, name: str, call: Call, refused: tuple[type[BaseException], ...]) -> Work:
         """Once steps run one at a time, also from several threads: Orbit can ask an operator about only one."""
-        self._use_outside_once_step(name)
-        if name in self.done:
-            return self._result_of(name)
         if not callable(call.function):  # Once the step is open, any error makes the task UNKNOWN.
             raise TypeError(
                 f"step {name!r} needs a function, not {type(call.function).__name__}: do not call it yourself"
@@ -330,6 +364,7 @@ class Steps:
     def sleep(self, name: str, seconds: float) -> Work:
         """See `Context.sleep`."""
         self._use_outside_once_step(name)
+        yield from self.move_on(is_sleep=True)
         if name not in self.done and seconds < SHORT_SECONDS:
             yield Call(self._pause, (max(0.0, seconds),))
             return
@@ -345,6 +380,7 @@ class Steps:
         self._use_outside_once_step(name)
         timeout_step, signal = f"{name}:over", SIGNAL_PREFIX + name
         self.use(timeout_step)
+        yield from self.move_on()
         if timeout_step not in self.done:
             if signal in self.done:
                 return self.done[signal]
@@ -361,6 +397,7 @@ class Steps:
         name = gather.name
         self._use_outside_once_step(name)
         self.use(f"{name}:ended")
+        yield from self.move_on()
         if name not in self.done:
             yield from self._submit_children(gather)
             raise self._suspended(children=True)  # Orbit wakes the task at once if they have already ended.
@@ -417,15 +454,35 @@ class Steps:
             if now.unordered != before.unordered:
                 if now.masked != before.masked:
                     raise _children_changed(gather.name)
+                yield from self._accept_loose_match(gather)
                 return same_order
         # The order has changed or the record has no fingerprint, so the submitted tasks themselves are compared.
         submitted = yield Call(gather.read_tasks, (task_ids,), blocks=True)
         if submitted is None and not fingerprint:
             return same_order  # They have been pruned, and only their number is left to compare.
-        order = None if submitted is None else positions(gather.children, submitted)
-        if order is None:
+        if submitted is None or (order := positions(gather.children, submitted)) is None:
             raise _children_changed(gather.name)
+        if not are_identical(gather.children, submitted):
+            yield from self._accept_loose_match(gather)
         return order
+
+    def _accept_loose_match(self, gather: Gather) -> Work:
+        """Report children that differ from the submitted ones in UUIDs or timestamps. A strict gather raises Fail."""
+        if gather.strict:
+            raise _children_changed(gather.name)
+        gather.warn(
+            f"The children of {gather.name!r} have other UUIDs or timestamps than those of an earlier attempt, and get "
+            "the earlier children's results. Compute these values in a step, and pass strict=True to gather()."
+        )
+        yield from self._record_if_it_fits(f"loose match of gather {digest([gather.name])}", None)
+
+    def _record_if_it_fits(self, name: str, result: object) -> Work:
+        if name not in self.done:
+            try:
+                yield from self.record(name, result)
+            except Fail as refusal:
+                if refusal.code != _LIMIT:
+                    raise
 
     def _outcomes(self, gather: Gather, task_ids: Sequence[str], *, is_replay: bool) -> Work:
         outcomes_step = f"{gather.name}:ended"
@@ -438,12 +495,7 @@ class Steps:
         if found is None:
             raise self._suspended(until=self._now() + REPLAY_POLL) if is_replay else self._suspended(children=True)
         outcomes = [asdict(outcome) for outcome in found]
-        if outcomes_step not in self.done:
-            try:
-                yield from self.record(outcomes_step, outcomes)
-            except Fail as refusal:
-                if refusal.code != _LIMIT:  # outcomes that are too large to record are read again by later attempts
-                    raise
+        yield from self._record_if_it_fits(outcomes_step, outcomes)  # Otherwise, later attempts read them again.
         # Numbers get the types with which a later attempt reads them from the record.
         return [ChildOutcome(**decode(encode_text(marked(outcome)), numbers=self._numbers)) for outcome in outcomes]
 
@@ -486,12 +538,17 @@ class Steps:
 
     def record(self, name: str, result: Any) -> Work:
         """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
-        text = encode_text(marked(result), level=_RESULT_LEVEL)
-        if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
-            raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
+        text = _encoded(name, result)
         yield self._report(name, "DONE", text)
         self.done[name] = decode(text, numbers=self._numbers)
         return self.done[name]
+
+
+def _encoded(name: str, result: object) -> str:
+    text = encode_text(marked(result), level=_RESULT_LEVEL)
+    if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
+        raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
+    return text
 
 
 def _is_in_transaction() -> bool:

@@ -90,11 +90,11 @@ class ChildPublisher:
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
         try:
-            return _until_known(partial(self.client.submit_task, key, task))
+            return _until_known(lambda: self.client.submit_task(key, task))
         except IdempotencyConflict:
             # An earlier attempt may have run under release 5c42f5a, which did not mark the Decimals of a payload.
             plain = replace(task, payload=unmarked(task.payload))
-            return _until_known(partial(self.client.submit_task, key, plain))
+            return _until_known(lambda: self.client.submit_task(key, plain))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         """Submit any number of tasks and return their ids, in order. Raises BacklogFull, or any other rejection."""
@@ -137,7 +137,7 @@ class ChildPublisher:
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
         """These tasks with their payloads; None if one has been pruned."""
         try:
-            return [_until_known(partial(self.client.get_task, task_id)) for task_id in task_ids]
+            return _until_known(lambda: [self.client.get_task(task_id) for task_id in task_ids])
         except NotFound:
             return None
 

@@ -170,3 +170,31 @@ def test_a_handler_in_a_process_does_not_keep_its_worker_past_the_drain_time_out
         output = terminate(process)
 
     assert "stopped: 1 attempts left" in output
+
+
+def test_a_duplicated_signal_does_not_end_the_drain(node: FakeNode, tmp_path: Path) -> None:
+    attempt = node.submit("hold")
+    with program(node, tmp_path, "60") as process:
+        node.wait(lambda: node.of_kind(wire.Renew))
+        process.terminate()
+        process.send_signal(signal.SIGINT)  # The system could merge two equal signals.
+        node.wait(lambda: node.of_kind(wire.Drain))
+        node.cancel(attempt)
+
+        assert node.report_of(attempt).result == '"stopped when asked"'
+        assert process.wait(60) == 0
+
+
+def test_with_json_every_line_is_json(node: FakeNode, tmp_path: Path) -> None:
+    handlers = ("in_thread", "in_process")
+    with program(node, tmp_path, path=PROGRAM.with_name("program_with_output.py")) as process:
+        for handler in handlers:
+            node.report_of(node.submit(handler, handler))
+        process.terminate()
+        output, errors = process.communicate(timeout=60)
+
+    lines = [json.loads(line) for line in (output + errors).splitlines()]
+    for handler in handlers:
+        assert {"event": "output", "message": f"printed {handler}"} in lines
+        for field, text in [("message", "warned"), ("traceback", "uncaught"), ("traceback", "raised")]:
+            assert any(f"{text} {handler}" in line.get(field, "") for line in lines), (text, handler, lines)

@@ -9,7 +9,7 @@ import pytest
 
 from orbit_sdk import Worker, WorkerRefused
 from tasks_app.states import TaskState
-from tests.sdk.fake_node import CUT, CUT_AFTER, QUEUE, UNAVAILABLE, FakeNode, Held
+from tests.sdk.fake_node import CUT, CUT_AFTER, QUEUE, UNAVAILABLE, FakeNode, Held, running_node
 from tests.sdk.worker.running import MakeWorker, holding, run
 from tests.support import wire
 
@@ -361,3 +361,22 @@ def test_a_step_whose_answer_was_lost_is_reported_again(node: FakeNode, worker: 
     assert done == [1]
     events = [item.event.value for item in node.recorded]
     assert events[-1] == "DONE" and set(events[:-1]) == {"BEGUN"}
+
+
+@pytest.mark.parametrize(
+    "response",
+    [(403, "<h1>Forbidden</h1>"), (403, '{"error": {"message": "denied"}}'), (401, ""), (400, "[]"), (302, "")],
+)
+def test_a_proxys_response_does_not_end_the_worker(node: FakeNode, worker: Worker, response: tuple[int, str]) -> None:
+    node.proxy_responses.extend([response] * 2)
+
+    assert_runs_once(node, worker)
+    assert not node.proxy_responses
+
+
+def test_a_worker_passes_over_listed_nodes_that_do_not_serve_it(node: FakeNode, worker: Worker) -> None:
+    node.handshake_status.extend([503] * 100)
+    with running_node() as other:
+        worker.find_nodes = lambda: [node.url, other.url]
+
+        assert_runs_once(other, worker)

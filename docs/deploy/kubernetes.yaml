@@ -38,15 +38,13 @@ spec:
     metadata:
       labels: {app: orbit}
     spec:
-      # Service links would set variables such as ORBIT_PORT, and Orbit rejects unknown settings.
-      enableServiceLinks: false
       # The preStop delay, plus the drain timeout, plus a margin.
       terminationGracePeriodSeconds: 60
       securityContext: {runAsNonRoot: true, runAsUser: 10001}
       # Several pods can run this at once: one migrates and the others wait.
       initContainers:
         - name: migrate
-          image: registry.example.com/orbit:1.0.0
+          image: registry.example.com/orbit:VERSION
           args: ["migrate"]
           env: &environment
             - name: POD_IPS  # one address, or two separated by a comma in a dual-stack cluster
@@ -78,7 +76,7 @@ spec:
             - {name: ORBIT_LOG_FORMAT, value: json}
       containers:
         - name: node
-          image: registry.example.com/orbit:1.0.0
+          image: registry.example.com/orbit:VERSION
           args: ["orbit_serve", "--drain-timeout", "30"]
           env: *environment
           ports: [{name: http, containerPort: 8080}]

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from orbit_project.config import setting_values as values
 from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.config.platforms import instance_name, service_links
 from orbit_project.config.setting_text import HIDDEN, InvalidValue, trimmed
 from orbit_project.config.setting_values import Address, Kind, Network, OutboxConfig
 from tasks_app import limits
@@ -141,7 +142,7 @@ class Configuration:
         values.printable(NODE_ID_LENGTH_MAX),
         None,
         "The node's name in the admin site, operation intents and logs. Must be unique and stable across restarts",
-        default_note="the host name, a slash and ORBIT_HTTP_ADDR",
+        default_note="the host name, a slash and ORBIT_HTTP_ADDR; a random name on Cloud Run",
     )
     node_addr: Address | None = _setting(
         values.ADDRESS, None, "Lifecycle app only. The address on which the node accepts storage nodes over TCP"
@@ -363,6 +364,8 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
             problems.append(variable.problem(text, error))
     if problems:
         raise ConfigurationError("\n".join(problems))
+    if name := instance_name(environ):
+        given.setdefault("node_id", name)
     if "database_url" not in given and base is not None and (base / DEFAULT_DATABASE_FILE).is_file():
         return _complete(given, database_url=parse_database_url(DEFAULT_DATABASE_URL))
     return _complete(given)
@@ -402,7 +405,7 @@ def default_node_id(address: Address) -> str:
 
 
 def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:
-    for name in sorted(environ.keys() - BY_NAME.keys() - FOREIGN_NAMES):
+    for name in sorted(environ.keys() - BY_NAME.keys() - FOREIGN_NAMES - service_links(environ)):
         if trimmed(name) in BY_NAME.keys() | FOREIGN_NAMES:
             continue
         if name.startswith(PREFIX) and not name.startswith(FOREIGN_PREFIXES):

@@ -1,0 +1,30 @@
+"""Recognizes the environment variables that container platforms set."""
+
+import re
+import secrets
+from collections.abc import Mapping
+
+_LINK_SCHEMES = ("tcp://", "udp://", "sctp://")
+_LINK_SUFFIX = re.compile(r"PORT(_\d+_(TCP|UDP|SCTP)\w*)?|SERVICE_(HOST|PORT\w*)|NAME|ENV_.+")
+_CLOUD_RUN_NAMES = ("K_SERVICE", "CLOUD_RUN_WORKER_POOL", "CLOUD_RUN_JOB")
+
+
+def service_links(environ: Mapping[str, str]) -> set[str]:
+    """The variables that describe a Kubernetes service or a linked Docker container, such as one named `orbit-db`.
+
+    Each has a variable such as `ORBIT_DB_PORT=tcp://10.0.0.1:3306`, which no person would mistake for a setting.
+    """
+    ports = [name for name, value in environ.items() if name.endswith("_PORT") and value.startswith(_LINK_SCHEMES)]
+    prefixes = {name.removesuffix("PORT") for name in ports}
+    return {
+        name
+        for name in environ
+        for separator in re.finditer("_", name)
+        if name[: separator.end()] in prefixes and _LINK_SUFFIX.fullmatch(name, separator.end())
+    }
+
+
+def instance_name(environ: Mapping[str, str]) -> str | None:
+    """A unique name on Cloud Run, where all instances have the same host name. None elsewhere."""
+    service = next((environ[name] for name in _CLOUD_RUN_NAMES if environ.get(name)), None)
+    return service and f"{service[:40]}/{secrets.token_hex(6)}"

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from orbit_sdk.encoding.json_files import BOM, decode_file, parse_document
 from orbit_sdk.encoding.jsoncodec import InvalidJson
 from orbit_sdk.encoding.names import Id, is_id
+from orbit_sdk.encoding.redaction import HiddenFrames, Secret
 from orbit_sdk.encoding.typed_json import Model, ReadBy, TypeMismatch, read
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.states import Policy
@@ -59,6 +60,10 @@ class QueueNames(dict[str, str]):
 def _trimmed(value: str | None) -> str:
     """Remove what files leave around a value: spaces, line ends (CRLF in an `.env` file) and a byte order mark."""
     return (value or "").strip(f" \t\r\n\u00a0{BOM}")
+
+
+def _variable(environ: Mapping[str, str] | None, name: str) -> str:
+    return _trimmed((os.environ if environ is None else environ).get(name))
 
 
 def _checked_url(text: str) -> str:
@@ -126,7 +131,7 @@ class Credentials:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "url", _checked_url(self.url))
-        object.__setattr__(self, "token", _trimmed(self.token))
+        object.__setattr__(self, "token", Secret(_trimmed(self.token)))
         if self.token.startswith(("'", '"')):  # `docker run --env-file` keeps them
             raise ConfigError("the token must not be in quotation marks")
         if _TOKEN.fullmatch(self.token) is None:
@@ -178,15 +183,15 @@ class Credentials:
         """
         place = Path(os.path.expanduser(path))  # no shell expands the ~ in a settings or `.env` file
         try:
-            document = parse_document(decode_file(place.read_bytes()))
-            file: _File = read(_File, document, "")
+            with HiddenFrames():
+                file: _File = read(_File, parse_document(decode_file(place.read_bytes())), "")
         except OSError as error:
             raise ConfigError(f"the credentials file {place} cannot be read: {error.strerror}") from None
         except (InvalidJson, TypeMismatch) as error:
             raise ConfigError(f"the credentials file {place}: {str(error).removeprefix('.')}") from None
         if not (address := _trimmed(url) or file.url):
             raise ConfigError(f"set {URL_VARIABLE}: the credentials file {place} contains no url")
-        return cls(**{**vars(file), "url": address, "path": place})
+        return cls(**{**vars(file), "token": Secret(file.token), "url": address, "path": place})
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
@@ -194,8 +199,8 @@ class Credentials:
 
         If `ORBIT_URL` is unset, the file's URL is used. Raises ConfigError, naming the missing variable.
         """
-        values = os.environ if environ is None else environ
-        url, path, token = (_trimmed(values.get(name)) for name in (URL_VARIABLE, FILE_VARIABLE, TOKEN_VARIABLE))
+        url, path = _variable(environ, URL_VARIABLE), _variable(environ, FILE_VARIABLE)
+        token = Secret(_variable(environ, TOKEN_VARIABLE))
         if path:
             return cls.from_file(path, url=url)
         if not token:

@@ -7,6 +7,7 @@ from typing import Any, Generic, Self, TypeVar
 from orbit_sdk.client.rotation import OutgoingRequest, TokenRotation
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.encoding.wire import Request, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.tasks import SubmitTask
@@ -29,6 +30,7 @@ class BaseClient(Generic[TransportT]):
         queues: Mapping[str, str] | None = None,
         transport: TransportT | None = None,
     ) -> None:
+        token = token and Secret(token)
         self.credentials = credentials or Credentials(url=url, token=token, queues=queues or {})
         self.timeout = timeout
         self._numbers = Numbers.DECIMAL if decimals else Numbers.EXACT

@@ -15,6 +15,7 @@ import httpx2
 
 from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
 from orbit_sdk.version import USER_AGENT
@@ -113,7 +114,10 @@ class HttpTransport:
 
     def send(self, request: Request, *, timeout: float) -> Response:
         try:
-            with closing(self._pool.get().handle_request(self._address.request(request, timeout=timeout))) as response:
+            with (
+                HiddenFrames(),
+                closing(self._pool.get().handle_request(self._address.request(request, timeout=timeout))) as response,
+            ):
                 response.read()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
@@ -133,9 +137,10 @@ class AsyncHttpTransport:
 
     async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (given to httpx2)
         try:
-            response = await self._pool.get().handle_async_request(self._address.request(request, timeout=timeout))
-            async with aclosing(response):
-                await response.aread()
+            with HiddenFrames():
+                response = await self._pool.get().handle_async_request(self._address.request(request, timeout=timeout))
+                async with aclosing(response):
+                    await response.aread()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
         return self._address.response(response)

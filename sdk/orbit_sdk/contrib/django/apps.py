@@ -6,6 +6,8 @@ from typing import Any
 from django.apps import AppConfig
 from django.core.exceptions import ImproperlyConfigured
 
+from orbit_sdk.contrib.django.nodes.secret_settings import hide_secret_settings
+
 
 class OrbitConfig(AppConfig):
     name = "orbit_sdk.contrib.django"
@@ -15,6 +17,7 @@ class OrbitConfig(AppConfig):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
+        hide_secret_settings()
         # Before any module with tasks is imported: a project's tests may run them on Django's own backends.
         with suppress(ImproperlyConfigured):  # a project that only uses the outbox needs no tasks library
             from orbit_sdk.contrib.django.other_backends import patch_test_backends

@@ -13,6 +13,7 @@ from orbit_sdk.contrib.django.nodes.discovery import NodeTransport, known_url, n
 from orbit_sdk.contrib.django.nodes.options import DEFAULT_PORT, node_options, project_folder
 from orbit_sdk.contrib.django.nodes.server import local_url
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
+from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 
 FOLDER = ".orbit"  # in the project; holds the development node's database, credential and log
@@ -88,7 +89,8 @@ def find_credentials(options: Mapping[str, Any]) -> Credentials:
     if options.get("CREDENTIALS_FILE"):
         return Credentials.from_file(options["CREDENTIALS_FILE"], url=url)
     if is_configured(options):
-        return Credentials.from_env({**os.environ, **({URL_VARIABLE: url} if url else {})})
+        variables = {name: Secret(os.environ.get(name, "")) for name in (FILE_VARIABLE, TOKEN_VARIABLE)}
+        return Credentials.from_env({**variables, URL_VARIABLE: url or ""})
     path = development_credentials()
     if settings.DEBUG and path.exists():
         return Credentials.from_file(path)

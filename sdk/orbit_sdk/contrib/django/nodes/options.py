@@ -12,7 +12,9 @@ from urllib.parse import urlsplit
 from django.conf import settings
 from django.utils.encoding import force_bytes
 
+from orbit_sdk.contrib.django.nodes.secret_settings import hide_secrets
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
 
@@ -55,11 +57,11 @@ class NodeOptions:
     @property
     def tokens(self) -> list[str]:
         """The bearer token of each secret key. Stored credentials depend on this derivation, so it cannot change."""
-        return [f"orbit_{_derive(key, f'token {self.name}')}" for key in self.secret_keys]
+        return [Secret(f"orbit_{_derive(key, f'token {self.name}')}") for key in self.secret_keys]
 
     @property
     def server_secret_key(self) -> str:
-        return _derive(self.secret_keys[0], "server")
+        return Secret(_derive(self.secret_keys[0], "server"))
 
     @property
     def has_weak_key(self) -> bool:
@@ -77,6 +79,7 @@ class NodeOptions:
 
 def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
     """Read NODE from a backend's OPTIONS, or return None if it is not set. Raises ConfigError, without secrets."""
+    hide_secrets(options)
     node = options.get("NODE")
     if node is None:
         return None
@@ -90,10 +93,10 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
         raise ConfigError('NODE["DATABASE_URL"] is required, such as mysql://user:password@host/name')
     host, port = _bind(_text(node, "BIND") or DEFAULT_BIND)
     read = NodeOptions(
-        database_url=_absolute(_text(node, "DATABASE_URL")),
+        database_url=Secret(_absolute(_text(node, "DATABASE_URL"))),
         host=host,
         port=port,
-        url=_url(_text(node, "URL")),
+        url=_url(Secret(_text(node, "URL"))),
         allowed_hosts=_allowed_hosts(node.get("ALLOWED_HOSTS", ())),
         application=_name(node, "APPLICATION", "django"),
         namespace=_name(node, "NAMESPACE", "production"),
@@ -168,7 +171,7 @@ def _bind(text: str) -> tuple[str, int]:
 
 def _url(text: str) -> str:
     try:
-        return text and Credentials(url=text, token="unused").url  # noqa: S106
+        return Credentials(url=text, token="unused").url if text else ""  # noqa: S106
     except ConfigError:
         rule = "must be an http or https URL, such as https://orbit.example.com"
         raise ConfigError(f'NODE["URL"] {rule}. The URL of a database belongs in NODE["DATABASE_URL"]') from None
@@ -190,7 +193,7 @@ def _policy(options: Mapping[str, Any]) -> Policy:
 def _server_settings(given: object) -> dict[str, str]:
     if not isinstance(given, Mapping):
         raise ConfigError('NODE["SETTINGS"] must be a dictionary, such as {"ORBIT_RETAIN_TASKS": 7}')
-    texts = {}
+    texts: dict[str, str] = {}
     for name, value in given.items():
         if not isinstance(name, str) or not re.fullmatch(r"ORBIT_[A-Z_]+", name):
             raise ConfigError(f'NODE["SETTINGS"]: {name!r} is not the name of a server setting, such as ORBIT_LEASE_MS')
@@ -198,5 +201,5 @@ def _server_settings(given: object) -> dict[str, str]:
             raise ConfigError(f'NODE["SETTINGS"] cannot contain {name}: {_RESERVED_SETTINGS[name]}')
         if not isinstance(value, str | int) or "\0" in str(value):
             raise ConfigError(f'NODE["SETTINGS"]["{name}"] must be a string, an integer or a boolean')
-        texts[name] = str(int(value)) if isinstance(value, bool) else str(value)
+        texts[name] = Secret(int(value) if isinstance(value, bool) else value)
     return texts

@@ -7,10 +7,16 @@ the parent sends one line of JSON:
     parent      the parent's process id
     tenant      in production: `application`, `namespace`, `policy` and `tokens`
     bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
+    reports     whether the parent understands the lines `alive` and `database`
 
-The node answers with one line when it is ready. It stops when the socket is shut down or the parent dies.
+The node sends these lines. It stops when the socket is shut down or the parent dies.
+
+    alive         every second; once the node serves, only if its event loop responds
+    database ID   after migrating; the node does nothing more until the parent answers with an empty line
+    ready         when it accepts requests
 """
 
+import asyncio
 import json
 import os
 import select
@@ -33,9 +39,11 @@ from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.roles import ROLES, compose
 from tasks_app.domain import audit
 from tasks_app.domain.tenants.project_credentials import set_up_project
+from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
 
 POLL_SECONDS = 0.2
+HEARTBEAT_SECONDS = 1.0
 DRAIN_SECONDS = 5.0  # The parent's worker has already drained, so this is only for the requests of other processes.
 EXIT_SECONDS = 10.0
 
@@ -47,7 +55,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         if not stat.S_ISSOCK(os.fstat(sys.stdin.fileno()).st_mode):
             raise CommandError("only `manage.py orbit` can run this command; use orbit_serve")
-        # systemd sends SIGTERM to every process of a service, but the worker needs its node until it has drained.
+        # systemd and Heroku send SIGTERM to every process, but the worker needs its node until it has drained.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # `Parent` uses it, and it may have been ignored.
         line = sys.stdin.readline()
@@ -56,7 +64,11 @@ class Command(BaseCommand):
         setup = json.loads(line)
         parent = Parent(setup["parent"])
         threading.Thread(target=parent.watch, name="orbit-parent", daemon=True).start()
+        if setup.get("reports"):
+            threading.Thread(target=parent.send_heartbeats, name="orbit-heartbeat", daemon=True).start()
         call_command(UninterruptedMigrate(parent), verbosity=0, interactive=False)
+        if setup.get("reports"):
+            parent.wait_for_admission(database_id())
         with parent.uninterrupted:
             _set_up(setup)
         connection.close()
@@ -77,26 +89,52 @@ def _set_up(setup: dict[str, Any]) -> None:
 
 
 class Parent:
-    """Ends this process when the parent asks for it or dies, but not while `uninterrupted` is held."""
+    """Reports to the parent. Ends this process when the parent asks or dies, but not while `uninterrupted` is held."""
 
     def __init__(self, pid: int) -> None:
         self.uninterrupted = threading.Lock()
         self.has_disconnected = False
         self._pid = pid
-        self._is_serving = False
+        self._admitted = threading.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None  # set once the node serves
+        self._channel = socket.socket(fileno=os.dup(sys.stdin.fileno()))
+
+    def wait_for_admission(self, database: str) -> None:
+        self._send(f"database {database}")
+        self._admitted.wait()
 
     def report_ready(self) -> None:
-        self._is_serving = True
+        self._loop = asyncio.get_running_loop()
+        self._send("ready")
+
+    def send_heartbeats(self) -> None:
+        """Only this thread waits for a parent that does not read, so that the node keeps serving other processes."""
+        responded = threading.Event()
+        while True:
+            self._send("alive")
+            time.sleep(HEARTBEAT_SECONDS)
+            if self._loop is not None:
+                responded.clear()
+                try:
+                    self._loop.call_soon_threadsafe(responded.set)
+                except RuntimeError:  # The loop is closed, because the node is exiting.
+                    return
+                responded.wait()
+
+    def _send(self, line: str) -> None:
         with suppress(ConnectionError):  # The parent is gone, which `watch` handles.
-            os.write(sys.stdin.fileno(), b"ready\n")
+            self._channel.sendall(f"{line}\n".encode())
 
     def watch(self) -> None:
         # The socket alone is not enough: a process that the parent has forked may keep it open.
-        while os.getppid() == self._pid:
-            if select.select([sys.stdin], [], [], POLL_SECONDS)[0]:
-                break
+        with suppress(ConnectionError):  # The parent died before it had read every line.
+            while os.getppid() == self._pid:
+                if select.select([self._channel], [], [], POLL_SECONDS)[0]:
+                    if not self._channel.recv(1):
+                        break
+                    self._admitted.set()
         self.has_disconnected = True
-        if self._is_serving:
+        if self._loop is not None:
             os.kill(os.getpid(), signal.SIGINT)
             time.sleep(DRAIN_SECONDS + EXIT_SECONDS)
         with self.uninterrupted:
@@ -104,7 +142,7 @@ class Parent:
 
 
 class UninterruptedMigrate(Migrate):
-    """Stops only between migrations. MySQL cannot roll one back, and half of one would block every other node."""
+    """Stops only between migrations, because MySQL cannot roll one back."""
 
     def __init__(self, parent: Parent) -> None:
         super().__init__()

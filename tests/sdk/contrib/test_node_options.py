@@ -116,3 +116,11 @@ def test_a_node_on_every_interface_publishes_and_accepts_its_machines_address(mo
 
     assert published_host(node) == published
     assert published in server_environment(node, 8470)["ORBIT_ALLOWED_HOSTS"].split(",")
+
+
+@pytest.mark.parametrize(("protocol", "exporter"), [("grpc", "none"), ("http/protobuf", "otlp")])
+def test_a_node_exports_traces_only_to_an_http_endpoint(monkeypatch, protocol, exporter):
+    monkeypatch.setenv("OTEL_TRACES_EXPORTER", "otlp")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", protocol)
+
+    assert server_environment(node_options({"NODE": DATABASE}), 8470)["OTEL_TRACES_EXPORTER"] == exporter

@@ -131,18 +131,24 @@ class Project:
     def popen(self, *arguments: str, environ=(), **options):
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ORBIT_", "DJANGO_"))}
         own = {"NODE": json.dumps(self.node), "KEYS": json.dumps(self.keys), "PYTHONPATH": str(ROOT)}
-        # Neither of these may affect the node or the connections to it.
-        leftovers = {"ORBIT_DEBUG": "1", "http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
+        # None of these may affect the node or the connections to it.
+        leftovers = {
+            "ORBIT_DEBUG": "1",
+            "ORBIT_PORT": "tcp://127.0.0.1:1",
+            "http_proxy": f"http://127.0.0.1:{free_port()}",
+            "no_proxy": "",
+        }
         environ = {**inherited, **own, **leftovers, "PYTHONUNBUFFERED": "1", **dict(environ)}
         process = subprocess.Popen([sys.executable, *arguments], cwd=self.folder, env=environ, **options)
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
         return process
 
-    def manage(self, *arguments: str, **environ: str) -> None:
+    def manage(self, *arguments: str, status: int = 0, **environ: str) -> str:
         process = self.popen("manage.py", *arguments, environ=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         output, _ = process.communicate(timeout=SECONDS)
-        assert process.returncode == 0, output.decode()
+        assert process.returncode == status, output.decode()
+        return output.decode()
 
     def start(self, name: str, *arguments: str) -> Copy:
         log = self.folder / f"{name}.log"
@@ -203,12 +209,12 @@ def test_two_copies_form_one_installation_and_lose_nothing_when_their_processes_
     assert web("value_of(double, double.enqueue(21).id)") == 42
     assert "the Orbit node was killed by signal 9; restarting it" in survivor.output()
 
-    # SIGTERM reaches every process, as with systemd. The node serves until the worker has drained.
+    # SIGTERM reaches every process twice, as with systemd and a wrapper. The node serves until the worker has drained.
     web("held.enqueue('b').id")
     project.runner_of("b")
     (node,) = survivor.nodes()
-    os.kill(node, signal.SIGTERM)
-    survivor.process.terminate()
+    for pid in (node, survivor.process.pid) * 2:
+        os.kill(pid, signal.SIGTERM)
     eventually(lambda: "drain" in survivor.output(), SECONDS, describe=survivor.output)
     assert httpx2.get(f"{survivor.wait_until_ready()}/readyz", trust_env=False, timeout=SECONDS).status_code == 200
     (project.folder / "b").touch()
@@ -302,3 +308,63 @@ def test_a_node_that_cannot_start_ends_the_command_with_the_reason(project: Proj
 
     assert copy.process.wait(SECONDS) == 2
     assert "the database cannot be used" in copy.output()
+
+
+def test_another_database_is_refused_until_it_is_confirmed(project: Project) -> None:
+    copy_schema(project.database_url)
+    (project.folder / "jobs/tasks.py").write_text(TASKS + SCHEDULED.format(seconds=1))
+    first = project.start("first")
+    first.wait_until_ready()
+    eventually((project.folder / "runs.txt").exists, SECONDS, describe=first.output)
+
+    with private_database("other_node") as other_url:
+        copy_schema(other_url)
+        project.node["DATABASE_URL"] = other_url
+        (confirmation,) = re.findall(r"`manage.py (orbit_confirm_database \w+)`", project.manage("orbit", status=2))
+        assert first.process.poll() is None
+
+        project.manage(*confirmation.split())
+        assert first.process.wait(SECONDS) == 2
+        assert "the project has moved to the Orbit database" in first.output()
+        second = project.start("second")
+        second.wait_until_ready()
+        second.process.terminate()
+        assert second.process.wait(SECONDS) == 0, second.output()
+
+    # The schedule in the first database is overdue, and a refused node does not fire it.
+    firings = project.rows("SELECT COUNT(*) FROM orbit_plan_firing")
+    project.node["DATABASE_URL"] = project.database_url
+    assert "orbit_confirm_database" in project.manage("orbit", status=2)
+    assert project.rows("SELECT COUNT(*) FROM orbit_plan_firing") == firings
+
+
+def test_a_hung_node_is_replaced_by_one_that_ignores_sigterm_from_the_start(project: Project) -> None:
+    copy_schema(project.database_url)
+    web, copy = project.web(), project.start("copy")
+    copy.wait_until_ready()
+    (hung,) = copy.nodes()
+
+    os.kill(hung, signal.SIGSTOP)
+
+    (starting,) = eventually(lambda: set(copy.nodes()) - {hung}, SECONDS, describe=copy.output)
+    os.kill(starting, signal.SIGTERM)
+    web("double.enqueue(1).id")
+    eventually(lambda: project.rows("SELECT state FROM orbit_task") == [("SUCCEEDED",)], SECONDS, describe=copy.output)
+    assert "the Orbit node did not respond for 15 seconds; restarting it" in copy.output()
+    assert copy.nodes() == [starting]
+
+
+def test_the_command_runs_under_opentelemetry_instrument(project: Project) -> None:
+    pytest.importorskip("opentelemetry.instrumentation.django")
+    copy_schema(project.database_url)
+    (project.folder / "tasks_app.py").touch()  # The launcher also puts the project's folder on PYTHONPATH.
+    launcher = ("-c", "from opentelemetry.instrumentation.auto_instrumentation import run; run()")
+    log, environ = project.folder / "copy.log", {"DJANGO_SETTINGS_MODULE": "settings"}
+
+    with log.open("wb") as file:
+        process = project.popen(
+            *launcher, sys.executable, "manage.py", "orbit", environ=environ, stdout=file, stderr=file
+        )
+
+    Copy(process, log).wait_until_ready()
+    assert project.web()("value_of(double, double.enqueue(2).id)") == 4

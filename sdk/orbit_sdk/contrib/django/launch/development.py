@@ -8,7 +8,6 @@ import os
 import secrets
 import shlex
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -27,8 +26,10 @@ from orbit_sdk.contrib.django.launch.server_source import (
     find_server_source,
     sdk_fingerprint,
 )
-from orbit_sdk.contrib.django.nodes.process import NodeDidNotStart, NodeProcess, inherited_environment, listen
+from orbit_sdk.contrib.django.nodes.environment import inherited_environment
+from orbit_sdk.contrib.django.nodes.process import NodeDidNotStart, NodeProcess, listen
 from orbit_sdk.credentials import FILE_VARIABLE
+from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
@@ -159,7 +160,7 @@ class DevelopmentNode:
             self._stack.callback(process.wait)
             self._stack.callback(process.terminate)
         if signals:
-            signal.raise_signal(signal.SIGTERM)
+            sys.exit(128 + signals[0])
         return process.wait() == 0
 
     def _secret(self, name: str) -> str:
@@ -167,7 +168,7 @@ class DevelopmentNode:
         if not path.exists():
             path.touch(mode=0o600)
             path.write_text(secrets.token_urlsafe(32))
-        return path.read_text()
+        return Secret(path.read_text())
 
 
 def _lock(file: IO[str], *, wait: bool) -> bool:

@@ -4,15 +4,17 @@ import json
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.nodes import discovery, server
+from orbit_sdk.contrib.django.nodes.identity import DatabaseGuard
 from orbit_sdk.contrib.django.nodes.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.nodes.process import NodeProcess, listen
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.stop_signals import exit_on_stop_signal
 
 PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes the next free port.
 
@@ -32,16 +34,17 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         raise ConfigError("a node does not run on Windows; use WSL 2 or a container")
     discovery.require_table()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
-    with ExitStack() as stack:
-        stack.enter_context(_exit_on_sigterm())
+    guard = DatabaseGuard(alias, node.name, stop=partial(os.kill, os.getpid(), signal.SIGTERM))
+    with _reporting_refusal(guard), ExitStack() as stack:
+        stack.enter_context(exit_on_stop_signal())
         listener = stack.enter_context(listen(node.host, ports))
         port = listener.getsockname()[1]
         environ = server.server_environment(node, port)
         tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
         setup = {"tenant": {**tenant, "tokens": node.tokens}}
-        process = stack.enter_context(NodeProcess(server.SERVER, environ, listener, setup))
+        process = stack.enter_context(NodeProcess(server.SERVER, environ, listener, setup, admit=guard.admit))
         url = server.http_url(server.published_host(node), port)
-        stack.enter_context(discovery.published(node, url, lambda: process.is_ready))
+        stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, server.local_url(node, port)))
         report(f"node ready on {url}; admin site: {node.url or url}/admin/")
         yield
@@ -57,13 +60,10 @@ def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
 
 
 @contextmanager
-def _exit_on_sigterm() -> Iterator[None]:
-    """Stop the node in an orderly way if SIGTERM arrives before the worker has installed its own handler."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    previous = signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+def _reporting_refusal(guard: DatabaseGuard) -> Iterator[None]:
+    """The guard stops the worker as a deploy does, but the command must then fail with the reason."""
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, previous)
+        if guard.refusal:
+            raise ConfigError(guard.refusal)

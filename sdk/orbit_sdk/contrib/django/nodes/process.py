@@ -1,7 +1,7 @@
-"""Runs the server's `orbit_embedded` command as a child process, and restarts it if it dies.
+"""Runs the server's `orbit_embedded` command as a child process, and restarts it if it dies or hangs.
 
-The child's standard input is a socket. It carries one line of JSON with the setup to the child and one line back when
-the node is ready. The child stops when that socket is shut down or this process dies.
+The child's standard input is a socket. It carries the setup to the child and the child's reports back; `orbit_embedded`
+describes the lines. The child stops when that socket is shut down or this process dies.
 
 This process owns the listening socket. The node therefore keeps its port across restarts, no other program can take
 the port meanwhile, and requests that arrive during a restart wait for the new child.
@@ -11,11 +11,12 @@ import errno
 import json
 import logging
 import os
+import signal
 import socket
 import subprocess
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Any, Self
 
@@ -27,16 +28,22 @@ RESTART_SECONDS_MIN = 0.5
 RESTART_SECONDS_MAX = 30.0
 STABLE_SECONDS = 60.0  # A node that has run this long is restarted after the shortest delay.
 STOP_SECONDS_MAX = 45.0
+SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next node
 
 
 class NodeDidNotStart(ConfigError):
     """The node exited before it was ready. Its output gives the reason."""
 
 
+class _NodeHangs(Exception):
+    """The node has stopped reporting."""
+
+
 class NodeProcess:
     """A supervised node. Entering the `with` block waits until it is ready, and raises NodeDidNotStart.
 
     `server` is the command that runs the server. The node writes to `log`, by default this process's standard error.
+    Before a node serves, `admit` gets the id of its database in another thread, and raises ConfigError to refuse it.
     """
 
     def __init__(
@@ -46,11 +53,14 @@ class NodeProcess:
         listener: socket.socket,
         setup: Mapping[str, Any],
         log: IO[bytes] | None = None,
+        *,
+        admit: Callable[[str], None] = lambda database_id: None,
     ) -> None:
         self._command = [*server, "orbit_embedded"]
         self._environ = environ
         self._listener = listener
-        self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid()}
+        self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid(), "reports": True}
+        self._admit = admit
         self._log = log
         self._ready = threading.Event()
         self._stopping = threading.Event()
@@ -68,7 +78,7 @@ class NodeProcess:
             self._thread.start()  # A signal can interrupt this call after the thread has started the child.
             while not self._ready.wait(POLL_SECONDS):
                 if not self._thread.is_alive():
-                    raise NodeDidNotStart(f"the node did not start: it {self._outcome}; see its error above")
+                    raise NodeDidNotStart(f"the node did not start: it {self._outcome}")
         except BaseException:  # includes Ctrl-C
             self.__exit__()
             raise
@@ -80,6 +90,8 @@ class NodeProcess:
             self._thread.join()
 
     def _supervise(self) -> None:
+        # Children inherit this thread's mask, which protects them until they have started and ignore the signal.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         delay = 0.0
         while not self._stopping.wait(delay):
             started_at = time.monotonic()
@@ -105,25 +117,57 @@ class NodeProcess:
                         pass_fds=[self._listener.fileno()],
                         start_new_session=True,  # Ctrl-C must not stop the node before the worker has drained.
                     )
-                self._watch(child, ours)
-                status = self._stop(child, ours)
+                try:
+                    self._watch(child, ours)
+                finally:
+                    status = self._stop(child, ours)
+        except _NodeHangs:
+            return f"did not respond for {SILENT_SECONDS_MAX:g} seconds"
+        except ConfigError as error:
+            return f"was refused: {error}"
         except OSError as error:
             return f"could not be run ({error})"
-        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+        except Exception as error:  # Without this thread, the command would keep running with no node.
+            _log.exception("supervising the Orbit node failed")
+            return f"could not be supervised ({error})"
+        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}; see its error above"
 
     def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
         with suppress(ConnectionError):  # The child has exited, and its status is reported.
             channel.sendall(json.dumps(self._setup).encode() + b"\n")
-            channel.settimeout(POLL_SECONDS)
-            while not self._stopping.is_set() and child.poll() is None:
-                with suppress(TimeoutError):
-                    if not channel.recv(64):
-                        return
-                    self._has_been_ready = True
-                    self._ready.set()
+            for report in self._reports(child, channel):
+                match report.split():
+                    case ["database", database_id]:
+                        self._admit(database_id)
+                        channel.sendall(b"\n")
+                    case ["ready"]:
+                        self._has_been_ready = True
+                        self._ready.set()
+
+    def _reports(self, child: subprocess.Popen[bytes], channel: socket.socket) -> Iterator[str]:
+        """The child's lines, until it exits or must stop. Kills a child that falls silent, and raises _NodeHangs."""
+        channel.settimeout(POLL_SECONDS)
+        unfinished = ""
+        sends_heartbeats = False  # An older server sends none.
+        silent_polls = 0  # Not a clock, which would also count the time for which the whole container was suspended.
+        while not self._stopping.is_set() and child.poll() is None:
+            try:
+                received = channel.recv(4096)
+            except TimeoutError:
+                silent_polls += 1
+                if sends_heartbeats and silent_polls * POLL_SECONDS >= SILENT_SECONDS_MAX:
+                    child.kill()
+                    raise _NodeHangs from None
+                continue
+            if not received:
+                return
+            *lines, unfinished = (unfinished + received.decode()).split("\n")
+            silent_polls = 0
+            sends_heartbeats = sends_heartbeats or "alive" in lines
+            yield from lines
 
     def _stop(self, child: subprocess.Popen[bytes], channel: socket.socket) -> int:
-        # A child that is still starting may be in a migration, which MySQL cannot roll back, so it is never killed.
+        # A child that is still starting may be in a long migration, which it finishes first.
         seconds_max = STOP_SECONDS_MAX if self.is_ready else None
         self._ready.clear()
         with suppress(OSError):  # macOS raises it if the child has closed its end.
@@ -147,9 +191,3 @@ def listen(host: str, ports: Iterable[int]) -> socket.socket:
                 raise ConfigError(f"the node cannot listen on {host}, port {port}: {error.strerror}") from None
             taken.append(str(port))
     raise ConfigError(f"the node cannot listen on {host}: these ports are in use: {', '.join(taken)}")
-
-
-def inherited_environment() -> dict[str, str]:
-    """This process's environment, without the variables that would mix the project with the server."""
-    project_variables = ("DJANGO_SETTINGS_MODULE", "PROMETHEUS_MULTIPROC_DIR")
-    return {name: value for name, value in os.environ.items() if name not in project_variables}

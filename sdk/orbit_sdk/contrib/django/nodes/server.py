@@ -12,8 +12,8 @@ import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from orbit_sdk.contrib.django.nodes.environment import inherited_environment
 from orbit_sdk.contrib.django.nodes.options import NodeOptions
-from orbit_sdk.contrib.django.nodes.process import inherited_environment
 from orbit_sdk.errors import ConfigError
 
 # With -P, modules in the project's folder cannot shadow the server's dependencies.
@@ -63,7 +63,7 @@ def published_host(node: NodeOptions) -> str:
     name, family = socket.gethostname(), socket.AF_INET6 if ":" in node.host else socket.AF_INET
     try:
         found = [ipaddress.ip_address(one[4][0]) for one in socket.getaddrinfo(name, None, family)]
-    except socket.gaierror:
+    except (socket.gaierror, UnicodeError):  # A container's name can be too long for DNS.
         return name
     # Debian maps the host name to a loopback address. Other machines may still be able to resolve the name.
     return next((str(address) for address in found if not address.is_loopback and not address.is_link_local), name)
@@ -87,4 +87,4 @@ def _import_path() -> dict[str, str]:
             "NODE needs the package orbit-server in this Python environment. Install it from the same git URL, wheels "
             "or checkout as the SDK, with the extra [mysql] for MariaDB or MySQL. It is not on a package index"
         )
-    return {"PYTHONPATH": os.pathsep.join(filter(None, [str(checkout), os.environ.get("PYTHONPATH")]))}
+    return {"PYTHONPATH": os.pathsep.join(filter(None, [str(checkout), inherited_environment().get("PYTHONPATH")]))}

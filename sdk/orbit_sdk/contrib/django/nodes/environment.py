@@ -1,0 +1,32 @@
+"""Decides what the server's processes inherit from the project's environment."""
+
+import os
+from pathlib import Path
+
+from orbit_sdk.encoding.redaction import Secret
+
+_PROJECT_VARIABLES = ("DJANGO_SETTINGS_MODULE", "PROMETHEUS_MULTIPROC_DIR")
+# Launchers such as `opentelemetry-instrument` put these on PYTHONPATH. The `sitecustomize` module in them patches
+# Django, or even configures it, before the server has named its own settings.
+_AGENT_FOLDERS = ("opentelemetry/instrumentation/auto_instrumentation", "ddtrace/bootstrap", "newrelic/bootstrap")
+
+
+def inherited_environment() -> dict[str, str]:
+    """This process's environment, without what would mix the project with the server. Any value may be a secret."""
+    environ: dict[str, str] = {
+        name: Secret(value) for name, value in os.environ.items() if name not in _PROJECT_VARIABLES
+    }
+    folders = environ.pop("PYTHONPATH", "").split(os.pathsep)
+    if shared := [folder for folder in folders if folder and not _is_for_project(Path(folder))]:
+        environ["PYTHONPATH"] = os.pathsep.join(shared)
+    if (environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")) == "grpc":
+        environ["OTEL_TRACES_EXPORTER"] = "none"  # The server exports over HTTP, which that endpoint does not speak.
+    return environ
+
+
+def _is_for_project(folder: Path) -> bool:
+    """Heroku and some launchers add the project's own folder, whose modules could shadow those of the server."""
+    if any(folder.match(agent) for agent in _AGENT_FOLDERS):
+        return True
+    is_needed = any(os.path.exists(folder / name) for name in ("orbit_project", "sitecustomize.py"))
+    return os.path.exists(folder / "manage.py") and not is_needed

@@ -1,0 +1,13 @@
+"""Gives the database an id, so that a Django project can tell it from any other."""
+
+import secrets
+
+from tasks_app.databases.transactions import run_transaction
+from tasks_app.models.nodes import DatabaseIdentity
+
+
+def database_id() -> str:
+    """Returns the id. The first call chooses it, and any number of nodes may make that call at once."""
+    proposed = DatabaseIdentity(identity_id=1, database_id=secrets.token_hex(16))
+    run_transaction(lambda tx: DatabaseIdentity.objects.bulk_create([proposed], ignore_conflicts=True))
+    return str(DatabaseIdentity.objects.get().database_id)

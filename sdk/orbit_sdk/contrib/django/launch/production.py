@@ -2,11 +2,9 @@
 
 import json
 import os
-import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.nodes import discovery, server
@@ -14,7 +12,7 @@ from orbit_sdk.contrib.django.nodes.identity import DatabaseGuard
 from orbit_sdk.contrib.django.nodes.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.nodes.process import NodeProcess, listen
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.stop_signals import exit_on_stop_signal
+from orbit_sdk.stop_signals import exit_on_stop_signal, request_stop
 
 PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes the next free port.
 
@@ -34,7 +32,7 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         raise ConfigError("a node does not run on Windows; use WSL 2 or a container")
     discovery.require_table()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
-    guard = DatabaseGuard(alias, node.name, stop=partial(os.kill, os.getpid(), signal.SIGTERM))
+    guard = DatabaseGuard(alias, node.name, stop=request_stop)
     with _reporting_refusal(guard), ExitStack() as stack:
         stack.enter_context(exit_on_stop_signal())
         listener = stack.enter_context(listen(node.host, ports))

@@ -368,3 +368,23 @@ def test_the_command_runs_under_opentelemetry_instrument(project: Project) -> No
 
     Copy(process, log).wait_until_ready()
     assert project.web()("value_of(double, double.enqueue(2).id)") == 4
+
+
+def test_a_worker_without_a_node_follows_a_node_that_moved(project: Project) -> None:
+    copy_schema(project.database_url)
+    (project.folder / "settings.py").write_text(SETTINGS + "TASKS['default']['QUEUES'] = ['default', 'idle']\n")
+    only_a_node = ("orbit", "--no-relay", "--queue", "idle")
+    web, first = project.web(), project.start("first", *only_a_node)
+    old_url = first.wait_until_ready()
+    worker = project.start("worker", "orbit_tasks_worker", "--json")
+    eventually(lambda: '"started"' in worker.output(), SECONDS, describe=worker.output)
+
+    project.node["BIND"] = f"127.0.0.1:{free_port()}"
+    first.process.terminate()
+    first.process.wait(SECONDS)
+    assert project.start("second", *only_a_node).wait_until_ready() != old_url
+
+    assert web("value_of(double, double.enqueue(21).id)") == 42
+    worker.process.terminate()
+    assert worker.process.wait(SECONDS) == 0
+    assert "reconnected" in [json.loads(line)["event"] for line in worker.output().splitlines()]

@@ -208,12 +208,25 @@ def test_shortened_lists_show_the_total_and_link_to_the_rest(world: World, viewe
         assert len(viewer.get(html.unescape(link)).context["cl"].result_list) == 2, owner
 
 
-@pytest.mark.parametrize("action", ["credential.rotate", "credential.revoke"])
-def test_ending_the_credential_of_a_django_project_has_a_warning(world: World, administrator, action: str):
+def test_the_credential_of_a_django_project_cannot_be_rotated(world: World, administrator):
+    set_up_project(application="django", namespace="production", policy="AGED", tokens=["orbit_a"], actor=SYSTEM)
+    derived = Credential.objects.get(name="manage.py orbit")
+    rotate = address("credential.rotate", derived)
+
+    page = administrator.get(f"/admin/tasks_app/credential/{derived.pk}/change/")
+
+    assert "cannot be rotated" in text(page)
+    assert rotate not in page.content.decode()
+    assert "This action is not available" in administrator.get(rotate).content.decode()
+
+
+def test_revoking_the_credential_of_a_django_project_has_a_warning(world: World, administrator):
     for token in ("orbit_" + "a" * 43, "orbit_" + "b" * 43):
         set_up_project(application="django", namespace="production", policy="AGED", tokens=[token], actor=SYSTEM)
     earlier, current = Credential.objects.filter(name="manage.py orbit").order_by("created_at")
 
-    pages = [text(administrator.get(address(action, one))) for one in (current, earlier, world.credential())]
+    pages = [
+        text(administrator.get(address("credential.revoke", one))) for one in (current, earlier, world.credential())
+    ]
 
     assert ["deploy a new SECRET_KEY" in page for page in pages] == [True, False, False]

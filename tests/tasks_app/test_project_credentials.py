@@ -1,14 +1,19 @@
 """The credentials that a Django project's own nodes register, across deploys that change its secret key."""
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.tenants.credentials import authenticate, revoke_credential, rotate_credential
-from tasks_app.domain.tenants.project_credentials import set_up_project
+from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
 from tasks_app.errors import FailedPrecondition, Unauthenticated
 from tasks_app.models import Credential
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]
 ACTOR = audit.command("orbit")
@@ -16,6 +21,17 @@ ACTOR = audit.command("orbit")
 
 def start_node(*tokens: str, policy: str = "AGED") -> None:
     set_up_project(application="shop", namespace="live", policy=policy, tokens=tokens, actor=ACTOR)
+
+
+@contextmanager
+def running_node(*tokens: str) -> Iterator[None]:
+    loop = renewal(tokens, actor=ACTOR)
+    loop.seconds = 0.02
+    loop.start()
+    try:
+        yield
+    finally:
+        loop.stop(wait_seconds=60)
 
 
 def expires(token: str) -> bool:
@@ -33,13 +49,33 @@ def test_a_key_expires_only_after_it_has_left_the_fallbacks():
     assert Credential.objects.count() == 2
 
 
-def test_a_node_of_the_previous_deploy_works_and_leaves_the_new_key_valid():
+@pytest.mark.parametrize("between", [("key", "other"), ("other", "key"), ("other",)])
+def test_a_removed_key_expires_even_if_it_is_newer_than_the_current_one(between):
+    start_node("key")
+    start_node(*between)
+
+    start_node("key")
+
+    assert (expires("other"), expires("key")) == (True, False)
+
+
+def test_a_key_that_returns_to_the_fallbacks_stays_valid():
     start_node("old")
     start_node("new")
 
-    start_node("old")
+    start_node("new", "old")
 
-    assert (expires("old"), expires("new")) == (False, False)
+    assert not expires("old")
+
+
+def test_a_late_node_of_the_previous_deploy_neither_keeps_its_key_nor_ends_the_new_one():
+    start_node("old")
+    start_node("new")
+    start_node("old")
+    assert not expires("old")
+
+    with running_node("new"):
+        eventually(lambda: (expires("old"), expires("new")) == (True, False))
 
 
 def test_a_revoked_credential_stays_revoked_until_the_key_changes():
@@ -55,10 +91,12 @@ def test_a_revoked_credential_stays_revoked_until_the_key_changes():
         authenticate("old")
 
 
-def test_a_rotation_by_an_operator_is_not_undone():
+def test_a_rotation_under_an_earlier_release_is_not_undone():
     start_node("old")
     old_id = Credential.objects.get().pk
+    Credential.objects.update(name="")
     successor = run_transaction(lambda tx: rotate_credential(tx, old_id, overlap_seconds=600, actor=ACTOR))
+    Credential.objects.update(name="manage.py orbit")
 
     with pytest.raises(FailedPrecondition, match="rotated"):
         start_node("old")
@@ -74,15 +112,40 @@ def test_another_policy_is_refused():
         start_node("key")
 
 
-@pytest.mark.parametrize("verb", ["rotate", "revoke"])
-def test_the_command_warns_only_about_a_credential_that_the_project_still_uses(verb, tmp_path, capsys):
+@pytest.mark.parametrize("token", ["old", "new"])
+def test_rotating_a_derived_credential_is_refused(token, tmp_path):
+    start_node("old")
+    start_node("new")
+    options = ["--overlap", "60", "--output", str(tmp_path / "file")]
+
+    with pytest.raises(CommandError, match="deploy a new SECRET_KEY"):
+        call_command("orbit_credential", "rotate", authenticate(token).credential_id, *options)
+
+    assert [one.rotated_to for one in Credential.objects.all()] == [None, None]
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("answer", "is_revoked"), [(b"yes\n", True), (b"\n", False)])
+def test_a_person_must_confirm_revoking_the_credential_in_use(answer, is_revoked, monkeypatch):
+    start_node("key")
+    keyboard, terminal = os.openpty()
+
+    with open(keyboard, "wb", buffering=0) as typed, open(terminal) as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        typed.write(answer)
+        with nullcontext() if is_revoked else pytest.raises(CommandError, match="not revoked"):
+            call_command("orbit_credential", "revoke", Credential.objects.get().pk)
+
+    assert (Credential.objects.get().revoked_at is not None) == is_revoked
+
+
+def test_the_command_warns_only_about_a_credential_that_the_project_still_uses(capsys):
     start_node("old")
     start_node("new")
     warned = {}
 
     for token in ("old", "new"):
-        options = ["--overlap", "60", "--output", str(tmp_path / token)] if verb == "rotate" else []
-        call_command("orbit_credential", verb, authenticate(token).credential_id, *options)
+        call_command("orbit_credential", "revoke", authenticate(token).credential_id)
         warned[token] = "deploy a new SECRET_KEY" in capsys.readouterr().err
 
     assert warned == {"old": False, "new": True}

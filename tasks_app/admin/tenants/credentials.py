@@ -21,7 +21,7 @@ from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.tenants import project_credentials
 from tasks_app.domain.tenants.applications import queues_by_name
-from tasks_app.domain.tenants.credentials import Expiry, IssuedCredential, file_members, scope_of
+from tasks_app.domain.tenants.credentials import Expiry, IssuedCredential, file_members, is_derived, scope_of
 from tasks_app.ids import new_id
 from tasks_app.instants import from_datetime, process_now_us
 from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
@@ -101,9 +101,7 @@ class AddCredentialForm(CreateForm, CredentialForm):
         return sorted({queue_ids[name] for name in names})
 
 
-class WithdrawForm(ActionForm):
-    """The form of an action that revokes or rotates a credential."""
-
+class RevokeForm(ReasonForm):
     def prepare(self) -> None:
         super().prepare()
         if project_credentials.is_in_use_by_project(self.target):
@@ -114,11 +112,7 @@ class WithdrawForm(ActionForm):
             )
 
 
-class RevokeForm(WithdrawForm, ReasonForm):
-    """Asks for the reason."""
-
-
-class RotateForm(WithdrawForm):
+class RotateForm(ActionForm):
     overlap_seconds = fields.Integer(
         label=_("Overlap (seconds)"),
         min_value=0,
@@ -172,7 +166,7 @@ def _create(operator: Operator, _target: None, data: FormData) -> Outcome:
     _("Rotate"),
     _("Creates a new token with the same permissions. The old token expires after the overlap."),
     form=RotateForm,
-    applies_to=lambda credential: credential.revoked_at is None and credential.rotated_to is None,
+    applies_to=lambda one: one.revoked_at is None and one.rotated_to is None and not is_derived(one),
 )
 def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outcome:
     expiry = Expiry.KEPT if data["expires_in_days"] is None else data["expires_in_days"] * DAY_SECONDS
@@ -234,6 +228,7 @@ class CredentialAdmin(CreatingAdmin):
         return {
             "status": self.status(target),
             "access": self.access(target),
+            "is_derived": is_derived(target),
             "scope": None if target.all_queues else list(scope),
             "allowed": [(action, presets.DESCRIPTIONS.get(action, "")) for action in target.actions.split()],
             "connected": [name for lookup in _connection_lookups for name in lookup(target.credential_id)],

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
+from django.db.models import QuerySet
+
 from tasks_app import ids
 from tasks_app.databases.transactions import (
     UNAVAILABLE_ERRORS,
@@ -20,7 +22,14 @@ from tasks_app.databases.transactions import (
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.applications import queues_by_name
-from tasks_app.errors import InvalidArgument, NotFound, PermissionDenied, Unauthenticated, first_or_not_found
+from tasks_app.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Unauthenticated,
+    first_or_not_found,
+)
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
 from tasks_app.models import ActorKind, Credential, CredentialQueue, Namespace, Queue
@@ -31,6 +40,7 @@ from tasks_app.states import Action, Policy
 TOKEN_MARK = "orbit_"  # noqa: S105 - how every token begins
 TOKEN_BYTES = 32
 TOKEN_PREFIX_LENGTH = 12
+DERIVED_NAME: Final = "manage.py orbit"
 _USE_RECORDED_EVERY_US = 60 * US_PER_SECOND
 
 
@@ -294,6 +304,17 @@ def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str |
     return True
 
 
+def derived_credentials(namespace_id: str) -> QuerySet[Credential]:
+    """The credentials whose tokens a Django project derives from its secret keys."""
+    named = Credential.objects.filter(namespace_id=namespace_id, name=DERIVED_NAME)
+    # Earlier releases could rotate one. Its successor has the same name, but a random token.
+    return named.exclude(pk__in=named.exclude(rotated_to=None).values("rotated_to"))
+
+
+def is_derived(credential: Credential) -> bool:
+    return credential.name == DERIVED_NAME and derived_credentials(credential.namespace_id).contains(credential)
+
+
 class Expiry(Enum):
     """When the successor of a rotated credential expires, if no time is given."""
 
@@ -307,10 +328,15 @@ def rotate_credential(
     """Issues a new credential with the same permissions. The old one expires after `overlap_seconds`.
 
     By default the new credential keeps the original expiry time, so a rotation does not extend access. Raises NotFound,
-    and InvalidArgument if that time has passed and no other was given.
+    FailedPrecondition for a derived credential, and InvalidArgument if that time has passed and no other was given.
     """
     rows = Credential.objects.filter(credential_id=credential_id)
     old = first_or_not_found(rows.select_for_update().filter(revoked_at=None), "no such credential, or it was revoked")
+    if is_derived(old):
+        raise FailedPrecondition(
+            "this credential cannot be rotated, because a Django project derives its token from SECRET_KEY. "
+            "To replace the token, deploy a new SECRET_KEY"
+        )
     if isinstance(expires_in_seconds, Expiry):
         new_ends_at = None if expires_in_seconds is Expiry.NEVER else _original_expiry(old)
     else:

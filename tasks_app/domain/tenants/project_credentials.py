@@ -2,28 +2,37 @@
 
 The project derives a token from each of its secret keys, so that its processes need no credentials file. Any number of
 nodes may run this at once, and with different keys during a deploy.
+
+A node cannot tell whether a key that it does not list belongs to the previous deploy, to the next one, or to one that
+was rolled back. It therefore lets every such credential expire after an overlap, and each running node keeps lifting
+the expiry of its own. A key stays valid only for as long as some node lists it.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
-from django.db.models import QuerySet
-
-from tasks_app.databases.transactions import Tx
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants import applications
 from tasks_app.domain.tenants.applications import NamespaceSettings
 from tasks_app.domain.tenants.bootstrap import run_creating
-from tasks_app.domain.tenants.credentials import issue_credential, token_digest
+from tasks_app.domain.tenants.credentials import (
+    DERIVED_NAME,
+    derived_credentials,
+    is_derived,
+    issue_credential,
+    token_digest,
+)
 from tasks_app.errors import FailedPrecondition
 from tasks_app.instants import US_PER_SECOND, to_datetime
-from tasks_app.models import Credential, Namespace
+from tasks_app.models import Application, Credential, Namespace
+from tasks_app.runtime.periodic import Loop
 from tasks_app.states import Action, Policy
 
-CREDENTIAL_NAME: Final = "manage.py orbit"
 ACTIONS: Final = tuple(one for one in Action.values if one.startswith(("tasks:", "queues:", "plans:", "workers:")))
 OVERLAP_SECONDS: Final = 3_600  # how long the processes of the previous deploy can still use a key that was removed
+RENEWAL_SECONDS: Final = 300
 
 
 def set_up_project(*, application: str, namespace: str, policy: str, tokens: Sequence[str], actor: Actor) -> None:
@@ -48,18 +57,25 @@ def set_up_project(*, application: str, namespace: str, policy: str, tokens: Seq
                 f"the project's credential {current.credential_id} was revoked or rotated. "
                 'To get a new one, change SECRET_KEY or set a new NODE["SECRET_KEY"]'
             )
-        if current.expires_at is not None:  # A deploy that removed this key was rolled back.
-            _set_expiry(tx, current, None, actor)
-        for outdated in _older_than(current).exclude(pk__in=[one.pk for one in listed]):
-            _set_expiry(tx, outdated, tx.now_us + OVERLAP_SECONDS * US_PER_SECOND, actor)
+        _keep_only(tx, namespace_id, tokens, actor)
 
     run_creating(run)
 
 
+def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:
+    """The loop that a node must run after `set_up_project`."""
+
+    def run(tx: Tx) -> None:
+        namespace = Credential.objects.get(token_digest=token_digest(tokens[0])).namespace
+        Application.objects.select_for_update().get(pk=namespace.application_id)
+        _keep_only(tx, namespace.pk, tokens, actor)
+
+    return Loop("project credentials", RENEWAL_SECONDS, lambda: run_transaction(run))
+
+
 def is_in_use_by_project(credential: Credential) -> bool:
     """Whether a project derives this credential from a key that it still lists. That of a removed key expires."""
-    is_rotation = Credential.objects.filter(namespace_id=credential.namespace_id, rotated_to=credential.pk)
-    return credential.name == CREDENTIAL_NAME and credential.expires_at is None and not is_rotation.exists()
+    return credential.expires_at is None and is_derived(credential)
 
 
 def _credential(tx: Tx, namespace_id: str, token: str, actor: Actor) -> Credential:
@@ -71,20 +87,20 @@ def _credential(tx: Tx, namespace_id: str, token: str, actor: Actor) -> Credenti
             actions=ACTIONS,
             queue_ids=None,
             actor=actor,
-            name=CREDENTIAL_NAME,
+            name=DERIVED_NAME,
             token=token,
         )
     return rows.get()
 
 
-def _older_than(current: Credential) -> QuerySet[Credential]:
-    """The valid credentials of earlier keys. A node of the previous deploy must not expire those of the next one."""
-    derived = Credential.objects.filter(namespace_id=current.namespace_id, name=CREDENTIAL_NAME)
-    # A credential that an operator made by rotation has the same name, but belongs to that operator.
-    successors = list(derived.exclude(rotated_to=None).values_list("rotated_to", flat=True))
-    return derived.filter(created_at__lte=current.created_at, expires_at=None, revoked_at=None).exclude(
-        pk__in=successors
-    )
+def _keep_only(tx: Tx, namespace_id: str, tokens: Sequence[str], actor: Actor) -> None:
+    """Lifts the expiry of these tokens, and gives one to the others. The application must be locked."""
+    digests = [token_digest(token) for token in tokens]
+    derived = derived_credentials(namespace_id).filter(revoked_at=None, rotated_to=None)
+    for listed in derived.filter(token_digest__in=digests).exclude(expires_at=None):
+        _set_expiry(tx, listed, None, actor)
+    for unlisted in derived.filter(expires_at=None).exclude(token_digest__in=digests):
+        _set_expiry(tx, unlisted, tx.now_us + OVERLAP_SECONDS * US_PER_SECOND, actor)
 
 
 def _set_expiry(tx: Tx, credential: Credential, expires_at: int | None, actor: Actor) -> None:

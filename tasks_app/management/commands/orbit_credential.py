@@ -1,11 +1,12 @@
 """`manage.py orbit_credential issue|list|revoke|rotate`: each token is written once, to an owner-only file."""
 
+import sys
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandParser
+from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
@@ -100,10 +101,17 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         subcommand = {"issue": _issue, "list": _list, "revoke": _revoke, "rotate": _rotate}[options["verb"]]
         with arguments.as_command_errors():
-            is_used_by_project = "credential_id" in options and _is_in_use_by_project(options["credential_id"])
+            if options["verb"] == "revoke" and _is_in_use_by_project(options["credential_id"]):
+                self._confirm_lockout()
             self.stdout.write(subcommand(options))
-        if is_used_by_project:
-            self.stderr.write(PROJECT_WARNING)
+
+    def _confirm_lockout(self) -> None:
+        """Only a person is asked. A script that blocks a leaked key must not be held up."""
+        self.stderr.write(PROJECT_WARNING)
+        if sys.stdin.isatty():
+            self.stderr.write("This cannot be undone. Type 'yes' to revoke the credential:")
+            if sys.stdin.readline().strip() != "yes":
+                raise CommandError("the credential was not revoked")
 
 
 def _is_in_use_by_project(credential_id: str) -> bool:

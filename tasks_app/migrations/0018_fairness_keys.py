@@ -14,7 +14,6 @@ from django.db.models import (
     UniqueConstraint,
 )
 
-from tasks_app.databases.resumable_migration import ResumableMigration
 from tasks_app.fields import ExactTextField, IdField, InstantField, Reference
 from tasks_app.models.constraints import at_least, bucket_is_whole, in_range
 from tasks_app.models.tenancy import StartRated
@@ -29,7 +28,7 @@ LANES = [
 IN_ORDER = ["tier", "dispatch_at", "available_at", "task_id"]
 
 
-class Migration(ResumableMigration):
+class Migration(migrations.Migration):
     dependencies = [("tasks_app", "0017_bulk_cancel")]
 
     operations = [

@@ -1,10 +1,9 @@
 from django.db import migrations
 
-from tasks_app.databases.resumable_migration import ResumableMigration
 from tasks_app.fields import IdField, InstantField
 
 
-class Migration(ResumableMigration):
+class Migration(migrations.Migration):
     dependencies = [("tasks_app", "0018_fairness_keys")]
 
     operations = [

@@ -1,16 +1,31 @@
 """`migrate` from many nodes at once: every process ends well, and each migration is applied once."""
 
 import contextlib
+import os
 
 import pytest
 
 from tests.support.databases import Copy, connect, private_database
 from tests.support.fixtures import migrated_database
 from tests.support.mariadb import start_private_mariadb
-from tests.support.python import PythonProcess
+from tests.support.python import PythonProcess, run_python
 from tests.support.server import ROOT, manage, orbit_environ
 
 PROCESSES = 3
+
+
+def rows(url, query):
+    with contextlib.closing(connect(url)) as connection:
+        cursor = connection.cursor()
+        cursor.execute(query)
+        return list(cursor.fetchall())
+
+
+def schema(url):
+    if url.startswith("sqlite"):
+        return set(rows(url, "SELECT name, sql FROM sqlite_master"))
+    tables = [create.splitlines() for create, *_ in Copy.of(url).tables]
+    return {(name, line.rstrip(",")) for name, *lines, _options in tables for line in lines}
 
 
 @pytest.mark.slow
@@ -33,10 +48,6 @@ def test_many_nodes_may_migrate_at_once(tmp_path):
 @pytest.mark.mariadb_only("SQLite rolls an interrupted migration back")
 @pytest.mark.database
 def test_an_interrupted_migration_is_finished_by_the_next_run():
-    def schema(url):
-        tables = [create for create, *_ in Copy.of(url).tables if create.startswith("CREATE TABLE `orbit_")]
-        return {frozenset(line.rstrip(",") for line in create.splitlines()) for create in tables}
-
     with migrated_database("resume") as url, contextlib.closing(connect(url)) as connection:
         complete = schema(url)
         cursor = connection.cursor()
@@ -49,6 +60,34 @@ def test_an_interrupted_migration_is_finished_by_the_next_run():
         manage(url, "migrate")
 
         assert schema(url) == complete
+
+
+@pytest.mark.slow
+@pytest.mark.each_engine
+@pytest.mark.database
+def test_every_migration_of_every_app_can_be_interrupted():
+    options = ["--everywhere"] if os.environ.get("ORBIT_TEST_LONG") else []
+    program = "tests.orbit_project.interrupted_migrate"
+    with private_database("interrupted") as url, migrated_database("whole") as whole:
+        done = run_python("-m", program, *options, env=orbit_environ(url), cwd=ROOT, timeout=1800)
+
+        assert done.returncode == 0, done.stderr[-3000:]
+        assert int(done.stdout.splitlines()[-1]) == len(rows(whole, "SELECT id FROM django_migrations"))
+        assert schema(url) == schema(whole)
+        grants = "SELECT count(*) FROM auth_group_permissions"
+        assert rows(url, grants) == rows(whole, grants)
+
+
+@pytest.mark.mariadb_only("SQLite never skips a change")
+@pytest.mark.database
+def test_a_table_of_another_program_is_not_taken_for_an_interrupted_migration():
+    with private_database("foreign") as url:
+        rows(url, "CREATE TABLE django_session (session_key INT PRIMARY KEY)")
+
+        refused = manage(url, "migrate", "sessions", check=False)
+
+        assert "already exists, without the columns session_data, expire_date" in refused.stderr
+        assert rows(url, "SELECT name FROM django_migrations") == []
 
 
 def test_a_database_that_cannot_be_reached_is_one_sentence():

@@ -22,17 +22,16 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from django.db import IntegrityError
 from django.db.backends.mysql import base as mysql_base
-from django.db.backends.mysql import schema as mysql_schema
 from MySQLdb import OperationalError
 
 from tasks_app.databases import session, time_limits
 from tasks_app.databases.error_codes import LOST_CODES
-from tasks_app.databases.storage_engines import TABLE_OPTIONS
+from tasks_app.databases.mysql.schema import DatabaseSchemaEditor
 from tasks_app.databases.time_limits import MYSQL_LOCK_SECONDS
 
 IDLE_SECONDS_BEFORE_PING = 3.0
@@ -40,15 +39,6 @@ assert IDLE_SECONDS_BEFORE_PING < time_limits.NEXT_STATEMENT_SECONDS, "MySQL end
 
 
 _PLAIN_READ = re.compile(r"\s*\(?\s*SELECT\b(?!.*\bFOR\s+UPDATE\b)", re.IGNORECASE | re.DOTALL)
-
-
-class DatabaseSchemaEditor(mysql_schema.DatabaseSchemaEditor):
-    sql_create_table = f"{mysql_schema.DatabaseSchemaEditor.sql_create_table} {TABLE_OPTIONS}"
-
-    def _iter_column_sql(self, *args: Any, **kwargs: Any) -> Iterator[str]:
-        # Django writes COMMENT before GENERATED ALWAYS, which the servers refuse: a comment goes last.
-        parts = list(super()._iter_column_sql(*args, **kwargs))  # type: ignore[misc]
-        yield from sorted(parts, key=lambda part: part.lstrip().startswith("COMMENT "))
 
 
 def _with_plain_values(query: str, args: list[Any]) -> tuple[str, list[Any]]:

@@ -1,0 +1,30 @@
+"""Makes SQLite commit a migration together with the record that it was applied.
+
+Django records a migration after its transaction if it has deferred statements, such as the indexes of a new table. A
+process that dies in between leaves changes on which the next `migrate` fails.
+"""
+
+from collections.abc import Sequence
+
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import Migration
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+
+def record_atomically(plan: Sequence[tuple[Migration, bool]], **kwargs: object) -> None:
+    """A receiver of `pre_migrate`, which Django sends once for each app."""
+    for migration, is_backwards in plan:
+        if not is_backwards and not any(isinstance(one, _RunDeferredSql) for one in migration.operations):
+            migration.operations = [*migration.operations, _RunDeferredSql()]  # type: ignore[misc]
+
+
+class _RunDeferredSql(Operation):
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        """Changes no model."""
+
+    def database_forwards(
+        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
+    ) -> None:
+        while schema_editor.deferred_sql:
+            schema_editor.execute(schema_editor.deferred_sql.pop(0), None)

@@ -14,7 +14,7 @@ from tasks_app.api.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain.plans import firing, plans, sources, syncing
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import read_object
+from tasks_app.wire.json_fields import read_object, read_string
 from tasks_app.wire.json_schema import page, ref, response_object
 
 _PLAN: Final = response_object(plan=ref("Plan"))
@@ -80,12 +80,17 @@ class PlansSync(Endpoint):
         fields = self.fields()
         source, worker_id = fields.required_string("source"), fields.required_identity("worker_id")
         nodes = fields.required_elements("plans", at_most=syncing.PLANS_MAX)
-        items = [read_object(node, required=("name", "definition")) for node in nodes]
+        items = [read_object(node, required=("name", "definition"), optional=("aliases",)) for node in nodes]
         declared = [(item.required_string("name"), read_definition(item.required_node("definition"))) for item in items]
+        aliases = {
+            item.required_string("name"): [read_string(node) for node in former]
+            for item in items
+            if (former := item.elements("aliases", at_most=syncing.ALIASES_MAX))
+        }
         if fields.boolean("stopping"):
             synced = syncing.withdraw(self.principal, worker_id)
         else:
-            synced = syncing.sync(self.principal, source, worker_id, declared, actor=self.actor)
+            synced = syncing.sync(self.principal, source, worker_id, declared, aliases=aliases, actor=self.actor)
         return self.respond({"sync": asdict(synced)})
 
 

@@ -416,11 +416,17 @@ COMPONENTS: Final[dict[str, Schema]] = {
         task=request_object(_TASK_REQUIRED, **_PLAN_TASK),
     ),
     "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
+    "DeclaredPlan": request_object(
+        ["name", "definition"],
+        name=ref("Name"),
+        definition=ref("PlanDefinition"),
+        aliases=described(array_of(ref("Name")), "Former names. The plan takes over their pause and fire times."),
+    ),
     "PlanSyncRequest": request_object(
         ["source", "worker_id", "plans"],
         source=described(ref("Name"), "The name of the program. It must stay the same across deploys."),
         worker_id=described(ref("Id"), "A random id that the process keeps while it runs."),
-        plans={**array_of(ref("PlanRequest")), "maxItems": PLANS_MAX, "description": "All plans of the source."},
+        plans={**array_of(ref("DeclaredPlan")), "maxItems": PLANS_MAX, "description": "All plans of the source."},
         stopping=described(BOOLEAN, "True in the last request of a worker. Such a request changes no plan."),
     ),
     "PlanSync": response_object(

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk import App, Config, ConfigError, Credentials, OrbitClient, SubmitTask
-from orbit_sdk.app.schedules import app_source
+from orbit_sdk.app.schedules import app_schedules, app_source
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConnectionLost
 from orbit_sdk.tasks import cron, schedules
@@ -145,3 +145,27 @@ def test_a_removed_schedule_is_a_warning(caplog: pytest.LogCaptureFixture) -> No
     assert [(record.levelname, "purge was removed" in record.message) for record in caplog.records] == [
         ("WARNING", True)
     ]
+
+
+class PredatesAliases(FailsTwice):
+    def send(self, request: Request, *, timeout: float) -> Response:
+        response = super().send(request, timeout=timeout)
+        if b"aliases" not in (request.body or b""):
+            return response
+        details = [{"field": "plans[0].aliases", "reason": "is not a known field"}]
+        error = {"code": "INVALID_ARGUMENT", "message": "refused", "details": details}
+        return Response(400, response.headers, json.dumps({"request_id": "0" * 32, "error": error}).encode())
+
+
+def test_aliases_are_sent_unless_the_server_predates_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    transport, app = PredatesAliases((403, "PERMISSION_DENIED")), App()
+    app.task(name="clean", schedule="@daily", aliases=["purge"], queue="a" * 32)(lambda: None)
+    with orbit_in_memory():
+        found = app_schedules(app)
+    monkeypatch.setattr(OrbitClient, "_http_transport", lambda self, credentials: transport)
+    monkeypatch.setattr(schedules, "SYNC_SECONDS", 0)
+
+    schedules.ScheduleSync(Credentials("http://orbit.invalid", "token"), "shop", lambda: found).run(transport.stopping)
+
+    sent = [body["plans"][0].get("aliases") for body in transport.bodies[:2]]
+    assert sent == [["purge", "clean@1", "purge@1"], None]

@@ -27,9 +27,16 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[Schedule]:
             when=when,
             timezone=task.options.timezone or timezone,
             task=_request_of(task),
+            aliases=_plan_names(task),
         )
         for task, when in scheduled
     ]
+
+
+def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:
+    """A plan's name also changes when a second version of its task gains or loses a schedule."""
+    names = (*task.names, *(f"{name}@{task.version}" for name in task.names))
+    return tuple(name for name in names if len(name) <= NAME_LENGTH_MAX)
 
 
 def _request_of(task: AppTask[Any, Any]) -> SubmitTask:

@@ -11,7 +11,15 @@ from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.errors import ApiError, ConfigError, MethodNotAllowed, NotFound, OrbitError, PermissionDenied
+from orbit_sdk.errors import (
+    ApiError,
+    ConfigError,
+    InvalidArgument,
+    MethodNotAllowed,
+    NotFound,
+    OrbitError,
+    PermissionDenied,
+)
 from orbit_sdk.models.plans import PlanSync
 from orbit_sdk.models.tasks import SubmitTask
 
@@ -32,6 +40,7 @@ class Schedule:
     when: str | timedelta
     timezone: str
     task: SubmitTask
+    aliases: tuple[str, ...] = ()  # names that its plan may have had
 
     def definition(self, client: OrbitClient) -> dict[str, Any]:
         """The definition of its plan.
@@ -98,6 +107,12 @@ class ScheduleSync:
         if self._schedules is None:
             self._schedules = self._find()  # Only once: a set that changed would count as newer code.
         plans = {schedule.name: schedule.definition(client) for schedule in self._schedules}
+        aliases = {one.name: [name for name in one.aliases if name not in plans] for one in self._schedules}
+        try:
+            return client.sync_plans(self._source, plans, worker_id=worker_id, aliases=aliases)
+        except InvalidArgument as error:
+            if not _predates_aliases(error):
+                raise
         return client.sync_plans(self._source, plans, worker_id=worker_id)
 
     def _withdraw(self, client: OrbitClient, worker_id: str) -> None:
@@ -133,6 +148,13 @@ class ScheduleSync:
 def _is_unsupported(error: Exception) -> bool:
     """Whether the node lacks the route. The 404 response for an unknown queue names a field."""
     return isinstance(error, MethodNotAllowed) or (isinstance(error, NotFound) and not error.details)
+
+
+def _predates_aliases(error: InvalidArgument) -> bool:
+    return any(
+        str(detail.get("field")).endswith(".aliases") and detail.get("reason") == "is not a known field"
+        for detail in error.details
+    )
 
 
 def _explained(error: Exception) -> str:

@@ -91,9 +91,12 @@ def insert(
     *,
     max_plans: int | None,
     source: str | None = None,
+    paused: bool = False,
+    note: str | None = None,
 ) -> Plan:
     """Inserts a plan with a valid definition and a free name. The namespace must be locked."""
-    require_below_plan_limit(caller.namespace_id, max_plans)
+    if not paused:
+        require_below_plan_limit(caller.namespace_id, max_plans)
     _require_below_paused_limit(caller.namespace_id, max_plans)
     plan = Plan.objects.create(
         plan_id=ids.new_id(tx.now_us),
@@ -101,7 +104,9 @@ def insert(
         name=name,
         source=source,
         activated_at=to_datetime(tx.now_us),
-        next_fire_at=next_fire_at(definition, tx.now_us, tx.now_us),
+        paused=paused,
+        note=note,
+        next_fire_at=None if paused else next_fire_at(definition, tx.now_us, tx.now_us),
         created_by=caller.credential_id or None,
         created_at=to_datetime(tx.now_us),
         updated_at=to_datetime(tx.now_us),

@@ -13,7 +13,7 @@ from django.db.models import F
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.plans import firing, plans, sources
+from tasks_app.domain.plans import firing, plans, renames, sources
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
@@ -22,6 +22,7 @@ from tasks_app.models import Plan
 from tasks_app.states import Action
 
 PLANS_MAX: Final = 1_000  # in one set
+ALIASES_MAX: Final = 10_000  # in one set
 
 
 @dataclass(slots=True)
@@ -43,7 +44,13 @@ class _MustFireFirst(Exception):
 
 
 def sync(
-    principal: Principal, source: str, worker_id: str, declared: Sequence[tuple[str, PlanDefinition]], *, actor: Actor
+    principal: Principal,
+    source: str,
+    worker_id: str,
+    declared: Sequence[tuple[str, PlanDefinition]],
+    *,
+    aliases: renames.Aliases,
+    actor: Actor,
 ) -> Synced:
     """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
 
@@ -54,10 +61,13 @@ def sync(
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         require_name("source", source)
         wanted = _checked(caller, declared)
+        _check_aliases(wanted, aliases)
         max_plans = plans.lock_max_plans(caller.namespace_id)
         if not sources.declare(tx, caller.namespace_id, source, worker_id, _digest(wanted)):
             return Synced(in_effect=False)
-        return _apply(tx, caller, actor, source, wanted, max_plans=max_plans, fire_first=fire_first)
+        synced = _apply(tx, caller, actor, source, wanted, aliases, max_plans=max_plans, fire_first=fire_first)
+        renames.prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
+        return synced
 
     try:
         return run_transaction(lambda tx: run(tx, fire_first=True))
@@ -91,6 +101,17 @@ def _checked(caller: Principal, declared: Sequence[tuple[str, PlanDefinition]]) 
     return wanted
 
 
+def _check_aliases(wanted: Mapping[str, PlanDefinition], aliases: renames.Aliases) -> None:
+    if sum(map(len, aliases.values())) > ALIASES_MAX:
+        raise InvalidArgument.field("plans", f"must have at most {ALIASES_MAX} aliases in total", maximum=ALIASES_MAX)
+    for index, name in enumerate(wanted):
+        for position, alias in enumerate(aliases.get(name, ())):
+            path = f"plans[{index}].aliases[{position}]"
+            require_name(path, alias)
+            if alias in wanted:
+                raise InvalidArgument.field(path, "is the name of a plan in the list")
+
+
 def _digest(wanted: Mapping[str, PlanDefinition]) -> str:
     texts = sorted((name, definition.raw) for name, definition in wanted.items())
     return hashlib.sha256(json.dumps(texts).encode()).hexdigest()
@@ -102,6 +123,7 @@ def _apply(
     actor: Actor,
     source: str,
     wanted: Mapping[str, PlanDefinition],
+    aliases: renames.Aliases,
     *,
     max_plans: int | None,
     fire_first: bool,
@@ -119,20 +141,34 @@ def _apply(
     if fire_first and (due := [plan.plan_id for plan, _ in locked.values() if plans.is_due(tx, plan)]):
         raise _MustFireFirst(due)
 
+    predecessors = {
+        name: renames.predecessor(of_namespace.filter(source=source, name__in=aliases.get(name, ())))
+        for name in wanted.keys() - stored.keys() - set(conflicts)
+    }
     result = Synced(in_effect=True, removed=dropped, conflicts=conflicts)
     for name in dropped:
         changes = {"removed": True, "next_fire_at": None}
         plans.write(tx, actor, "plan.remove", locked[name][0], changes, data={"source": source})
     for name in differing:
+        if name in conflicts:
+            continue
+        former = predecessors.get(name)
         if name in locked:
             plan, before = locked[name]
+            if former is not None and not former.removed:
+                renames.copy_pause(tx, actor, former, plan)
             if plan.removed and not plan.paused:
                 plans.require_below_plan_limit(caller.namespace_id, max_plans)
             _update(tx, actor, source, plan, before, wanted[name])
             result.updated.append(name)
-        elif name not in conflicts:
-            plans.insert(tx, caller, actor, name, wanted[name], max_plans=max_plans, source=source)
+        else:
+            paused, note = (False, None) if former is None else (former.paused, former.note)
+            plan = plans.insert(
+                tx, caller, actor, name, wanted[name], max_plans=max_plans, source=source, paused=paused, note=note
+            )
             result.created.append(name)
+        if former is not None:
+            renames.inherit_fire_times(plan, wanted[name], former)
     return result
 
 

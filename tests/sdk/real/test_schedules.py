@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orbit_sdk import App, Config, OrbitClient, Plan
+from orbit_sdk import App, Config, OrbitClient, Plan, SubmitTask
 from tests.support.fixtures import RunningOrbit
 from tests.support.waiting import eventually
 
@@ -127,3 +127,19 @@ def test_an_app_fires_its_schedule_until_it_is_deleted(orbit: OrbitClient, queue
     with after.worker():
         eventually(lambda: plan_of(orbit, queue).removed, SECONDS)
     assert plan_of(orbit, queue).next_fire_times == ()
+
+
+@pytest.mark.slow
+def test_a_renamed_task_keeps_its_pause(tmp_path: Path, node: RunningOrbit, orbit: OrbitClient, queue: str) -> None:
+    project = Project(tmp_path, QUEUE=queue, ORBIT_URL=node.url, ORBIT_CREDENTIALS_FILE=str(node.aged.path))
+    code = FILES["shop/tasks.py"].replace("def tick", "def renamed").replace("@task(", "@task(aliases=['shop.old'], ")
+    (tmp_path / "shop/tasks.py").write_text(code)
+    assert project.manage("migrate").returncode == 0
+    definition = orbit.plan_definition(SubmitTask(queue, "shop.old", {}), cron="0 3 1 1 *")
+    orbit.sync_plans(queue, {"shop.old": definition}, worker_id=secrets.token_hex(16))
+    orbit.pause_plan(plan_of(orbit, queue).plan_id)
+
+    with project.worker("worker.log"):
+        eventually(lambda: plan_of(orbit, queue).removed, SECONDS, describe=lambda: project.read("worker.log"))
+
+    assert [plan.paused for plan in orbit.list_plans() if plan.name == "shop.tasks.renamed"] == [True]

@@ -80,6 +80,49 @@ def test_a_pause_survives_change_removal_and_return(caller: Caller):
         assert (plan["paused"], plan["note"], plan["next_fire_times"]) == (True, "incident", [])
 
 
+def renamed(caller: Caller, alias: Any = "purge") -> Answer:
+    definition = {**caller.plan_definition(), "schedule": {"interval_ms": HOUR_MS}}
+    return send(caller, {}, plans=[{"name": "clean", "definition": definition, "aliases": [alias]}])
+
+
+@pytest.mark.parametrize("history", ["none", "rolled back", "removed"])
+def test_a_renamed_plan_stays_paused(caller: Caller, history: str):
+    if history == "rolled back":
+        renamed(caller).expect(200)
+    sync(caller, OLD)
+    caller.post(f"/v1/plans/{shown(caller)['plan_id']}:pause", {"note": "incident"}).expect(200)
+    if history == "removed":
+        sync(caller, {})
+    renamed(caller).expect(200)
+    plan = shown(caller, "clean")
+    assert (plan["paused"], plan["note"], plan["next_fire_times"]) == (True, "incident", [])
+    caller.post(f"/v1/plans/{plan['plan_id']}:resume").expect(200)
+    assert renamed(caller).data["sync"] == UNCHANGED
+    assert not shown(caller, "clean")["paused"]
+
+
+def test_a_renamed_plan_keeps_its_fire_times(caller: Caller):
+    sync(caller, OLD)
+    before = shown(caller)
+    renamed(caller).expect(200)
+    assert shown(caller, "clean")["next_fire_times"] == before["next_fire_times"]
+
+
+def test_a_pause_after_a_rename_survives_a_rollback(caller: Caller):
+    sync(caller, OLD)
+    renamed(caller).expect(200)
+    caller.post(f"/v1/plans/{shown(caller, 'clean')['plan_id']}:pause").expect(200)
+    renamed(caller).expect(200)
+    sync(caller, OLD)
+    assert (shown(caller)["paused"], shown(caller)["removed"]) == (True, False)
+
+
+def test_an_invalid_alias_is_refused(caller: Caller):
+    for alias in ("", 1, "clean"):
+        assert renamed(caller, alias).expect(400).json["error"]["details"][0]["field"] == "plans[0].aliases[0]"
+    assert not Plan.objects.exists()
+
+
 def test_plans_of_another_origin_are_reported_and_left_alone(caller: Caller):
     manual = caller.planned()
     sync(caller, OLD, worker=2, source="blog")

@@ -34,7 +34,8 @@ def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[Schedul
             with task_name_in_errors(path):
                 submission = submission_of(task, Call([], {}, task.priority), policy, options)
             submission = replace(submission, available_at=None)
-            schedules.append(Schedule(path, options.schedule, options.timezone or timezone, submission))
+            aliases = options.aliases or ()
+            schedules.append(Schedule(path, options.schedule, options.timezone or timezone, submission, aliases))
     if project.backend.alias == next(iter(orbit_backends())):
         schedules += [schedule for app in project.apps for schedule in app_schedules(app, timezone)]
     return schedules

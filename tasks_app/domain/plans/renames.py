@@ -1,0 +1,43 @@
+"""Carries the pause and the fire times of a plan over to the plan that lists its name as an alias.
+
+The former plan stays, as a removed one, because a rollback declares it again without knowing the new name.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.plans import plans
+from tasks_app.domain.plans.definitions import PlanDefinition
+from tasks_app.models import Plan
+
+Aliases = Mapping[str, Sequence[str]]  # the name of a plan -> its former names
+
+
+def predecessor(former: Iterable[Plan]) -> Plan | None:
+    """Prefers a plan that is still in use, then a paused one."""
+    return min(former, key=lambda plan: (plan.removed, not plan.paused, plan.name), default=None)
+
+
+def inherit_fire_times(plan: Plan, definition: PlanDefinition, former: Plan) -> None:
+    """Keeps an unchanged interval from starting again. `former` is the predecessor as it was before its removal."""
+    before = plans.active_definition(former)
+    if not former.removed and before is not None and before.has_schedule_of(definition):
+        Plan.objects.filter(pk=plan.pk).update(activated_at=former.activated_at, next_fire_at=former.next_fire_at)
+
+
+def copy_pause(tx: Tx, actor: Actor, origin: Plan, removed: Plan) -> None:
+    """Pauses or resumes a locked, removed plan to match `origin`."""
+    if removed.paused != origin.paused:
+        action = "plan.pause" if origin.paused else "plan.resume"
+        plans.write(tx, actor, action, removed, {"paused": origin.paused, "note": origin.note}, reason=origin.note)
+
+
+def prepare_rollback(tx: Tx, actor: Actor, namespace_id: str, source: str, aliases: Aliases) -> None:
+    """Lets former plans follow the pauses of their successors."""
+    of_source = Plan.objects.filter(namespace_id=namespace_id, source=source)
+    for removed in of_source.filter(removed=True, name__in={one for names in aliases.values() for one in names}):
+        successors = [name for name, former in aliases.items() if removed.name in former]
+        successor = of_source.filter(name__in=successors).order_by("-paused", "name").first()
+        if successor is not None and successor.paused != removed.paused:
+            copy_pause(tx, actor, successor, of_source.select_for_update().get(pk=removed.pk))

@@ -5,6 +5,7 @@ Heartbeat and recovery belong to every process that may own an intent; notificat
 """
 
 import threading
+import time
 from collections.abc import Callable, Collection
 
 from django.conf import settings
@@ -24,6 +25,7 @@ from tasks_app.runtime.periodic import Loop
 
 NODES, MAINTENANCE = "nodes", "maintenance"
 NOTIFY_SECONDS = 1.0
+COMMIT_SECONDS_MAX = 10.0  # A node is not ready once it has tried for this long to commit a heartbeat.
 
 _lock = threading.Lock()
 _owner: Owner | None = None
@@ -71,6 +73,7 @@ class LifecycleMaintenance:
         self._count_workers = count_workers
         self._has_name = False  # taken by the first heartbeat that reaches the database, however late
         self._refused: str | None = None  # why a reachable database rejects the heartbeat
+        self._uncommitted_since: float | None = None
         self._loops = [
             Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load),
             Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load),
@@ -96,8 +99,14 @@ class LifecycleMaintenance:
             self._beat(NodeState.STOPPED)
 
     def problem(self) -> str | None:
-        """For `/readyz`: reports a read-only database, such as an old primary after a failover."""
+        """For `/readyz`, whose own query commits nothing: reports heartbeats that are refused or hang."""
+        if self._refused is None and self._is_commit_overdue():
+            return f"the database has not committed this node's heartbeat within {COMMIT_SECONDS_MAX:.0f} seconds"
         return self._refused
+
+    def _is_commit_overdue(self) -> bool:
+        since = self._uncommitted_since
+        return since is not None and time.monotonic() - since > COMMIT_SECONDS_MAX
 
     def _recover(self) -> None:
         """Runs one recovery sweep. The first sweep that succeeds completes the startup recovery."""
@@ -125,6 +134,8 @@ class LifecycleMaintenance:
 
     def _beat(self, state: NodeState = NodeState.SERVING) -> None:
         workers = self._count_workers()
+        if self._uncommitted_since is None:
+            self._uncommitted_since = time.monotonic()
         try:
             if ownership.beat(
                 self._owner, roles=self._roles, state=state, connections=workers, take_name=not self._has_name
@@ -132,8 +143,10 @@ class LifecycleMaintenance:
                 self._has_name = True
             else:
                 telemetry.fenced(self._owner.node_id)
-            self._refused = None
+            self._refused = self._uncommitted_since = None
         except DATABASE_ERRORS as error:
+            if is_lost(error) and not self._is_commit_overdue():
+                self._uncommitted_since = None  # `/readyz` sees an outage itself, and sees its end sooner.
             code = error_code(error)
             is_transient = is_lost(error) or code in ROLLED_BACK_CODES
             self._refused = f"the database does not accept writes (error {code})" if code and not is_transient else None

@@ -20,6 +20,7 @@ from lifecycle_app.domain.storage_nodes import Connected
 from lifecycle_app.node_gateway.connection import REPLACED, NodeConnection
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrder
+from tasks_app.runtime import watchdog
 from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.threads import BoundedPool
 
@@ -157,11 +158,12 @@ class NodeGateway:
             if self._stopping.is_set():
                 return
             try:
-                close_old_connections()
-                if time.monotonic() - checked_at >= CHECK_SECONDS:
-                    checked_at = time.monotonic()
-                    self._close_invalid()
-                self.deliver_once()
+                with watchdog.watched():
+                    close_old_connections()
+                    if time.monotonic() - checked_at >= CHECK_SECONDS:
+                        checked_at = time.monotonic()
+                        self._close_invalid()
+                    self.deliver_once()
             except Exception as error:
                 # The database may be unreachable for hours, and this loop must still be running when it returns.
                 telemetry.loop_failed("deliver", error)

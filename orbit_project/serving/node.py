@@ -29,6 +29,7 @@ from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THR
 from orbit_project.serving.sockets.daphne_server import AsgiApplication, OrbitServer
 from orbit_project.serving.sockets.event_loop import SOCKETS
 from orbit_project.serving.stop_signals import on_stop_signal
+from tasks_app.runtime import watchdog
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
 from workers_app.hint_relay import HintRelay
@@ -109,12 +110,14 @@ class Node:
 
         Connections come from `source`: a socket that is bound but not yet listening, or a supervisor.
         """
+        watchdog.start()
         self._server.serve(self._main(source, drain_seconds, on_ready))
 
     async def _main(self, source: socket.socket | Receiver, drain_seconds: float, on_ready: Callable[[], None]) -> None:
         on_stop_signal(asyncio.get_running_loop(), self._signalled)
         self.relay.start()
-        throttling = asyncio.create_task(self.throttle.run(self._api_pool))
+        throttling = asyncio.create_task(self.throttle.run(self._api_pool), name="throttle")
+        throttling.add_done_callback(watchdog.exit_if_failed)
         started: list[Part] = []
         try:
             for part in self.parts:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from django.db import close_old_connections, connections
 
 from tasks_app.observability import telemetry
+from tasks_app.runtime import watchdog
 from tasks_app.runtime.overload import UNLOADED, Load
 
 JITTER_RATIO = 0.2
@@ -85,7 +86,9 @@ class Loop:
             close_old_connections()
             for _ in range(BATCHES_MAX):
                 began = time.monotonic()
-                if not self._work() or self._stopping.is_set():
+                with watchdog.watched():
+                    has_more = self._work()
+                if not has_more or self._stopping.is_set():
                     break
                 if self._load.is_heavy:
                     self._stopping.wait(

@@ -6,6 +6,7 @@ are daemons: at exit the database sees a broken connection and rolls back, exact
 """
 
 import asyncio
+import logging
 import threading
 import time
 from collections import deque
@@ -20,6 +21,7 @@ from django.db import close_old_connections, connections
 from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.shares import may_take
 
+logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 THROTTLED_THREADS = 2  # for the requests of one caller
@@ -110,6 +112,8 @@ class BoundedPool:
             free = self.threads + self.waiting_max - self._running - self._waiting
             if self._closed or not queue.may_hold(queue.running + len(queue.waiting), free):
                 raise PoolSaturated(self.name)
+            if not self._workers and not self._add_thread():
+                raise PoolSaturated(self.name)
             self._queues[key] = queue
             queue.waiting.append(job)
             self._waiting += 1
@@ -177,22 +181,28 @@ class BoundedPool:
 
     def _fill_threads(self) -> None:
         """Assigns waiting jobs to free threads, until none is free or every waiting key has its share."""
-        while (queue := self._next_queue()) is not None:
+        while (queue := self._next_queue()) is not None and (self._free or self._add_thread()):
             self._queues[queue.key] = self._queues.pop(queue.key)  # to the end
             job = queue.waiting.popleft()
             self._waiting -= 1
             self._running += 1
             queue.running += 1
             # The thread that worked last has the warmest connection.
-            inbox = self._free.pop() if self._free else self._new_thread()
-            inbox.put((job, queue))
+            self._free.pop().put((job, queue))
 
-    def _new_thread(self) -> _Inbox:
+    def _add_thread(self) -> bool:
+        """Returns False if the system refuses another thread. Jobs then wait for the existing ones."""
         inbox: _Inbox = SimpleQueue()
         name = f"{self.name}-{len(self._workers)}"
-        self._workers.append(threading.Thread(target=self._serve, args=[inbox], name=name, daemon=True))
-        self._workers[-1].start()
-        return inbox
+        worker = threading.Thread(target=self._serve, args=[inbox], name=name, daemon=True)
+        try:
+            worker.start()
+        except RuntimeError as error:
+            logger.warning("a thread could not be started", extra={"pool": self.name, "detail": str(error)})
+            return False
+        self._workers.append(worker)
+        self._free.append(inbox)
+        return True
 
     def _next_queue(self) -> _KeyQueue | None:
         """The queue that gets the next free thread. The search ends at the first that runs nothing."""

@@ -121,3 +121,17 @@ def test_a_node_is_unready_while_innodb_is_read_only_and_then_recovers(installat
         installation.restart()
 
     installation.assert_working()
+
+
+def test_a_node_is_unready_while_commits_wait_for_a_replica_and_then_recovers(installation: Installation):
+    installation.execute("SET GLOBAL rpl_semi_sync_master_timeout = 3600000, GLOBAL rpl_semi_sync_master_enabled = ON")
+    try:
+        eventually(lambda: "has not committed" in str(installation.api.get("/readyz").json), 120)
+        assert installation.node.readiness() == 503
+    finally:
+        installation.server.process.kill()  # A shutdown would wait for the commits.
+        installation.server.process.wait(60)
+        installation.server.restart()
+
+    eventually(lambda: installation.node.readiness() == 200, 120)
+    installation.assert_working()

@@ -11,6 +11,7 @@ from lifecycle_app.startup import StartOrder
 from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, loops
 from orbit_project.serving.outboxes import relay as outbox_relay
 from orbit_project.serving.stop_signals import on_stop_signal
+from tasks_app.runtime import watchdog
 from tasks_app.runtime.periodic import stop_all
 
 STOP_SECONDS = 10.0
@@ -21,6 +22,7 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, *args: Any, **options: Any) -> None:
+        watchdog.start()
         with asyncio.Runner() as runner:
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)

@@ -15,6 +15,7 @@ from orbit_project.config.configuration import default_node_id
 from orbit_project.config.setting_values import Address, parse_address
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from orbit_project.serving.stop_signals import on_stop_signal
+from tasks_app.runtime import watchdog
 
 
 class Command(BaseCommand):
@@ -33,6 +34,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, bind: Address | None, **options: Any) -> None:
         if bind is None:
             raise CommandError("no address to listen on: pass --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
+        watchdog.start()
         try:
             asyncio.run(self._serve(bind))
         except OSError as error:

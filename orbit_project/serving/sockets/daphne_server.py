@@ -168,10 +168,12 @@ class OrbitServer(Server):
         while True:
             await asyncio.sleep(server_limits.TICK_SECONDS)
             now = time.monotonic()
-            for callback in self.each_tick:
-                callback()
-            for connection in self._connections():
-                connection.check(now)
+            checks = [partial(connection.check, now) for connection in self._connections()]
+            for callback in (*self.each_tick, *checks):
+                try:
+                    callback()
+                except Exception as error:  # The timeouts of all other connections depend on this loop.
+                    telemetry.role_failed("tick", error)
 
     def has_room(self) -> bool:
         """Whether there is room for another connection. Closes the longest idle one if necessary."""

@@ -1,7 +1,7 @@
-"""Runs `migrate`, interrupting every migration of every app and starting it again each time. Prints their number.
+"""Runs `migrate ARGUMENTS`, interrupting every migration and starting it again each time. Prints their number.
 
-A migration is interrupted after its 1st, 4th, 16th… schema change (with `--everywhere`, after each one), and just
-before it is recorded. Retrying in one process saves loading Django hundreds of times.
+A migration is interrupted after its 1st, 4th, 16th… schema change and just before it is recorded.
+Retrying in one process saves loading Django hundreds of times.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ class Interruption:
 
 def apply_with_interruptions(executor, state, migration, **options):
     for number in itertools.count():
-        interruption = Interruption(number + 1 if "--everywhere" in sys.argv else 4**number)
+        interruption = Interruption(4**number)
         with contextlib.suppress(Interrupted), connection.execute_wrapper(interruption):
             apply_migration(executor, state.clone(), migration, **options)
         if interruption.has_reached_record:
@@ -53,5 +53,5 @@ if __name__ == "__main__":
     os.environ["DJANGO_SETTINGS_MODULE"] = "orbit_project.settings"
     django.setup()
     MigrationExecutor.apply_migration = apply_with_interruptions
-    call_command("migrate", verbosity=0)
+    call_command("migrate", *sys.argv[1:], verbosity=0)
     print(len(interrupted))

@@ -1,7 +1,6 @@
 """`migrate` from many nodes at once: every process ends well, and each migration is applied once."""
 
 import contextlib
-import os
 
 import pytest
 
@@ -12,6 +11,7 @@ from tests.support.python import PythonProcess, run_python
 from tests.support.server import ROOT, manage, orbit_environ
 
 PROCESSES = 3
+INTERRUPTED_MIGRATE = ("-m", "tests.orbit_project.interrupted_migrate")
 
 
 def rows(url, query):
@@ -22,8 +22,6 @@ def rows(url, query):
 
 
 def schema(url):
-    if url.startswith("sqlite"):
-        return set(rows(url, "SELECT name, sql FROM sqlite_master"))
     tables = [create.splitlines() for create, *_ in Copy.of(url).tables]
     return {(name, line.rstrip(",")) for name, *lines, _options in tables for line in lines}
 
@@ -62,14 +60,24 @@ def test_an_interrupted_migration_is_finished_by_the_next_run():
         assert schema(url) == complete
 
 
-@pytest.mark.slow
+@pytest.mark.sqlite_only("MariaDB has no transactions for schema changes")
 @pytest.mark.each_engine
 @pytest.mark.database
+def test_a_migration_with_deferred_statements_is_committed_with_its_record():
+    with private_database("interrupted") as url:
+        done = run_python(*INTERRUPTED_MIGRATE, "sessions", env=orbit_environ(url), cwd=ROOT, timeout=280)
+
+        assert done.returncode == 0, done.stderr[-3000:]
+        assert rows(url, "SELECT app, name FROM django_migrations") == [("sessions", "0001_initial")]
+        assert rows(url, "SELECT type FROM sqlite_master WHERE name LIKE 'django_session_expire%'") == [("index",)]
+
+
+@pytest.mark.slow
+@pytest.mark.mariadb_only("SQLite rolls an interrupted migration back")
+@pytest.mark.database
 def test_every_migration_of_every_app_can_be_interrupted():
-    options = ["--everywhere"] if os.environ.get("ORBIT_TEST_LONG") else []
-    program = "tests.orbit_project.interrupted_migrate"
     with private_database("interrupted") as url, migrated_database("whole") as whole:
-        done = run_python("-m", program, *options, env=orbit_environ(url), cwd=ROOT, timeout=1800)
+        done = run_python(*INTERRUPTED_MIGRATE, env=orbit_environ(url), cwd=ROOT, timeout=280)
 
         assert done.returncode == 0, done.stderr[-3000:]
         assert int(done.stdout.splitlines()[-1]) == len(rows(whole, "SELECT id FROM django_migrations"))

@@ -38,7 +38,7 @@ from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.roles import ROLES, compose
 from tasks_app.domain import audit
-from tasks_app.domain.tenants.project_credentials import set_up_project
+from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
 from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
 
@@ -84,6 +84,7 @@ def _set_up(setup: dict[str, Any]) -> None:
     if "tenant" in setup:
         with as_command_errors():
             set_up_project(**setup["tenant"], actor=audit.command("orbit"))
+        renewal(setup["tenant"]["tokens"], actor=audit.command("orbit")).start()
     elif not Path(setup["bootstrap"]["credentials"]).exists():
         call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])
 

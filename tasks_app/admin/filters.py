@@ -17,6 +17,7 @@ from django.contrib import admin
 from django.db.models import BigIntegerField, Q, QuerySet, Value
 from django.db.models.functions import Lower
 from django.http import HttpRequest
+from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
@@ -94,8 +95,20 @@ class NameFilter(PlainLabel, TextFilter):
     def condition(self, request: HttpRequest, name: str) -> Q: ...
 
 
-def _created_within(seconds: int) -> Callable[[HttpRequest], Q]:
-    return lambda request: within_keys(request, Q(pk__gte=id_floor(seconds_ago(seconds))))
+def parse_time(text: str) -> int | None:
+    """Reads an ISO 8601 date or time as microseconds. Without an offset, it is in the site's time zone."""
+    try:
+        moment = datetime.fromisoformat(text.strip())
+    except ValueError:
+        return None
+    return max(0, from_datetime(moment if moment.tzinfo else timezone.make_aware(moment)))
+
+
+CREATED_WITHIN_SECONDS = {"15m": 900, "1h": 3600, "1d": 86_400, "7d": 604_800}
+
+
+def _created_within(period: str) -> Callable[[HttpRequest], Q]:
+    return lambda request: within_keys(request, Q(pk__gte=id_floor(seconds_ago(CREATED_WITHIN_SECONDS[period]))))
 
 
 class CreatedFilter(ConditionFilter):
@@ -104,10 +117,10 @@ class CreatedFilter(ConditionFilter):
     title = _("Created")
     parameter_name = "made"
     options = {
-        "15m": (_("In the last 15 minutes"), _created_within(900)),
-        "1h": (_("In the last hour"), _created_within(3600)),
-        "1d": (_("In the last 24 hours"), _created_within(86_400)),
-        "7d": (_("In the last 7 days"), _created_within(604_800)),
+        "15m": (_("In the last 15 minutes"), _created_within("15m")),
+        "1h": (_("In the last hour"), _created_within("1h")),
+        "1d": (_("In the last 24 hours"), _created_within("1d")),
+        "7d": (_("In the last 7 days"), _created_within("7d")),
     }
 
 

@@ -39,7 +39,7 @@ class TasksCancel(Endpoint):
             f"Handles up to {bulk_cancellation.PAGE_TASKS_MAX} unfinished tasks per request. Send the same body with "
             "`cursor` set to `next_cursor` until that is null. Tasks accepted after the first request and UNKNOWN "
             "tasks are not included. Running tasks are asked to stop. This request is not atomic, and you can "
-            "safely repeat it."
+            "safely repeat it. Matching tasks that are still in an outbox are canceled when they arrive."
         ),
         body="CancelSelection",
         responses={200: Returns(ref("CancelResult"), "What this request did, and where to continue.")},
@@ -55,6 +55,10 @@ class TasksCancel(Endpoint):
         # A dry run's cursor must not continue a real run, which would skip the tasks that were only counted.
         binding = ["cancel", self.principal.namespace_id, *filters, order.children, is_dry_run]
         cursor = fields.string("cursor")
+        if cursor is None and not is_dry_run:
+            # This comes first, so that the selection includes the tasks that arrive until it is stored.
+            before = _end_of_selection(task_filter)
+            bulk_cancellation.cancel_on_arrival(self.principal, task_filter, order, before=before)
         created_to, after = (_end_of_selection(task_filter), None) if cursor is None else unsign_cursor(cursor, binding)
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:

@@ -11,9 +11,10 @@ from rest_framework.request import Request
 
 from tasks_app import limits
 from tasks_app.api import long_polling, visibility
-from tasks_app.api.context import CLIENT_GONE, header_values
+from tasks_app.api.context import CLIENT_GONE, header_once, header_values
 from tasks_app.api.documents import attempt_document, batch_document, receipt_document, step_document, task_summary
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
+from tasks_app.api.enqueue_times import ENQUEUED, enqueue_times
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
@@ -41,6 +42,7 @@ from tasks_app.wire.json_fields import Fields
 from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, page, ref, response_object
 from tasks_app.wire.printable import printable_fault
 from tasks_app.wire.strict_json import JsonNode
+from tasks_app.wire.trace_context import read_item_traceparents
 
 _REVISION_MAX: Final = 2**63 - 1
 _TASK: Final = response_object(task=ref("Task"))
@@ -66,9 +68,18 @@ class TaskEndpoint(Endpoint):
             return self.respond(data)
         return self.respond(data, status=201, headers={"Location": f"/v1/tasks/{receipt.task_id}"})
 
-    def submission(self, key: str, submit: SubmitRequest) -> Submission:
+    def submission(
+        self, key: str, submit: SubmitRequest, traceparent: str | None = None, enqueued_at: int | None = None
+    ) -> Submission:
         content = digest(submit, self.principal.policy)
-        return Submission(key, submit, content, actor=self.actor, traceparent=self.context.traceparent)
+        return Submission(
+            key,
+            submit,
+            content,
+            actor=self.actor,
+            traceparent=traceparent or self.context.traceparent,
+            enqueued_at=enqueued_at,
+        )
 
     @contextlib.contextmanager
     def batch_budget(self) -> Iterator[Callable[[], bool]]:
@@ -166,6 +177,16 @@ class TaskBatch(TaskEndpoint):
             "are shared with single submissions."
         ),
         body="BatchRequest",
+        parameters=[
+            ENQUEUED,
+            Parameter(
+                "Orbit-Item-Traceparents",
+                STRING,
+                "One W3C `traceparent` per item, separated by commas. An item whose entry is empty or invalid "
+                "continues the request's trace. A list of another length is ignored.",
+                location="header",
+            ),
+        ],
         body_bytes_max=limits.BATCH_BODY_BYTES_MAX,
         responses={200: Returns(ref("BatchResult"), "One result per item, in order.")},
     )
@@ -173,8 +194,12 @@ class TaskBatch(TaskEndpoint):
         if header_values(self.http, "idempotency-key"):
             raise InvalidArgument.field("Idempotency-Key", "must not be sent with a batch: each item has its own key")
         items = read_batch(self.document)
+        traces = read_item_traceparents(header_once(self.http, "orbit-item-traceparents"), len(items))
+        times = enqueue_times(self.http, len(items))
         with self.batch_budget() as is_over:
-            submissions = [self.submission(key, submit) for key, submit in items]
+            submissions = [
+                self.submission(*item, trace, at) for item, trace, at in zip(items, traces, times, strict=True)
+            ]
             results = batches.accept_all(self.principal, submissions, is_over=is_over)
         return self.respond(batch_document(results, "idempotency_key", [key for key, _ in items]))
 

@@ -1,10 +1,10 @@
 """Models of tenants, tasks and plans: tables and their constraints."""
 
-from tasks_app.models.bulk import BulkOperation, BulkVerb
+from tasks_app.models.bulk import BulkOperation, BulkVerb, StandingCancel
 from tasks_app.models.bursts import Burst
 from tasks_app.models.fairness import FairnessKey, KeyBacklog
 from tasks_app.models.logs import TaskLog
-from tasks_app.models.nodes import Node, NodeState, Observation
+from tasks_app.models.nodes import DatabaseIdentity, Node, NodeState, Observation
 from tasks_app.models.plans import FiringStatus, Plan, PlanFiring, PlanSet, PlanSetWorker, PlanVersion
 from tasks_app.models.records import ActorKind, AuditEntry, Event, EventHead, IdempotencyRecord, Operation
 from tasks_app.models.tasks import Attempt, Child, Step, Task, Wait

@@ -51,3 +51,23 @@ class BulkOperation(models.Model):
 
     def __str__(self) -> str:
         return self.bulk_id
+
+
+class StandingCancel(models.Model):
+    """The filter of a bulk cancel, kept for the tasks that were still in an outbox."""
+
+    cancel_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
+    namespace_id = IdField(db_comment="of the tasks")
+    enqueued_before = InstantField(db_comment="tasks that were enqueued from this time on do not match")
+    criteria = LongTextField(db_comment="JSON object: the other conditions that a task must meet")
+    actor_kind = AsciiField(max_length=10, db_comment="as in the audit log")
+    actor = ExactTextField(max_length=150, db_comment="credential id or user name")
+    reason = models.CharField(max_length=1000, null=True, db_comment="as given by the actor")
+
+    class Meta:
+        db_table = "orbit_standing_cancel"
+        default_permissions = ()
+        indexes = [models.Index(fields=["namespace_id", "enqueued_before"], name="standing_cancel_by_time")]
+
+    def __str__(self) -> str:
+        return self.cancel_id

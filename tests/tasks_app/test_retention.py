@@ -79,6 +79,7 @@ def test_periods_are_those_of_the_settings(settings: Any) -> None:
         "receipts": 90,
         "audit": 400,
         "bulk": 400,
+        "cancels": 400,
         "throughput": 14,
         "task logs": 7,
         "bursts": 0,

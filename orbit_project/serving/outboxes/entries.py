@@ -4,6 +4,7 @@ The table must have the columns and indexes of the SDK's migration 0006.
 """
 
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Any, Final, NamedTuple, Protocol
 
 from orbit_project.serving.outboxes.updates import COMMAND_TABLE, ENTRY_TABLE, Changes
@@ -22,7 +23,9 @@ class Entry(NamedTuple):
     key: str
     request: str
     attempts: int
+    created_at: datetime  # in UTC, but naive
     burst: str | None = None
+    traceparent: str | None = None
 
 
 class BurstEntry(NamedTuple):
@@ -42,6 +45,9 @@ class Table(Protocol):
 
     def execute(self, statement: str, *values: Any) -> list[Any]: ...
 
+    @property
+    def entry_columns(self) -> Sequence[str]: ...
+
     def timestamp(self, *, seconds: float = 0.0) -> Any: ...
 
     def quoted(self, column: str) -> str: ...
@@ -55,9 +61,9 @@ def still_pending(table: Table, ids: Sequence[int]) -> list[Entry]:
     """Return those of the entries that are pending."""
     if not ids:
         return []
-    columns, placeholders = ", ".join(map(table.quoted, Entry._fields)), ", ".join(["%s"] * len(ids))
+    columns, placeholders = ", ".join(map(table.quoted, table.entry_columns)), ", ".join(["%s"] * len(ids))
     rows = table.execute(f"SELECT state, {columns} FROM {table.by_index('PRIMARY')} WHERE id IN ({placeholders})", *ids)
-    return [Entry._make(row) for state, *row in rows if state == "PENDING"]
+    return [Entry(*row) for state, *row in rows if state == "PENDING"]
 
 
 def pending_by_key(table: Table, after: int, limit: int) -> list[tuple[int, int, bool]]:

@@ -11,6 +11,7 @@ import enum
 import itertools
 import json
 import time
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
@@ -30,6 +31,7 @@ from orbit_project.serving.outboxes.updates import COMMAND_TABLE, Changes, by_in
 from orbit_project.serving.outboxes.updates import ENTRY_TABLE as TABLE
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tasks.standing_cancels import clock_correction
 from tasks_app.domain.tasks.submission import Outcome, Submission, accept_some
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.applications import queues_by_name
@@ -46,12 +48,14 @@ from tasks_app.errors import (
     PermissionDenied,
 )
 from tasks_app.ids import is_id
+from tasks_app.instants import from_datetime
 from tasks_app.models import Namespace
 from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import check_idempotency_key, digest, read_task
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.wire.strict_json import parse_document
+from tasks_app.wire.trace_context import read_traceparent
 
 ENTRIES: Final = 32
 POLL_SECONDS: Final = 0.2
@@ -117,6 +121,7 @@ class Outbox:
         self._prune_at = 0.0
         self._warn_at = 0.0
         self._schema = Schema.FIRST
+        self.entry_columns: list[str] = []  # the fields of `Entry` that the table had in the latest batch
         self._commands = Commands(self, self._principal)
         self._rotation = KeyRotation(self)
         self._bursts = Bursts(self, self._principal)
@@ -157,8 +162,8 @@ class Outbox:
         if not knows_keys and "burst" in columns and self._has_index(BURST_INDEX):
             self._schema = Schema.KEYS
             return self._due(destination_filter, order)
-        names = [name for name in Entry._fields if knows_keys or name != "burst"]
-        entries = [Entry(*(row[name] for name in names)) for row in rows]
+        self.entry_columns = [name for name in Entry._fields if name in columns and (knows_keys or name != "burst")]
+        entries = [Entry(**{name: row[name] for name in self.entry_columns}) for row in rows]
         return self._rotation.share(entries) if len(rows) == ENTRIES and rows[0]["last_key"] else entries
 
     def _table_for(self, order: str) -> str:
@@ -224,9 +229,13 @@ class Outbox:
         known = queues_by_name(principal.namespace_id)
         valid = []
         changes: dict[int, Changes] = {}
-        for entry_id, key, request, attempts, _ in entries:
+        correction = clock_correction(from_datetime(datetime.now(UTC)))
+        for entry_id, key, request, attempts, created_at, _, traceparent in entries:
+            enqueued_at = from_datetime(created_at.replace(tzinfo=UTC)) + correction
             try:
-                valid.append((entry_id, attempts, request, self._submission(principal, known, key, request)))
+                submission = self._submission(principal, known, key, request)
+                submission = replace(submission, traceparent=read_traceparent(traceparent), enqueued_at=enqueued_at)
+                valid.append((entry_id, attempts, request, submission))
             except OrbitError as error:
                 changes[entry_id] = self._changes(entry_id, attempts, error)
         if valid:

@@ -7,7 +7,7 @@ exactly one of those three, and returns that result untouched (docs/internals/de
 import enum
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Self, TypeVar
@@ -27,7 +27,7 @@ from orbit_sdk.credentials import UnknownQueue
 from orbit_sdk.driven import drive
 from orbit_sdk.encoding.wire import Answer, Call, Request, check_id, get, long_poll, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, read_batch
+from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, batch_headers, read_batch
 from orbit_sdk.models.cancellations import CancelResult
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.operations import Operation, Reconciliation
@@ -133,7 +133,12 @@ class OrbitClient(BaseClient[Transport]):
         document = batch_document(items, self.credentials)
         queue_ids = [item["task"]["queue_id"] for item in document["items"]]
         verify = partial(read_batch, queue_ids=queue_ids, keys=[item.key for item in items])
-        return self.call(post("/v1/tasks:batch", document, verify, bytes_max=limits.BATCH_BODY_BYTES_MAX))
+        traces = [item.traceparent for item in items]
+        call = post(
+            "/v1/tasks:batch", document, verify, bytes_max=limits.BATCH_BODY_BYTES_MAX, item_traceparents=traces
+        )
+        request = replace(call.request, headers={**call.request.headers, **batch_headers(items)})
+        return self.call(replace(call, request=request))
 
     def get_task(self, task_id: str, *, wait_ms: int | None = None, revision: str | None = None) -> Task:
         """Fetch a task. With `wait_ms` (at most 30000), wait up to that long for a revision newer than `revision`."""
@@ -213,6 +218,7 @@ class OrbitClient(BaseClient[Transport]):
 
         Pass at least one filter, or `all_tasks=True`. `children` also cancels their descendants, and `dry_run` only
         counts. This can take many requests and is not atomic. After an error, call it again to cancel the rest.
+        Matching tasks that are still in an outbox are not counted, and are canceled when they arrive.
         """
         times = query_of(created_from=created_from, created_to=created_to)
         filters = {

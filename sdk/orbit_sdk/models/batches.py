@@ -1,7 +1,8 @@
 """Batches: up to 32 independent submissions in one request, each with its own result."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any
 
 from orbit_sdk.credentials import Credentials
@@ -13,6 +14,8 @@ from orbit_sdk.limits import BATCH_ITEMS_MAX, BATCH_ITEMS_MIN
 from orbit_sdk.models.tasks import Receipt, SubmitTask
 from orbit_sdk.states import BatchStatus
 
+ENQUEUED_HEADER = "Orbit-Enqueued"
+
 
 @dataclass(frozen=True)
 class BatchItem:
@@ -20,6 +23,8 @@ class BatchItem:
 
     key: str
     task: SubmitTask
+    traceparent: str | None = field(default=None, compare=False)  # the trace to continue, if not the current one
+    enqueued_at: datetime | None = None  # when it was stored; a bulk cancel made since then covers it
 
 
 @dataclass(frozen=True)
@@ -67,6 +72,15 @@ def batch_document(items: Sequence[BatchItem], credentials: Credentials) -> dict
         task = item.task.as_json(credentials, place=f"items[{index}].task")
         documents.append({"idempotency_key": item.key, "task": task})
     return {"items": documents}
+
+
+def batch_headers(items: Sequence[BatchItem]) -> dict[str, str]:
+    """The enqueue times, if there are any. The current time comes first, so that Orbit can correct a wrong clock."""
+    if all(item.enqueued_at is None for item in items):
+        return {}
+    now = datetime.now(UTC)
+    times = [now, *(item.enqueued_at or now for item in items)]
+    return {ENQUEUED_HEADER: ",".join(str(max(0, round(time.timestamp() * 1_000_000))) for time in times)}
 
 
 _CODE_OF_STATUS = {BatchStatus.UNKNOWN: "UNAVAILABLE", BatchStatus.NOT_ATTEMPTED: "BATCH_STOPPED"}

@@ -1,9 +1,10 @@
 """`POST /v1/tasks:cancel` for the in-memory Orbit, which handles all matching tasks in one request."""
 
-from collections.abc import Mapping, Sequence
-from datetime import datetime, timedelta
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from orbit_sdk.models.batches import ENQUEUED_HEADER
 from orbit_sdk.simulation.store import Store, TaskRow
 from orbit_sdk.simulation.submissions import Refused
 from orbit_sdk.states import TaskState
@@ -23,6 +24,8 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
         created_to = min(created_to, datetime.fromisoformat(document["created_to"]))
     selected = [task for task in matching if task.state in _CANCELABLE]
     changed = [] if document.get("dry_run") else selected
+    if not document.get("dry_run") and "parent_task_id" not in document:
+        store.standing_cancels.append(_covering(document, min(created_to, store.now()), store.clock_offset))
     children_canceled = 0
     for task in changed:
         store.stop(task)
@@ -38,3 +41,26 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
         "created_to": created_to.strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
         "next_cursor": None,
     }
+
+
+def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
+    """When the items of a batch were written to an outbox, by index."""
+    _sent_at, *times = headers.get(ENQUEUED_HEADER, "").split(",")
+    return {index: datetime.fromtimestamp(int(time) / 1_000_000, UTC) for index, time in enumerate(times)}
+
+
+def _covering(filters: Mapping[str, Any], end: datetime, offset: timedelta) -> Callable[[TaskRow, datetime], bool]:
+    """A test for the tasks that arrive later. The store's clock is ahead of their enqueue times by `offset`."""
+    start = datetime.fromisoformat(filters["created_from"]) if "created_from" in filters else None
+
+    def covers(task: TaskRow, enqueued_at: datetime) -> bool:
+        values = {**task.document, "priority": task.priority}
+        compared = filters.keys() & {"queue_id", "handler", "priority", "resource_key", "fairness_key"}
+        return (
+            enqueued_at + offset < end
+            and (start is None or start <= enqueued_at + offset)
+            and task.state in filters.get("states", _CANCELABLE)
+            and all(filters[name] == values.get(name) for name in compared)
+        )
+
+    return covers

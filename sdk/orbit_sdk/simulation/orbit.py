@@ -9,7 +9,7 @@ import secrets
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -26,7 +26,7 @@ from orbit_sdk.errors import ConnectionLost, InvalidRequest
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.attempts import LocalAttempt
-from orbit_sdk.simulation.cancellations import cancel_matching
+from orbit_sdk.simulation.cancellations import cancel_matching, enqueue_times
 from orbit_sdk.simulation.dispatch import key_waiting_reason, start_next
 from orbit_sdk.simulation.plans import ScheduleClock
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
@@ -235,12 +235,13 @@ class _MemoryTransport:
             case "POST /v1/tasks":
                 return self._accepted(key, self._submit(key, document))
             case "POST /v1/tasks:batch":
-                return self._submit_batch(document["items"])
+                return self._submit_batch(document["items"], enqueue_times(request.headers))
             case "GET /v1/tasks":
                 states = [value for name, value in request.query if name == "state"]
                 return _page(self._find_tasks(query, states), query)
             case "POST /v1/tasks:cancel":
-                filters = {name: str(value) for name, value in decode(request.body or b"{}").items()}
+                document = decode(request.body or b"{}")
+                filters = {name: str(value) for name, value in document.items()}
                 found = self._find_tasks(filters, document.get("states", ()))
                 return cancel_matching(store, [store.task(task["task_id"]) for task in reversed(found)], document)
             case "GET /v1/tasks/{id}":
@@ -299,18 +300,18 @@ class _MemoryTransport:
                 return _queue(queue)
         return None
 
-    def _submit(self, key: str, document: Json) -> Json:
+    def _submit(self, key: str, document: Json, enqueued_at: datetime | None = None) -> Json:
         """Returns the receipt. Raises Refused, with UNAVAILABLE for a simulated unknown commit outcome."""
         if self._faults.unknown_commits and ("task.submit", key) not in self._store.records:
             if self._faults.unknown_commits.pop(0):
-                self._store.accept("task.submit", key, document)
+                self._store.accept("task.submit", key, document, enqueued_at)
             raise Refused("UNAVAILABLE", "the outcome of the request is unknown")
-        return self._store.accept("task.submit", key, document)
+        return self._store.accept("task.submit", key, document, enqueued_at)
 
     def _accepted(self, key: str, receipt: Json) -> Json:
         return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt, "idempotency_key": key}
 
-    def _submit_batch(self, items: list[Json]) -> Json:
+    def _submit_batch(self, items: list[Json], times: Mapping[int, datetime]) -> Json:
         results: list[Json] = []
         stopped = False
         for index, item in enumerate(items):
@@ -318,7 +319,7 @@ class _MemoryTransport:
             result: Json = {"status": "NOT_ATTEMPTED", "error": _BATCH_STOPPED}
             if not stopped:
                 try:
-                    result = {"status": "ACCEPTED", "receipt": self._submit(key, item["task"])}
+                    result = {"status": "ACCEPTED", "receipt": self._submit(key, item["task"], times.get(index))}
                 except Refused as refusal:
                     stopped = refusal.status == 503
                     result = {"status": "UNKNOWN" if stopped else "REJECTED", "error": refusal.error}

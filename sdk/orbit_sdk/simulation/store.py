@@ -5,6 +5,7 @@ The fields of rows have the names of the client's models, so that `as_json` can 
 
 import secrets
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -128,6 +129,7 @@ class Store:
         self.tasks: dict[str, TaskRow] = {}  # in the order of acceptance
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}  # operation, key: digest, receipt
         self.events: list[dict[str, Any]] = []
+        self.standing_cancels: list[Callable[[TaskRow, datetime], bool]] = []  # given a task and its enqueue time
         self.clock_offset = timedelta(0)
 
     def now(self) -> datetime:
@@ -150,7 +152,9 @@ class Store:
 
     # -- Accepting
 
-    def accept(self, operation: str, key: str, document: dict[str, Any]) -> dict[str, Any]:
+    def accept(
+        self, operation: str, key: str, document: dict[str, Any], enqueued_at: datetime | None = None
+    ) -> dict[str, Any]:
         """Returns the receipt."""
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
@@ -161,15 +165,21 @@ class Store:
             return {**receipt, "deduplicated": True}
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
         replaced = self._replaced_by(submission)
-        if replaced is None and queue.max_unfinished is not None and unfinished >= queue.max_unfinished:
+        task = self._new_task(queue, document, submission, replaced)
+        is_canceled = enqueued_at is not None and any(covers(task, enqueued_at) for covers in self.standing_cancels)
+        is_full = queue.max_unfinished is not None and unfinished >= queue.max_unfinished
+        if is_full and replaced is None and not is_canceled:
             message = "queue unfinished task limit reached; retry later using the original identity"
             raise Refused("QUEUE_FULL", message, field="queue_id")
-        task = self._insert(queue, document, submission, replaced)
-        if replaced is not None:
+        self.tasks[task.task_id] = task
+        self.add_event(task, EventType.ACCEPTED)
+        receipt = {**as_json(task, Receipt), "deduplicated": False}
+        if is_canceled:
+            self.stop(task)
+        elif replaced is not None:
             replaced.superseded_by = task.task_id
             self.move(replaced, TaskState.CANCELED)
             self.events[-1]["data"] = {"superseded_by": task.task_id}
-        receipt = {**as_json(task, Receipt), "deduplicated": False}
         self.records[operation, key] = digest_of(submission), receipt
         return receipt
 
@@ -181,7 +191,7 @@ class Store:
         waiting = (task for task in self.tasks.values() if task.state in _NOT_STARTED and not task.attempts)
         return next((task for task in waiting if _burst_of(task.document) == _burst_of(submission)), None)
 
-    def _insert(
+    def _new_task(
         self, queue: QueueRow, document: dict[str, Any], submission: dict[str, Any], replaced: TaskRow | None
     ) -> TaskRow:
         now = self.now()
@@ -195,7 +205,7 @@ class Store:
             raise invalid("expires_in_ms", "must end after the task is available")
         inherited = None if parent is None else parent.priority
         priorities = submission["priority"], inherited, queue.default_priority, self.default_priority
-        task = TaskRow(
+        return TaskRow(
             task_id=secrets.token_hex(16),
             queue_id=queue.queue_id,
             document=document,
@@ -211,9 +221,6 @@ class Store:
             fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
             burst_started_at=burst_started_at,
         )
-        self.tasks[task.task_id] = task
-        self.add_event(task, EventType.ACCEPTED)
-        return task
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
         if "parent_task_id" not in document:

@@ -25,6 +25,7 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.labels import state_label
 from tasks_app.admin.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
+from tasks_app.admin.task_actions.outbox_selection import cancel_on_arrival
 from tasks_app.admin.tenant_scope import application_ids, namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
@@ -55,6 +56,7 @@ class Selection(NamedTuple):
     query: str | None = None
     rendered_at_us: int = 0
     search_mode: str | None = None
+    listed_by: str | None = None  # the query string of a small selection
 
 
 class BulkForm(forms.Form):
@@ -157,7 +159,9 @@ class BulkSelectionPages(OrbitModelAdmin):
             self._eligible(request, listing, verb).values_list("task_id", "revision")[: FORM_TASKS_MAX + 1]
         )
         if len(revisions) <= FORM_TASKS_MAX:
-            selection = Selection(user, verb.value, key, sorted(revisions))
+            selection = Selection(
+                user, verb.value, key, sorted(revisions), None, now_us, listed_by=request.GET.urlencode()
+            )
         else:
             selection = Selection(user, verb.value, key, [], request.GET.urlencode(), now_us, listing.scan.search_mode)
         form = BulkForm(initial={"drawn": signing.dumps(selection, salt=SALT, compress=True)}, verb=verb)
@@ -193,8 +197,9 @@ class BulkSelectionPages(OrbitModelAdmin):
                 last_id, _revision = revisions[-1]
                 left_out = tasks.filter(task_id__gt=last_id).count()
         entered = form.cleaned_data
-        return bulk.confirm(
-            operator_of_request(request),
+        operator = operator_of_request(request)
+        bulk_id = bulk.confirm(
+            operator,
             form.verb,
             dict(revisions),
             key=selection.key,
@@ -203,6 +208,9 @@ class BulkSelectionPages(OrbitModelAdmin):
             children=entered.get("children", False),
             left_out=left_out,
         )
+        if form.verb is BulkVerb.CANCEL and request.GET.urlencode() in (selection.query, selection.listed_by):
+            cancel_on_arrival(request, before=selection.rendered_at_us, actor=operator.actor, reason=entered["reason"])
+        return bulk_id
 
     def _confirmation(
         self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection

@@ -2,7 +2,6 @@
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
-from datetime import datetime
 from typing import Any, Final
 
 from django import forms
@@ -23,6 +22,7 @@ from tasks_app.admin.filters import (
     PlainLabel,
     handlers_named,
     json_contains,
+    parse_time,
     reject,
     sessions_named,
     within_keys,
@@ -34,7 +34,7 @@ from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago
 from tasks_app.ids import id_floor, is_id
-from tasks_app.instants import US_PER_SECOND, from_datetime
+from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, Queue, Task
 from tasks_app.states import LEASED, TaskState
 
@@ -199,15 +199,6 @@ class ErrorCodeFilter(NameFilter):
         return Q(error_code=name)
 
 
-def _parse_time(text: str) -> int | None:
-    """Reads an ISO 8601 date or time as microseconds. Without an offset, it is in the site's time zone."""
-    try:
-        moment = datetime.fromisoformat(text.strip())
-    except ValueError:
-        return None
-    return max(0, from_datetime(moment if moment.tzinfo else timezone.make_aware(moment)))
-
-
 class _TimeFilter(NameFilter):
     def choices(self, changelist: Any) -> Iterator[dict[str, Any]]:
         for choice in super().choices(changelist):
@@ -217,7 +208,7 @@ class _TimeFilter(NameFilter):
             yield choice
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        at_us = _parse_time(name)
+        at_us = parse_time(name)
         if at_us is None:
             message = gettext("%(filter)s: enter a date and time such as 2026-09-17T14:30.")
             return reject(request, message % {"filter": self.title})
@@ -266,7 +257,7 @@ class PayloadFilter(NameFilter):
         contains = json_contains("payload__contains", name)
         if any(request.GET.get(start.parameter_name, "").strip() for start in (CreatedFilter, CreatedFromFilter)):
             return contains
-        end_us = _parse_time(request.GET.get(CreatedBeforeFilter.parameter_name, ""))
+        end_us = parse_time(request.GET.get(CreatedBeforeFilter.parameter_name, ""))
         if end_us is None:
             start_us = seconds_ago(PAYLOAD_RANGE_SECONDS)
             note = gettext("The payload search covers only tasks created in the last 24 hours.")

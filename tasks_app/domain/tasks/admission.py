@@ -12,11 +12,12 @@ from typing import NamedTuple
 from tasks_app import errors, ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Query, Tx
-from tasks_app.domain.tasks import duplicates
+from tasks_app.domain.tasks import duplicates, standing_cancels
 from tasks_app.domain.tasks.bursts import Bursts, lock_bursts
 from tasks_app.domain.tasks.children import is_flow
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.standing_cancels import Order
 from tasks_app.domain.tasks.submission_types import Accepted, Candidate, KeyTaken, NewTask, Outcome, Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
 from tasks_app.errors import OrbitError
@@ -53,6 +54,7 @@ class Snapshot(NamedTuple):
     resource_refs: Mapping[str, int]  # by resource key
     parents: Mapping[str, TaskRow]  # locked
     bursts: Bursts  # locked; `admit` adds the new tasks to them
+    cancels: Sequence[Order]
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
@@ -81,7 +83,9 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
             if submission.key not in snapshot.records:
                 refused_with_unused_key.append(submission)
             continue
-        if accepted.task is not None:
+        if accepted.task is not None and accepted.canceled_by is not None:
+            new_by_key[submission.key] = NewTask(submission, accepted.task, accepted.canceled_by)
+        elif accepted.task is not None:
             queue_id = accepted.task.queue_id
             if snapshot.bursts.open_for(submission.request) is None:
                 if snapshot.queues[queue_id].quota_error(added_by_queue[queue_id], added_by_queue.total()) is not None:
@@ -122,9 +126,16 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     task = _build_task(tx, submission, _priority(snapshot, request, parent), _fairness_key(request, parent), burst)
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
-    if burst is None:  # Otherwise the task takes the place of the one that it replaces.
+    canceled_by = _covering_cancel(snapshot, submission, task)
+    if burst is None and canceled_by is None:  # Otherwise the number of unfinished tasks stays the same.
         _raise_if_error(queue.quota_error())
-    return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task)
+    return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
+
+
+def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:
+    if submission.enqueued_at is None:
+        return None
+    return next((order for order in snapshot.cancels if order.covers(task, submission.enqueued_at)), None)
 
 
 def _raise_if_error(error: OrbitError | None) -> None:
@@ -246,6 +257,9 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
     ]
     if resource_keys:
         queries.append(_resource_refs_query(tx, namespace_id, resource_keys))
+    enqueue_times = [submission.enqueued_at for submission in submissions if submission.enqueued_at is not None]
+    if enqueue_times:
+        queries.append(standing_cancels.query(namespace_id, min(enqueue_times)))
     credential_rows, record_rows, queue_rows, *optional_results = tx.queries(*queries)
     records = {record.key: record for record in map(duplicates.Record._make, record_rows)}
     current = principal_of(tx, credential_rows)
@@ -263,6 +277,7 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
         resource_refs=dict(optional_results[0]) if resource_keys else {},
         parents=parents,
         bursts=bursts,
+        cancels=[Order.from_row(*row) for row in optional_results[-1]] if enqueue_times else [],
     )
 
 

@@ -15,10 +15,11 @@ from typing import Final
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import children, reads
+from tasks_app.domain.tasks import children, reads, standing_cancels
 from tasks_app.domain.tasks.cancellation import CANCELABLE, cancel_locked
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.rows import lock
+from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Child, Task
 from tasks_app.states import TaskState
@@ -74,6 +75,26 @@ def cancel_page(
     done = cancel_tasks(principal, task_ids, options, is_over=is_over)
     handled = len(done.outcomes)
     return done, task_ids[handled - 1] if handled < len(task_ids) else position
+
+
+def cancel_on_arrival(principal: Principal, wanted: TaskFilter, options: CancelOptions, *, before: int) -> None:
+    """Covers the matching tasks that were written to an outbox before a time. Raises what `cancel_page` raises."""
+    if wanted.parent_task_id is not None:  # Children do not pass through an outbox.
+        return
+    queue_ids = None if principal.queue_scope is None else sorted(principal.queue_scope)
+    if wanted.queue_id is not None:
+        queue_ids = [queues.get(principal, wanted.queue_id).queue_id]
+    criteria = standing_cancels.Criteria(
+        queue_ids=queue_ids,
+        states=wanted.states or None,
+        handler=wanted.handler,
+        priorities=None if wanted.priority is None else [wanted.priority],
+        resource_key=wanted.resource_key,
+        fairness_key=wanted.fairness_key,
+        enqueued_from=wanted.created_from,
+    )
+    order = standing_cancels.Order(before, criteria, options.actor, options.reason)
+    standing_cancels.store([principal.namespace_id], order)
 
 
 def _cancelable(wanted: TaskFilter) -> TaskFilter:

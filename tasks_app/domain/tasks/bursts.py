@@ -81,7 +81,7 @@ class Bursts:
     def cancel_replaced(self, ledger: Ledger, inserted: Mapping[str, TaskRow], credential: Actor) -> None:
         """Cancels the replaced tasks. Some may be among those that this transaction has `inserted`."""
         rows = {**self._tasks, **inserted}
-        for task_id, (submission, successor) in self.replaced.items():
+        for task_id, (submission, successor, _) in self.replaced.items():
             row, data = rows[task_id], {"superseded_by": successor.task_id}
             ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=data)

@@ -47,11 +47,11 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> Non
     principal, bursts = snapshot.principal, snapshot.bursts
     references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     bursts.store(tx)
-    if bursts.replaced:
-        _insert_and_cancel_replaced(tx, principal, new_tasks, references, bursts)
+    if bursts.replaced or any(new.canceled_by for new in new_tasks):
+        _insert_and_cancel(tx, principal, new_tasks, references, bursts)
     else:
         _insert_tasks(tx, principal, new_tasks, references)
-    for submission, task in new_tasks:
+    for submission, task, _ in new_tasks:
         if submission.after_insert is not None:
             submission.after_insert(tx, task)
 
@@ -84,10 +84,10 @@ def _insert_tasks(tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], re
     tx.after_commit(lambda: _notify(principal, new_tasks, references))
 
 
-def _insert_and_cancel_replaced(
+def _insert_and_cancel(
     tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], references: References, bursts: Bursts
 ) -> None:
-    """Like `_insert_tasks`, but also cancels the debounced tasks that the new ones replace.
+    """Like `_insert_tasks`, but also cancels replaced debounced tasks, and new tasks that a bulk cancel covers.
 
     One ledger counts both changes, so a replacement fits in a full queue. `_insert_tasks` is faster without a ledger.
     """
@@ -102,6 +102,11 @@ def _insert_and_cancel_replaced(
         ledger.add(task)
     tx.after_commit(lambda: _notify(principal, new_tasks, references))
     bursts.cancel_replaced(ledger, inserted, principal.actor)
+    for new in new_tasks:
+        if (order := new.canceled_by) is not None:
+            row, data = inserted[new.task.task_id], {"reason": order.reason} if order.reason else None
+            ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
+            ledger.write_audit(order.actor, "task.cancel", row, revision=row.revision - 1, reason=order.reason)
     ledger.flush()
 
 
@@ -165,16 +170,16 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
             priority=new.task.priority,
         )
         for new in new_tasks
-        if new.task.state is TaskState.READY
+        if new.task.state is TaskState.READY and new.canceled_by is None
     ]
     publish(*hints)
-    for _, task in new_tasks:
+    for _, task, _ in new_tasks:
         # Statistics use the registered handler, even if the submission overrides its reference.
         tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])
 
 
 def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References) -> _Rows:
-    submission, task = new
+    submission, task, _ = new
     now = tx.now_us
     namespace_id = principal.namespace_id
     operation = submission.operation.value
@@ -193,7 +198,7 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References)
 
 
 def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References) -> _Row:
-    submission, task = new
+    submission, task, _ = new
     retry = task.retry
     resource_ref = _resource_ref(task, references)
     waits_for_key = resource_ref is not None and task.state is TaskState.READY

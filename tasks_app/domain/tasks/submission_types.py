@@ -7,6 +7,7 @@ from typing import NamedTuple
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.standing_cancels import Order
 from tasks_app.errors import OrbitError
 from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest
@@ -29,6 +30,7 @@ class Submission:
     replayed_from: str | None = None
     plan_id: str | None = None
     traceparent: str | None = None
+    enqueued_at: int | None = None  # when it was written to an outbox
     # With these hooks, a replay marks its original and a plan records its firing in the same transaction. They do not
     # run for a duplicate. `before_insert` runs while only the key is locked, and refuses the submission if it raises.
     before_insert: Callable[[Tx, TaskView], None] | None = None
@@ -53,6 +55,7 @@ class Accepted:
 
     receipt: Receipt
     task: TaskView | None
+    canceled_by: Order | None = None  # a bulk cancel that covers the new task
 
 
 Outcome = Accepted | OrbitError
@@ -73,6 +76,7 @@ class NewTask(NamedTuple):
 
     submission: Submission
     task: TaskView
+    canceled_by: Order | None = None
 
 
 class KeyTaken(Exception):

@@ -216,6 +216,7 @@ register(with_task("receipts", "orbit_idempotency_record", "record_id", lambda: 
 register(Kind("firings", lambda: settings.ORBIT.retain_tasks_days, _find_firings, _delete_firings, start=0))
 register(Kind("bursts", lambda: 0, _find_bursts, _delete_bursts))
 register(aged("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days))
+register(aged("cancels", "orbit_standing_cancel", "cancel_id", lambda: settings.ORBIT.retain_audit_days))
 register(aged("bulk", "orbit_bulk_operation", "bulk_id", lambda: settings.ORBIT.retain_audit_days))
 register(Kind("throughput", lambda: throughput.KEPT_DAYS, _find_spans, _delete_spans))
 

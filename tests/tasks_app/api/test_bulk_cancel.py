@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from tasks_app.api import cancel_views
+from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import bulk_cancellation, children, reads
 from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
@@ -13,7 +14,7 @@ from tasks_app.rules.endings import Report
 from tasks_app.states import Action
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
-from tests.tasks_app.api.callers import ABSENT, Caller
+from tests.tasks_app.api.callers import ABSENT, Caller, task_body
 from tests.tasks_app.factories import Tenant
 
 PATH = "/v1/tasks:cancel"
@@ -196,3 +197,27 @@ def test_a_credential_that_cannot_list_tasks_can_neither_cancel_nor_count_them(t
     with f.nothing_changes():
         answer = caller.post(PATH, {"all": True, "dry_run": is_dry_run}).expect(403, "PERMISSION_DENIED")
     assert answer.error["details"][0]["action"] == "tasks:read"
+
+
+def relay(caller: Caller, queue_ids: list[str], header: str):
+    items = [
+        {"idempotency_key": f"relayed-{index}", "task": task_body(queue_id)} for index, queue_id in enumerate(queue_ids)
+    ]
+    return caller.post("/v1/tasks:batch", {"items": items}, headers={"Orbit-Enqueued": header})
+
+
+@pytest.mark.parametrize("clock_error_hours", [-1, 1])
+def test_relayed_tasks_are_canceled_within_the_scope_whatever_the_relays_clock(tenant: Tenant, clock_error_hours: int):
+    hour = 3600 * 10**6
+    cancel(Caller.of(tenant, queue_ids=[tenant.queue_id]), all=True)
+    now = database_now_us() + clock_error_hours * hour
+    queue_ids = [tenant.queue_id, f.make_queue(tenant), tenant.queue_id]
+
+    answer = relay(Caller.of(tenant), queue_ids, f"{now},{now - hour // 2},{now - hour // 2},{now}").expect(200)
+
+    assert [item["receipt"]["task_id"] in canceled() for item in answer.data["items"]] == [True, False, False]
+
+
+def test_malformed_enqueue_times_are_refused(tenant: Tenant):
+    for header in ("1", "1,2,3", "1,-2", "1,soon", f"1,{10**19}"):
+        relay(Caller.of(tenant), [tenant.queue_id], header).expect(400)

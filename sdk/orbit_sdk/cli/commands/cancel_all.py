@@ -60,11 +60,11 @@ def cancel_all(
     if dry_run or not yes:
         with session.spinner("counting"):
             counted = session.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
-        if dry_run or not counted.matched:
+        if dry_run:
             session.show(f"{_tasks(counted.matched)} would be canceled", data=_as_json(counted))
             return
         descendants = ", including descendants" if children else ""
-        if not confirm(f"Cancel {_tasks(counted.matched)}{descendants}?", err=True):
+        if not confirm(f"Cancel {_tasks(counted.matched)}{descendants}, and any still in an outbox?", err=True):
             session.warn("nothing was canceled")
             raise Exit(ExitCode.REFUSED)
         filters["created_to"] = counted.created_to  # tasks accepted during the prompt were not confirmed

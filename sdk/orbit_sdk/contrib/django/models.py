@@ -60,6 +60,9 @@ class OutboxEntry(models.Model):
     superseded_by: OptionalText = models.CharField(
         max_length=32, null=True, blank=True, help_text="the reference of the entry that replaced this unsent one"
     )
+    traceparent: OptionalText = models.CharField(
+        max_length=55, null=True, blank=True, help_text="the W3C trace context in which it was written"
+    )
 
     objects: models.Manager[OutboxEntry] = models.Manager()
 

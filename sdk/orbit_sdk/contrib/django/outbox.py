@@ -27,6 +27,7 @@ from orbit_sdk.contrib.django.outbox_keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
 from orbit_sdk.encoding.references import reference_of as reference_of
+from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
@@ -112,6 +113,7 @@ def new_entry(
         destination=destination,
         fairness_hash=keys.fairness_hash,
         burst=keys.burst,
+        traceparent=current_traceparent(),
         next_attempt_at=now,
         created_at=now,
         updated_at=now,

@@ -14,6 +14,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox_keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
+from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
@@ -22,13 +23,13 @@ from orbit_sdk.tasks.batches import prefix_call_index
 ROWS_PER_STATEMENT = 1000
 STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a `max_allowed_packet` of 1 MiB.
 KEYS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
-_ROW_BYTES = 460  # more than a row needs besides its request
+_ROW_BYTES = 520  # more than a row needs besides its request
 _COLUMNS = (
     *("key", "key_digest", "request", "priority", "destination", "next_attempt_at", "created_at", "updated_at"),
     *EntryKeys._fields,
-    *("state", "attempts", "task_id", "error_code", "error_message"),
+    *("traceparent", "state", "attempts", "task_id", "error_code", "error_message"),
 )
-_ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
+_ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
 
 
 class NewEntry(NamedTuple):
@@ -169,6 +170,7 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
     """Not `bulk_create`: building and preparing model instances would take most of the time."""
     connection = connections[alias]
     moment = connection.ops.adapt_datetimefield_value(now)
+    traceparent = current_traceparent()
     table, columns = OutboxEntry._meta.db_table, ", ".join(map(connection.ops.quote_name, _COLUMNS))
     statement = f"INSERT INTO {connection.ops.quote_name(table)} ({columns}) VALUES "
     with connection.cursor() as cursor:
@@ -184,6 +186,7 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
                     moment,
                     moment,
                     *entry.keys,
+                    traceparent,
                 )
                 for entry in part
             ]

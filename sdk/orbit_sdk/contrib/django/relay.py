@@ -205,7 +205,10 @@ class Relay:
         """Yield each entry with the changes that record its outcome."""
         release_pooled_connections()
         try:
-            items = [BatchItem(entry.key, decode_request(entry.request)) for entry in entries]
+            items = [
+                BatchItem(entry.key, decode_request(entry.request), entry.traceparent, self._table.enqueued_at(entry))
+                for entry in entries
+            ]
             result = self._client.submit_tasks(items)
         except (InvalidRequest, InvalidArgument, PayloadTooLarge) as error:
             if len(entries) == 1:

@@ -5,7 +5,7 @@ they need index hints: with stale statistics, MySQL takes a large table for a sm
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from django.db import connections
@@ -40,6 +40,8 @@ class DueEntry(NamedTuple):
     request: str
     attempts: int
     burst: str | None
+    traceparent: str | None
+    created_at: datetime  # as the database driver returns it
 
 
 class BurstEntry(NamedTuple):
@@ -179,6 +181,13 @@ class OutboxTable:
     def moment(self, value: Any) -> Any:
         """A datetime as a parameter of a statement."""
         return connections[self._using].ops.adapt_datetimefield_value(value)
+
+    def enqueued_at(self, entry: DueEntry) -> datetime:
+        """When the entry was written. Of an ambiguous local time, this is the later one."""
+        if timezone.is_aware(entry.created_at):
+            return entry.created_at
+        # Without USE_TZ, the connection has no time zone, and the time is that of the process.
+        return entry.created_at.replace(tzinfo=connections[self._using].timezone, fold=1).astimezone(UTC)
 
     def _update_without_message(self, changes: Mapping[int, Changes], guard: str) -> int:
         """If a whole batch was sent, update the entries that have no error message to clear, and return how many.

@@ -12,6 +12,7 @@ from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import Task, task_backends
 from orbit_sdk.contrib.django.execution import register_task
+from orbit_sdk.contrib.django.nodes.discovery import node_finder
 from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.payloads import VERSION, declared_task, read_payload
 from orbit_sdk.encoding.jsoncodec import decode
@@ -95,6 +96,7 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
     backend = orbit_backend(alias)
     queues = backend.queues or {task.queue_name for task in discover(alias).values()}
     worker = Worker.from_credentials(backend.client.credentials, queues=sorted(queues), **options)
+    worker.find_nodes = node_finder(backend.options)
     register(worker.handlers, alias)
     return worker
 

@@ -1,0 +1,32 @@
+"""Reads the header in which a relay says when the tasks of a batch were enqueued.
+
+It is not part of the body, because servers of earlier releases refuse unknown fields.
+"""
+
+import re
+from typing import Final
+
+from django.http import HttpRequest
+
+from tasks_app.api.context import header_values
+from tasks_app.api.openapi import Parameter
+from tasks_app.domain.tasks.standing_cancels import clock_correction
+from tasks_app.errors import InvalidArgument
+from tasks_app.wire.json_schema import STRING
+
+_HEADER: Final = "Orbit-Enqueued"
+_FORMAT: Final = "the current time and then each item's enqueue time, in microseconds since 1970, separated by commas"
+_TIME: Final = re.compile("[0-9]{1,18}")
+ENQUEUED: Final = Parameter(_HEADER, STRING, f"Lets bulk cancels cover an outbox: {_FORMAT}.", location="header")
+
+
+def enqueue_times(request: HttpRequest, items: int) -> list[int | None]:
+    """One time for each item, by the database's clock. Raises InvalidArgument."""
+    parts = [part.strip() for value in header_values(request, _HEADER.lower()) for part in value.split(",")]
+    if not parts:
+        return [None] * items
+    if len(parts) != items + 1 or not all(map(_TIME.fullmatch, parts)):
+        raise InvalidArgument.field(_HEADER, f"must be {_FORMAT}")
+    sent_at, *times = map(int, parts)
+    correction = clock_correction(sent_at)
+    return [time + correction for time in times]

@@ -1,0 +1,59 @@
+"""The background threads of `manage.py orbit` leave Django's PostgreSQL pool to the tasks."""
+
+import subprocess
+from pathlib import Path
+
+from tests.support.fixtures import RunningOrbit
+from tests.support.postgres import private_postgres
+from tests.support.project_environments import python_of
+from tests.support.server import ROOT, bootstrap
+
+SETTINGS = """
+import os
+from urllib.parse import urlsplit
+url = urlsplit(os.environ["PROJECT_DATABASE_URL"])
+SECRET_KEY = "test"
+INSTALLED_APPS = ["orbit_sdk.contrib.django", "jobs"]
+DATABASES = {"default": {
+    "ENGINE": "django.db.backends.postgresql", "NAME": url.path[1:], "HOST": url.hostname, "PORT": url.port,
+    "USER": url.username, "PASSWORD": url.password, "OPTIONS": {"pool": {"min_size": 1, "max_size": 1}},
+}}
+TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
+"""
+TASKS = """
+from django.db import connection
+from orbit_sdk.contrib.django import task
+
+@task
+def settled(outcome):
+    pass
+
+@task(on_settled="jobs.tasks.settled")
+def query():
+    return connection.cursor().execute("SELECT 42").fetchone()[0]
+"""
+ENQUEUE = "from jobs.tasks import query; result = query.enqueue(); result.wait(120); print(result.return_value)"
+
+
+def test_a_task_gets_the_only_connection_of_the_pool(orbit_server: RunningOrbit, tmp_path: Path) -> None:
+    (tmp_path / "jobs").mkdir()
+    for name, text in {"settings.py": SETTINGS, "jobs/__init__.py": "", "jobs/tasks.py": TASKS}.items():
+        (tmp_path / name).write_text(text)
+    credentials = bootstrap(orbit_server.site.database_url, application=tmp_path.name, namespace="pool")
+    django = [str(python_of("pool")), "-m", "django"]
+    with private_postgres() as postgres:
+        environ = {
+            "PYTHONPATH": str(ROOT / "sdk"),
+            "DJANGO_SETTINGS_MODULE": "settings",
+            "ORBIT_URL": orbit_server.url,
+            "ORBIT_CREDENTIALS_FILE": str(credentials.path),
+            "PROJECT_DATABASE_URL": postgres.create_database("pooled", icu_locale="da-DK"),
+        }
+        subprocess.run([*django, "migrate"], cwd=tmp_path, env=environ, check=True)
+        with subprocess.Popen([*django, "orbit"], cwd=tmp_path, env=environ) as worker:
+            try:
+                output = subprocess.check_output([*django, "shell", "-v0", "-c", ENQUEUE], cwd=tmp_path, env=environ)
+            finally:
+                worker.kill()
+
+    assert output.split() == [b"42"]

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from orbit_sdk import Worker, WorkerRefused
+from orbit_sdk.credentials import Credentials, QueueNames
+from orbit_sdk.errors import UnverifiableResponse
 from tasks_app.states import TaskState
 from tests.sdk.fake_node import CUT, CUT_AFTER, QUEUE, UNAVAILABLE, FakeNode, Held, running_node
 from tests.sdk.worker.running import MakeWorker, holding, run
@@ -380,3 +382,16 @@ def test_a_worker_passes_over_listed_nodes_that_do_not_serve_it(node: FakeNode, 
         worker.find_nodes = lambda: [node.url, other.url]
 
         assert_runs_once(other, worker)
+
+
+def test_the_lookup_of_a_queue_outlasts_a_proxys_response(node: FakeNode, make_worker: MakeWorker) -> None:
+    responses = [UnverifiableResponse("the content type is text/html", status=403)]
+
+    def lookup(name: str) -> dict[str, str]:
+        if responses:
+            raise responses.pop()
+        return {name: QUEUE}
+
+    credentials = Credentials(node.url, "token", QueueNames({}, lookup))
+
+    assert make_worker(credentials=credentials, queues=["reports"]).queue_ids == [QUEUE]

@@ -18,6 +18,7 @@ from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.outcomes import Died, Report
 from orbit_sdk.worker.running.django_connections import borrowed_connections
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
+from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 
 
@@ -64,7 +65,7 @@ class LocalAttempt:
         if self._handler.run_in is RunIn.COROUTINE and asyncio._get_running_loop() is not None:
             with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
                 return thread.submit(copy_context().run, self.run).result()
-        with borrowed_connections():
+        with borrowed_connections(), guarded_forks(in_main_thread=True):
             if self._handler.run_in is not RunIn.COROUTINE:
                 return execute(self._handler, self.context, with_traceback=True)
             # The async ORM must use this thread's connection, with the test's transaction.

@@ -11,6 +11,7 @@ from django.conf import settings
 from django.db import connection, transaction
 
 from orbit_sdk import Context, Worker
+from orbit_sdk.testing import run_handler
 
 DATABASE = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "orbit", "HOST": "127.0.0.1"}
 POOL = {"min_size": 2, "timeout": 20}
@@ -52,4 +53,8 @@ def leave_transaction(ctx: Context, payload: None) -> None:
     transaction.atomic().__enter__()
 
 
-worker.run()
+if __name__ == "__main__":
+    tested = run_handler(fork, None)  # before the worker starts, which would guard these forks too
+    worker.handler("fork in test helper")(lambda ctx, payload: tested.result)
+    connection.close()
+    worker.run()

@@ -24,7 +24,7 @@ def served() -> Iterator[FakeNode]:
             worker.kill()
 
 
-@pytest.mark.parametrize("handler", ["fork in thread", "fork in process"])
+@pytest.mark.parametrize("handler", ["fork in thread", "fork in process", "fork in test helper"])
 def test_each_forked_process_has_its_own_session(served: FakeNode, handler: str) -> None:
     report = served.report_of(served.submit(handler))
 

@@ -94,15 +94,15 @@ class _ThreadConnections:
 
     def __init__(self) -> None:
         self.by_alias: dict[str, Any] = {}
-        weakref.finalize(self, self._close, self.by_alias, os.getpid()).atexit = False
+        weakref.finalize(self, self._close, self.by_alias, os.getpid(), threading.get_ident()).atexit = False
 
     @staticmethod
-    def _close(by_alias: dict[str, Any], pid: int) -> None:
+    def _close(by_alias: dict[str, Any], pid: int, thread_id: int) -> None:
         if pid != os.getpid():  # A fork discards the other threads.
             _inherited.append(by_alias)
             return
         for alias, connection in by_alias.items():
-            if not connection.allow_thread_sharing:
+            if thread_id == threading.get_ident() and not connection.allow_thread_sharing:
                 with errors_printed(f"closing the database connection {alias!r}"):
                     connection.close()
 

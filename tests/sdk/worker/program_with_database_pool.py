@@ -30,9 +30,9 @@ def query(number: int) -> list[int]:
 @worker.handler("fork in thread")
 @worker.handler("fork in process", process=True)
 def fork(ctx: Context, payload: None) -> list[list[int]]:
+    connection.pool.open(wait=True)  # type: ignore[attr-defined]
     with transaction.atomic():
         first = query(0)
-        connection.pool.wait()  # type: ignore[attr-defined]
         with multiprocessing.get_context("fork").Pool(3) as pool:
             return [first, *pool.map(query, range(1, 39)), query(39)]
 

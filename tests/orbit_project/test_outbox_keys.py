@@ -78,7 +78,7 @@ def relays(request: pytest.FixtureRequest, transactional_db: None, monkeypatch: 
 
 def sdk_relays(monkeypatch: pytest.MonkeyPatch) -> Relays:
     def unavailable(items: object) -> None:
-        raise api_error(code="UNAVAILABLE", status=503, message="down", retry_after_ms=3_600_000)
+        raise api_error(code="RATE_LIMITED", status=429, message="busy", retry_after_ms=3_600_000)
 
     orbit = InMemoryOrbit(queues=["work"])
     relays = Relays(

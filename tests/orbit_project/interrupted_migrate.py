@@ -28,8 +28,8 @@ class Interruption:
         self.has_reached_record = False
 
     def __call__(self, execute, sql, *arguments):
-        self.has_reached_record = sql.startswith("INSERT") and "django_migrations" in sql
-        if self.has_reached_record:
+        if sql.startswith("INSERT") and "django_migrations" in sql:
+            self.has_reached_record = True
             raise Interrupted
         if sql.startswith(("CREATE", "ALTER", "DROP")):
             if self.changes_left == 0:

@@ -168,4 +168,4 @@ def test_aliases_are_sent_unless_the_server_predates_them(monkeypatch: pytest.Mo
     schedules.ScheduleSync(Credentials("http://orbit.invalid", "token"), "shop", lambda: found).run(transport.stopping)
 
     sent = [body["plans"][0].get("aliases") for body in transport.bodies[:2]]
-    assert sent == [["purge", "clean@1", "purge@1"], None]
+    assert sent == [["purge", "clean@v1", "purge@v1"], None]

@@ -135,7 +135,7 @@ def test_a_renamed_task_keeps_its_pause(tmp_path: Path, node: RunningOrbit, orbi
     code = FILES["shop/tasks.py"].replace("def tick", "def renamed").replace("@task(", "@task(aliases=['shop.old'], ")
     (tmp_path / "shop/tasks.py").write_text(code)
     assert project.manage("migrate").returncode == 0
-    definition = orbit.plan_definition(SubmitTask(queue, "shop.old", {}), cron="0 3 1 1 *")
+    definition = orbit.plan_definition(SubmitTask(queue, "shop.old", {}), cron="0 3 1 1 *", timezone="UTC")
     orbit.sync_plans(queue, {"shop.old": definition}, worker_id=secrets.token_hex(16))
     orbit.pause_plan(plan_of(orbit, queue).plan_id)
 

@@ -75,6 +75,24 @@ def ignores_it_and_sleeps(ctx, bank):
     bank("plain")
 
 
+def ignores_several(ctx, bank, names=("card", "wallet")):
+    for name in names:
+        with suppress(Declined):
+            ctx.step(name, bank, name)
+    ctx.sleep("last pause", 60)
+    bank("plain")
+
+
+def ignores_numbered_items(ctx, bank):
+    ignores_several(ctx, bank, ["mail1", "mail2"])
+
+
+def loops_and_ignores_another(ctx, bank):
+    with suppress(RuntimeError):
+        loops(ctx, bank)
+    ignores_several(ctx, bank, ["wallet"])
+
+
 def does_not_catch_it(ctx, bank):
     ctx.step("card", bank, "card")
 
@@ -138,6 +156,9 @@ async def fails_in_every_branch(ctx, bank):
         (falls_back_to_a_child, {"plain": 1}, "card plain plain"),
         (falls_back_after_concurrent_steps, {}, "card mail wallet"),
         (ignores_it_and_sleeps, {"plain": 1}, "card plain plain"),
+        (ignores_several, {"wallet": 1, "plain": 1}, "card wallet plain plain"),
+        (ignores_numbered_items, {"mail1": 1, "mail2": 1, "plain": 1}, "mail1 mail2 plain plain"),
+        (loops_and_ignores_another, {"card": 3, "wallet": 1, "plain": 1}, "card card card wallet plain plain"),
         (does_not_catch_it, {"card": 2}, "card card card"),
         (cleans_up, {"card": 2}, "card mail card card"),
         (cleans_up_inside_a_step, {"card": 2}, "card mail card card"),

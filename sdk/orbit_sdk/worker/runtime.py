@@ -57,6 +57,7 @@ VIOLATIONS_MAX = 3  # The worker stops reconnecting after this many consecutive 
 JOIN_SECONDS = 0.5
 TICK_SECONDS = 0.2
 QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than the loop reads.
+KEY_HOLDING_SHARE = 0.5  # The part of the drain timeout in which a task with a resource key still begins steps.
 DRAINED_SECONDS = 1.0  # How long an idle worker waits for `drained`, which an abandoned lease can delay.
 # HTTP statuses of the handshake, and close codes
 _CREDENTIAL_REFUSED, _FORBIDDEN, _NORMAL_CLOSES = (401, 4401), (400, 403, 4403), (1000, 1001, 1012)
@@ -96,6 +97,7 @@ class Runtime:
         self._was_asked_to_stop = False
         self._recycling = recycling
         self._is_stopping = False
+        self._holds_keys_until = 0.0  # set when the drain begins
         self._handover_at = math.inf  # When a process that is being recycled asks for its replacement.
         self._handlers = handlers
         self._credentials = credentials
@@ -175,6 +177,7 @@ class Runtime:
         """Like the first `stop`, however often it is called."""
         if self._is_stopping:
             return
+        self._holds_keys_until = elapsed() + self._settings.drain_timeout * KEY_HOLDING_SHARE
         self._is_stopping = True
         self.log_event(
             "draining", running=self.protocol.slots.running, drain_timeout=f"{self._settings.drain_timeout:g}"
@@ -472,6 +475,13 @@ class Runtime:
             else:
                 self._recycle(reason)
 
+    def _should_hand_back(self, context: Context) -> bool:
+        # A wait would end a canceled task that is still undoing its work.
+        if not self._is_stopping or context.cancelled:
+            return False
+        # A wait releases the resource key, so the task first gets a chance to finish.
+        return context.task.resource_key is None or elapsed() >= self._holds_keys_until
+
     def _drain_for_restart(self, reason: str) -> None:
         if self._restart_reason is None and not self._is_stopping:
             self._restart_reason = reason
@@ -568,8 +578,7 @@ class Runtime:
                 in_coroutine=in_coroutine,
                 now=self._now,
                 numbers=self._numbers,
-                # A wait would end a canceled task that is still undoing its work.
-                should_hand_back=lambda: self._is_stopping and not context.cancelled,
+                should_hand_back=partial(self._should_hand_back, context),
             )
         self._run_in[attempt.attempt_id] = handler.run_in
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())

@@ -109,3 +109,9 @@ def test_another_worker_continues_after_the_current_step_without_a_retry(deploy,
 )
 def test_a_task_that_a_wait_would_harm_stays_with_its_worker(deploy, database, function, options):
     assert deploy(function, **options) == ["old a", "old b", "old c"]
+
+
+def test_a_task_with_a_resource_key_is_handed_back_late_in_the_drain(deploy, monkeypatch):
+    monkeypatch.setattr("orbit_sdk.worker.runtime.KEY_HOLDING_SHARE", 0)
+
+    assert deploy(in_sequence, resource_key="late-hand-back") == ["old a", "new b", "new c"]

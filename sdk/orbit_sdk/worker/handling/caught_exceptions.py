@@ -8,6 +8,7 @@ runs the step again:
     exception N of step DIGEST:released
 """
 
+import re
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
@@ -31,6 +32,7 @@ class _Raised:
     commit: Future[None] | None = None  # if this attempt recorded it
     may_diverge: bool = False  # It was rebuilt in part, and the task has not continued after it yet.
     led_to_other_work: bool = False  # other than sleeping and trying the step again
+    led_to_sleep: bool = False  # before any other work
 
 
 class CaughtExceptions:
@@ -41,7 +43,7 @@ class CaughtExceptions:
         self._write = write
         self._raised: list[_Raised] = []
         self._numbers: Counter[str] = Counter()  # of the latest exception, by step
-        self._failures_in_a_row = 0
+        self._failures_in_a_row: list[_Raised] = []
         self._lock = threading.Lock()
 
     def recorded(self, step: str, *, outer_step: str | None, in_branch: Callable[[], bool]) -> Exception | None:
@@ -63,7 +65,7 @@ class CaughtExceptions:
         with self._lock:
             self._raised = [one for one in self._raised if one.outer_step != step]
             if error is None:
-                self._failures_in_a_row = 0
+                self._failures_in_a_row.clear()
             else:
                 self._add(_Raised(step, self._next_name(step), error, outer_step))
                 self._numbers[step] += 1
@@ -75,6 +77,7 @@ class CaughtExceptions:
             for one in seen:
                 one.may_diverge = False
                 one.led_to_other_work |= not is_sleep and step != one.step
+                one.led_to_sleep |= is_sleep and not one.led_to_other_work
                 if not one.is_recorded:
                     one.commit = self._write(one.record_name, {"step": one.step, "exception": record_of(one.error)})
                     one.is_recorded = True
@@ -91,21 +94,35 @@ class CaughtExceptions:
             own = [one for one in self._raised if one.outer_step == outer_step and not one.may_diverge]
             causes, handled = _chain(error, "__cause__"), _chain(error, "__context__")
             # A loop has used up its tries. If its last try succeeded, the task failed for another reason.
-            gave_up = self._failures_in_a_row > 1
+            gave_up = _retried_steps(self._failures_in_a_row)
             released = [
                 one
                 for one in own
-                if id(one.error) in causes or (not one.led_to_other_work and (gave_up or id(one.error) in handled))
+                if id(one.error) in causes
+                or (not one.led_to_other_work and (one.step in gave_up or id(one.error) in handled))
             ]
             self._raised = [one for one in self._raised if one not in released]
             return [self._write(f"{one.record_name}:released", None) for one in released if one.is_recorded]
 
     def _add(self, raised: _Raised) -> None:
         self._raised.append(raised)
-        self._failures_in_a_row += 1
+        self._failures_in_a_row.append(raised)
 
     def _next_name(self, step: str) -> str:
         return f"exception {self._numbers[step] + 1} of step {digest([step])}"
+
+
+def _retried_steps(failures: list[_Raised]) -> set[str]:
+    """The steps that repeated an earlier one of `failures`: under its name, or renumbered after a sleep."""
+    retried = {step for step, count in Counter(one.step for one in failures).items() if count > 1}
+    slept_after: set[str] = set()
+    for one in failures:
+        unnumbered = re.sub(r"\d+", "", one.step)
+        if unnumbered in slept_after:
+            retried.add(one.step)
+        if one.led_to_sleep:
+            slept_after.add(unnumbered)
+    return retried
 
 
 def _chain(error: BaseException, link: str) -> set[int]:

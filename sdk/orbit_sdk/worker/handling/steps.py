@@ -282,8 +282,8 @@ class Steps:
             del self._running[name]
 
     def _can_hand_back(self) -> bool:
-        """Whether ending the attempt here interrupts no step, undoes none, and lets no other task come in between."""
-        if self._task.resource_key is not None or self.open_step_error is not None or _inside_once.get() is self:
+        """Whether ending the attempt here interrupts no step and undoes none."""
+        if self.open_step_error is not None or _inside_once.get() is self:
             return False
         others, enclosing = self._running.copy(), self.current
         while enclosing is not None:

@@ -18,7 +18,8 @@ from orbit_sdk.worker.running.forks import detach_on_fork, stop_signals_blocked
 
 _REAPER = Path(__file__).with_name("reaper.py")
 _MARK_MIN = 2**60
-_reapers: list[subprocess.Popen[bytes]] = []  # Garbage-collecting one would close its pipe.
+_RESTART_SECONDS = 1.0  # between two restarts
+_reapers: list["_Reaper"] = []
 
 
 def guard_against_orphans() -> ExitStack:
@@ -43,11 +44,45 @@ def _start_reaper(guard: ExitStack) -> None:
     resource.setrlimit(resource.RLIMIT_RSS, (mark, limits[1]))
     guard.callback(resource.setrlimit, resource.RLIMIT_RSS, limits)
     command = [sys.executable, "-I", "-S", str(_REAPER), str(os.getpid()), str(os.getsid(0)), str(mark)]
-    with stop_signals_blocked():  # A service manager sends them to every process.
-        reaper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True)  # noqa: S603
-    if reaper.stdin is not None:
-        detach_on_fork(reaper.stdin)
+    with stop_signals_blocked():  # A service manager sends them to every process. The new thread inherits the mask.
+        reaper = _Reaper(command)
     _reapers.append(reaper)
     guard.callback(_reapers.clear)
-    guard.enter_context(reaper)
-    guard.callback(reaper.kill)
+    guard.callback(reaper.stop)
+
+
+class _Reaper:
+    """Keeps a reaper process running until `stop` is called."""
+
+    def __init__(self, command: list[str]) -> None:
+        self._command = command
+        self._stopping = threading.Event()
+        self._replacing = threading.Lock()
+        self._process = self._spawn()
+        self._thread = threading.Thread(target=self._supervise, name="orbit-reaper", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        with self._replacing:
+            self._stopping.set()
+            self._process.kill()
+        self._thread.join()
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        process = subprocess.Popen(  # noqa: S603 (our own command)
+            self._command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
+        )
+        if process.stdin is not None:
+            detach_on_fork(process.stdin)
+        return process
+
+    def _supervise(self) -> None:
+        while True:
+            with self._process:  # closes the pipe, which a living reaper would take for the worker's death
+                self._process.wait()
+            with self._replacing:
+                if self._stopping.is_set():
+                    return
+                with errors_printed("restarting the process that ends the subprocesses of a killed worker"):
+                    self._process = self._spawn()
+            self._stopping.wait(_RESTART_SECONDS)

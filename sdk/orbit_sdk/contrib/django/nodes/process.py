@@ -10,6 +10,7 @@ the port meanwhile, and requests that arrive during a restart wait for the new c
 import errno
 import json
 import logging
+import math
 import os
 import signal
 import socket
@@ -20,6 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Any, Self
 
+from orbit_sdk.contrib.django.nodes.server import predates_heartbeats
 from orbit_sdk.errors import ConfigError
 
 _log = logging.getLogger("orbit_sdk.node")
@@ -29,10 +31,11 @@ RESTART_SECONDS_MAX = 30.0
 STABLE_SECONDS = 60.0  # A node that has run this long is restarted after the shortest delay.
 STOP_SECONDS_MAX = 45.0
 SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next node
+LOAD_SECONDS_MAX = 300.0  # for importing the server on a slow machine; heartbeats begin before it migrates
 
 
 class NodeDidNotStart(ConfigError):
-    """The node exited before it was ready. Its output gives the reason."""
+    """The node exited or hung before it was ready. Its output gives the reason."""
 
 
 class _NodeHangs(Exception):
@@ -121,8 +124,8 @@ class NodeProcess:
                     self._watch(child, ours)
                 finally:
                     status = self._stop(child, ours)
-        except _NodeHangs:
-            return f"did not respond for {SILENT_SECONDS_MAX:g} seconds"
+        except _NodeHangs as error:
+            return str(error)
         except ConfigError as error:
             return f"was refused: {error}"
         except OSError as error:
@@ -148,22 +151,23 @@ class NodeProcess:
         """The child's lines, until it exits or must stop. Kills a child that falls silent, and raises _NodeHangs."""
         channel.settimeout(POLL_SECONDS)
         unfinished = ""
-        sends_heartbeats = False  # An older server sends none.
+        seconds_max = math.inf if predates_heartbeats() else LOAD_SECONDS_MAX
         silent_polls = 0  # Not a clock, which would also count the time for which the whole container was suspended.
         while not self._stopping.is_set() and child.poll() is None:
             try:
                 received = channel.recv(4096)
             except TimeoutError:
                 silent_polls += 1
-                if sends_heartbeats and silent_polls * POLL_SECONDS >= SILENT_SECONDS_MAX:
+                if silent_polls * POLL_SECONDS >= seconds_max:
                     child.kill()
-                    raise _NodeHangs from None
+                    raise _NodeHangs(f"did not respond for {seconds_max:g} seconds") from None
                 continue
             if not received:
                 return
             *lines, unfinished = (unfinished + received.decode()).split("\n")
             silent_polls = 0
-            sends_heartbeats = sends_heartbeats or "alive" in lines
+            if "alive" in lines:
+                seconds_max = SILENT_SECONDS_MAX
             yield from lines
 
     def _stop(self, child: subprocess.Popen[bytes], channel: socket.socket) -> int:

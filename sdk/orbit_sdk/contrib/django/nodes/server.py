@@ -3,6 +3,7 @@
 The server is a Django project of its own, so it is never imported: it only runs in other processes.
 """
 
+import importlib.metadata
 import importlib.util
 import ipaddress
 import os
@@ -49,6 +50,14 @@ def invalid_settings(node: NodeOptions) -> list[str]:
     environ = server_environment(node, node.port)
     done = subprocess.run(_VALIDATOR, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
     return done.stderr.splitlines() if done.returncode else []
+
+
+def predates_heartbeats() -> bool:
+    """Whether the installed server stays silent while it migrates."""
+    try:
+        return importlib.metadata.version("orbit-server") == "1.0.0"
+    except importlib.metadata.PackageNotFoundError:  # The server comes from the SDK's checkout.
+        return False
 
 
 def local_url(node: NodeOptions, port: int) -> str:

@@ -1,0 +1,32 @@
+"""An embedded node that is silent from its start."""
+
+import pytest
+
+from orbit_sdk.contrib.django.nodes import process
+
+
+@pytest.fixture
+def slow_node(monkeypatch):
+    monkeypatch.setattr(process, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr(process, "SILENT_SECONDS_MAX", 0.02)
+
+    def build(*, version, seconds, limit):
+        monkeypatch.setattr("importlib.metadata.version", {"orbit-server": version}.get)
+        monkeypatch.setattr(process, "LOAD_SECONDS_MAX", limit)
+        script = f"read setup; read -t {seconds} stop; echo ready >&0; read stop"
+        return process.NodeProcess(["bash", "--norc", "-c", script], {}, listener, {})
+
+    with process.listen("127.0.0.1", [0]) as listener:
+        yield build
+
+
+def test_a_hang_before_the_first_heartbeat_is_noticed(slow_node):
+    node = slow_node(version="1.1.0", seconds=60, limit=0.05)
+    with pytest.raises(process.NodeDidNotStart, match=r"did not respond for 0\.05 seconds"), node:
+        pass
+
+
+@pytest.mark.parametrize(("version", "limit"), [("1.1.0", 300), ("1.0.0", 0.05)])
+def test_slow_loading_and_the_migration_of_an_old_server_are_no_hang(slow_node, version, limit):
+    with slow_node(version=version, seconds=0.3, limit=limit) as node:
+        assert node.is_ready

@@ -168,7 +168,7 @@ class OrbitServer(Server):
         while True:
             await asyncio.sleep(server_limits.TICK_SECONDS)
             now = time.monotonic()
-            checks = [partial(connection.check, now) for connection in self._connections()]
+            checks: list[Callable[[], None]] = [partial(connection.check, now) for connection in self._connections()]
             for callback in (*self.each_tick, *checks):
                 try:
                     callback()

@@ -24,7 +24,7 @@ from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import credentials
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
-from tasks_app.domain.tasks.children import FLOW_HANDLER
+from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Queue, Task
 from tasks_app.states import LEASED

@@ -1,7 +1,7 @@
 """Makes room for urgent tasks in a STRICT namespace by revoking unstarted reservations of full sessions.
 
 A session is checked when an urgent task is accepted on this node, and on each scan. The transaction decides which
-reservations yield (`tasks_app/domain/tasks/yields.py`).
+reservations yield (`tasks_app/domain/tasks/claims/yields.py`).
 """
 
 import asyncio
@@ -9,8 +9,9 @@ from collections.abc import Iterable
 
 from django.conf import settings
 
-from tasks_app.domain.tasks import sweeps, yields
-from tasks_app.domain.tasks.claims import ClaimRequest
+from tasks_app.domain.tasks.claims import yields
+from tasks_app.domain.tasks.claims.claims import ClaimRequest
+from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.limits import YIELD_JITTER_RATIO
 from tasks_app.runtime.hints import Hint
 from tasks_app.runtime.overload import UNLOADED, Load

@@ -7,9 +7,9 @@ happens to it.
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.domain.plans import firing
 from tasks_app.domain.reports import throughput
-from tasks_app.domain.tasks import sweeps
-from tasks_app.domain.tasks.children import ParentWaker
-from tasks_app.domain.tasks.key_rechecks import RECHECK_BATCH, recheck_resource_keys
+from tasks_app.domain.tasks.sweeps import sweeps
+from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH, recheck_resource_keys
+from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.retention import Retention

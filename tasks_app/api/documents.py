@@ -9,11 +9,11 @@ from tasks_app.api.envelope import RawJson
 from tasks_app.domain.plans.plans import PlanView
 from tasks_app.domain.reports.keys import KeyReport
 from tasks_app.domain.reports.statistics import QueueStatistics
-from tasks_app.domain.tasks import batches
-from tasks_app.domain.tasks.batches import ItemResult, Verdict
-from tasks_app.domain.tasks.logs import AttemptLog
+from tasks_app.domain.tasks.attempts.logs import AttemptLog
 from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.submission import Receipt
+from tasks_app.domain.tasks.submission import batches
+from tasks_app.domain.tasks.submission.batches import ItemResult, Verdict
+from tasks_app.domain.tasks.submission.submission import Receipt
 from tasks_app.domain.tasks.wait_reasons import Waiting
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import Attempt, Event, PlanFiring, PlanVersion, Queue, Step

@@ -11,7 +11,8 @@ from tasks_app.api.documents import Document, event_document, log_document
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.references import accepts_reference
-from tasks_app.domain.tasks import event_feed, logs
+from tasks_app.domain.tasks import event_feed
+from tasks_app.domain.tasks.attempts import logs
 from tasks_app.limits import WAIT_MS_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action

@@ -17,7 +17,7 @@ from prometheus_client.registry import REGISTRY, Collector, CollectorRegistry
 from tasks_app.api.errors import STATUS
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.transactions import DATABASE
-from tasks_app.domain.tasks.claims import EmptyReason
+from tasks_app.domain.tasks.claims.claims import EmptyReason
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.observation import Observation
 from tasks_app.instants import US_PER_SECOND

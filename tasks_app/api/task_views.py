@@ -20,21 +20,14 @@ from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.schema_components import PRIORITY, STATE
 from tasks_app.databases.transactions import transaction_deadline
-from tasks_app.domain.tasks import (
-    attempt_history,
-    batches,
-    cancellation,
-    children,
-    reads,
-    reconciliation,
-    signals,
-    steps,
-    wait_reasons,
-)
-from tasks_app.domain.tasks.gathered_submits import accept_batched
+from tasks_app.domain.tasks import cancellation, reads, reconciliation, wait_reasons
+from tasks_app.domain.tasks.attempts import history
 from tasks_app.domain.tasks.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.submission import Receipt, Submission
+from tasks_app.domain.tasks.submission import batches
+from tasks_app.domain.tasks.submission.gathered_submits import accept_batched
+from tasks_app.domain.tasks.submission.submission import Receipt, Submission
+from tasks_app.domain.tasks.workflows import children, signals, steps
 from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length
 from tasks_app.rules.submission_request import SubmitRequest, digest, read_batch, read_task
 from tasks_app.states import WAITING, Action, TaskState
@@ -230,7 +223,7 @@ class Task(Endpoint):
         task = reads.get(self.principal, task_id)
         reason = wait_reasons.explain(task_id) if task.state in WAITING else None
         document = visibility.task(self.principal, task, wait_reason=reason)
-        if task.attempts and (progress := attempt_history.latest_progress(task_id)):
+        if task.attempts and (progress := history.latest_progress(task_id)):
             percent, message = progress
             document["progress"] = {"percent": percent} | ({} if message is None else {"message": message})
         response = self.respond_with_etag({"task": document})
@@ -277,7 +270,7 @@ class TaskAttempts(Endpoint):
                 self.principal.namespace_id,
                 self.kwargs["task_id"],
             ],  # as sent: it may be a reference
-            lambda limit, after: attempt_history.page(self.principal, task_id, limit=limit, after=after),
+            lambda limit, after: history.page(self.principal, task_id, limit=limit, after=after),
             attempt_document,
         )
 

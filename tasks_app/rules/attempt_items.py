@@ -1,7 +1,7 @@
 """Data classes for work on attempts: the claimant, the items of a worker's messages, and their results.
 
 One object passes through all layers. The protocol parses an item, the connection adds the fields that the worker does
-not send, the domain (`domain/tasks/attempts.py`) returns a `Result`, and the protocol serializes it.
+not send, the domain (`domain/tasks/attempts/attempts.py`) returns a `Result`, and the protocol serializes it.
 """
 
 import hashlib

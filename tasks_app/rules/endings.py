@@ -1,7 +1,7 @@
 """Decides the next state of a RUNNING task when its attempt reports an outcome or its lease expires.
 
 This implements the table in docs/reference/task-states.md as a pure function: the row's values, the clock and the
-jitter are arguments. `domain/tasks/attempt_finish.py` applies the result.
+jitter are arguments. `domain/tasks/attempts/finishing.py` applies the result.
 """
 
 from dataclasses import dataclass

@@ -8,8 +8,8 @@ from django.conf import settings
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from tasks_app.models import AuditEntry, Namespace, Task
 from tests.admin.world import World, url
 

@@ -41,7 +41,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "fencing tokens do not rise",
                 "tokens do not rise",
-                f"{TASKS}/claim_reservation.py",
+                f"{TASKS}/claims/reservation.py",
                 "task.fencing_token + 1",
                 "1",
             ),
@@ -62,14 +62,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a delay is forgotten",
                 "before its time",
-                f"{TASKS}/admission.py",
+                f"{TASKS}/submission/admission.py",
                 "state=TaskState.READY if available_at <= tx.now_us else TaskState.SCHEDULED",
                 "state=TaskState.READY",
             ),
             Bug(
                 "an acceptance is not audited",
                 "audit entries of its acceptance",
-                f"{TASKS}/inserts.py",
+                f"{TASKS}/submission/inserts.py",
                 '        insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),\n',
                 "",
             ),
@@ -109,7 +109,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "work begins after its deadline",
                 "began after the deadline",
-                f"{TASKS}/claim_reservation.py",
+                f"{TASKS}/claims/reservation.py",
                 "if task.is_past_deadline(ledger.tx.now_us):",
                 "if task.is_past_deadline(0):",
             ),
@@ -142,7 +142,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a lease is shorter than was promised",
                 "lost its lease after",
-                f"{TASKS}/attempt_renewal.py",
+                f"{TASKS}/attempts/renewing.py",
                 "end = now_us + settings.ORBIT.lease_ms * US_PER_MS",
                 "end = now_us + settings.ORBIT.lease_ms * US_PER_MS // 3",
             ),
@@ -167,7 +167,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "{column} + %s <= max_{column})",
                 "{column} + %s <= max_{column} + 1)",
                 (
-                    f"{TASKS}/claim_capacity.py",
+                    f"{TASKS}/claims/capacity.py",
                     "queue.after(ledger.running_change(queue_id))",
                     "queue.after(ledger.running_change(queue_id) - 1)",
                 ),
@@ -194,14 +194,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a reservation that ran out is left to its worker",
                 "are still RESERVED",
-                f"{TASKS}/sweeps.py",
+                f"{TASKS}/sweeps/sweeps.py",
                 'LEASE_LOST")\n        ledger.move(row, TaskState.READY)\n',
                 'LEASE_LOST")\n        return False\n',
             ),
             Bug(
                 "a task that was tried before never comes due",
                 "are still SCHEDULED",
-                f"{TASKS}/sweeps.py",
+                f"{TASKS}/sweeps/sweeps.py",
                 "if row.state is TaskState.SCHEDULED and row.available_at <= now:",
                 "if row.state is TaskState.SCHEDULED and row.available_at <= now and not row.attempts:",
             ),
@@ -220,7 +220,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a claim changes rows by their ids alone",
                 "running attempts|attempts counted|without a committed start|fault of its own",
-                f"{TASKS}/claim_reservation.py",
+                f"{TASKS}/claims/reservation.py",
                 'f"{dialect.for_update(tx.connection, skip_locked=True)}"',
                 '""',
                 (
@@ -237,10 +237,10 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a task that must not be repeated starts before its slot is free",
                 "running that are not safe to repeat",
-                f"{TASKS}/claim_reservation.py",
+                f"{TASKS}/claims/reservation.py",
                 "if task.retry_mode != RetryMode.SAFE:",
                 "if False:",
-                (f"{TASKS}/claim_reservation.py", "return has_spare_attempt and not", "return not"),
+                (f"{TASKS}/claims/reservation.py", "return has_spare_attempt and not", "return not"),
             ),
         ],
     ),
@@ -262,7 +262,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "the next attempt is not told what was done",
                 "its work was done [2-9]+ times|failed with",
-                f"{TASKS}/steps.py",
+                f"{TASKS}/workflows/steps.py",
                 "    found: dict[str, tuple",
                 "    return {}\n    found: dict[str, tuple",
             ),
@@ -286,7 +286,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a claim whose COMMIT was lost is taken for a claim",
                 "without a committed start",
-                f"{TASKS}/claims.py",
+                f"{TASKS}/claims/claims.py",
                 " if offer.task.attempt_id in present)",
                 ")",
             ),
@@ -298,10 +298,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a submit of unknown outcome is told as refused",
                 "told REJECTED, but a task exists",
-                f"{TASKS}/batches.py",
+                f"{TASKS}/submission/batches.py",
                 "Verdict.UNKNOWN if isinstance(outcome, Unavailable) else Verdict.REJECTED",
                 "Verdict.REJECTED",
-                (f"{TASKS}/submission.py", "= _resolve_unknown_commit(principal, candidates)", "= [Unavailable()]"),
+                (
+                    f"{TASKS}/submission/submission.py",
+                    "= _resolve_unknown_commit(principal, candidates)",
+                    "= [Unavailable()]",
+                ),
             ),
         ],
     ),
@@ -311,7 +315,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a known key is a conflict",
                 "told REJECTED, but a task exists|other content was answered with",
-                f"{TASKS}/duplicates.py",
+                f"{TASKS}/submission/duplicates.py",
                 "if bytes(record.digest) != digest:",
                 "if bytes(record.digest) == digest:",
             ),
@@ -372,7 +376,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a burst ends when its task is due",
                 "did not replace",
-                f"{TASKS}/bursts.py",
+                f"{TASKS}/submission/bursts.py",
                 "task.state in NOT_STARTED and",
                 "task.state is TaskState.SCHEDULED and",
             ),

@@ -11,8 +11,8 @@ from django.db.backends.utils import CursorWrapper
 from django.utils import timezone
 
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from tests.orbit_project.test_outbox_relays_agree import QUEUE_LIMIT, SendBatch, outcomes
 from tests.orbit_project.test_outbox_relays_agree import send as send
 from tests.support.waiting import eventually

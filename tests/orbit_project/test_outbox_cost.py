@@ -14,10 +14,12 @@ from django.utils import timezone
 
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import Debounce, SubmitTask
-from orbit_sdk.contrib.django import outbox, outbox_batches, relay
-from orbit_sdk.contrib.django.controls import OutboxControl
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.contrib.django.outbox_keys import keys_of
+from orbit_sdk.contrib.django.outbox import batches
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.outbox.keys import keys_of
+from orbit_sdk.contrib.django.outbox.relay import relay
 from orbit_sdk.testing import InMemoryOrbit
 from tests.orbit_project.test_outbox_batches import write
 from tests.orbit_project.test_outbox_relays_agree import SendBatch
@@ -95,8 +97,8 @@ def assert_reads_few_rows(action: Callable[[], object]) -> None:
 def write_backlog(*, fairness_keys: int) -> None:
     tasks = [SubmitTask("work", "h", None, fairness_key=f"f{number}") for number in range(fairness_keys)]
     forms = [(outbox.encode_request(task), 0, keys_of(task)) for task in tasks]
-    entries = [outbox_batches.NewEntry(f"k{n}", True, *forms[n * len(forms) // BACKLOG]) for n in range(BACKLOG)]
-    outbox_batches.add_many(entries, lambda index: [])
+    entries = [batches.NewEntry(f"k{n}", True, *forms[n * len(forms) // BACKLOG]) for n in range(BACKLOG)]
+    batches.add_many(entries, lambda index: [])
 
 
 def write_idle_entries(**columns: Any) -> None:

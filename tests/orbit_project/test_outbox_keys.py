@@ -18,11 +18,12 @@ from orbit_project.serving.outboxes import bursts as outbox_bursts
 from orbit_project.serving.outboxes import relay as node_relay
 from orbit_project.serving.outboxes import rotation as outbox_rotation
 from orbit_sdk import Debounce, SubmitTask
-from orbit_sdk.contrib.django import outbox, outbox_batches, relay
-from orbit_sdk.contrib.django.controls import OutboxControl
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.contrib.django.outbox_keys import keys_of
-from orbit_sdk.contrib.django.relaying import bursts, key_rotation
+from orbit_sdk.contrib.django.outbox import batches as outbox_batches
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.outbox.keys import keys_of
+from orbit_sdk.contrib.django.outbox.relay import bursts, key_rotation, relay
 from orbit_sdk.errors import api_error
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app import errors
@@ -345,7 +346,7 @@ def test_keys_take_turns_when_only_one_entry_fits_a_batch(relays: Relays, monkey
     monkeypatch.setattr(relay, "BATCH_BODY_BYTES_MAX", 1)
     for customer in "abc":
         flood(customer, 32)
-    monkeypatch.setattr("tasks_app.domain.tasks.submission.PAYLOAD_BYTES_MAX", 1)
+    monkeypatch.setattr("tasks_app.domain.tasks.submission.submission.PAYLOAD_BYTES_MAX", 1)
 
     relays.send(3)
 

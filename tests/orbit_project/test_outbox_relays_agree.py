@@ -16,8 +16,11 @@ from orbit_project.serving.outboxes import forms as outbox_forms
 from orbit_project.serving.outboxes import relay as node_relay
 from orbit_project.serving.outboxes import wakeups as outbox_wakeups
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django import outbox, priorities, relay, wakeups
+from orbit_sdk.contrib.django.defining import priorities
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox import wakeups
+from orbit_sdk.contrib.django.outbox.relay import relay
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app.models import Namespace

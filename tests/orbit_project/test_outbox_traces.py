@@ -11,8 +11,9 @@ from opentelemetry import trace
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import BatchItem, OrbitClient, SubmitTask, Worker
-from orbit_sdk.contrib.django import outbox, outbox_batches
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import batches
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from tasks_app.models import Namespace, Task
 from tests.tasks_app.factories import make_tenant
@@ -37,10 +38,10 @@ def fill_outbox(queue: str) -> list[str | None]:
         outbox.add(key, task)  # The same call from another trace is no conflict.
     outbox.add(outbox.new_key(), task)
     with new_trace() as without_key:
-        outbox_batches.add_new(outbox.new_key(), task)
+        batches.add_new(outbox.new_key(), task)
     with new_trace() as in_bulk:
-        entry = outbox_batches.NewEntry(outbox.new_key(), True, outbox.encode_request(task), 0)
-        outbox_batches.add_many([entry], lambda index: [])
+        entry = batches.NewEntry(outbox.new_key(), True, outbox.encode_request(task), 0)
+        batches.add_many([entry], lambda index: [])
     damaged = outbox.add(outbox.new_key(), task)
     OutboxEntry.objects.filter(pk=damaged.pk).update(traceparent="not,a\ntrace")
     return [with_key, None, without_key, in_bulk, None]

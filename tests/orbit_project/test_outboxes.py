@@ -19,8 +19,9 @@ from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import relay as node_relay
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django import outbox, relay
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.relay import relay
 from tasks_app.models import Namespace, Task
 from tests.tasks_app.factories import make_tenant
 

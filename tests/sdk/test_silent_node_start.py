@@ -2,7 +2,7 @@
 
 import pytest
 
-from orbit_sdk.contrib.django.nodes import process
+from orbit_sdk.contrib.django.server import process
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 from django.conf import settings
 from django.db import connection
 
-from tasks_app.domain.tasks import attempt_history, attempts
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks.attempts import attempts, history
+from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
 from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, StartItem
 from tasks_app.rules.endings import Report
@@ -430,9 +430,9 @@ def test_what_runs_cannot_be_released(running: Offer):
 
 def test_an_attempt_is_found_by_its_id_in_its_own_namespace_only(tenant: Tenant, running: Offer):
     attempt_id = running.task.attempt_id
-    assert attempt_history.locate(tenant.namespace_id, [attempt_id, "f" * 32]) == {attempt_id: running.task.task_id}
-    assert attempt_history.locate(make_tenant().namespace_id, [attempt_id]) == {}
-    assert attempt_history.locate(tenant.namespace_id, []) == {}
+    assert history.locate(tenant.namespace_id, [attempt_id, "f" * 32]) == {attempt_id: running.task.task_id}
+    assert history.locate(make_tenant().namespace_id, [attempt_id]) == {}
+    assert history.locate(tenant.namespace_id, []) == {}
 
 
 # -- lost answers of COMMIT

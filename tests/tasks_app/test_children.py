@@ -9,11 +9,13 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import attempts, children, reads, replays, wait_reasons
-from tasks_app.domain.tasks.children import ParentWaker
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks import reads, replays, wait_reasons
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.workflows import children
+from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.errors import PermissionDenied
 from tasks_app.rules.attempt_items import Answer, Wait
 from tasks_app.rules.endings import Report

@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks import claims, key_rechecks, registry, sweeps
+from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.submission import registry
+from tasks_app.domain.tasks.sweeps import key_rechecks, sweeps
 from tasks_app.states import Lane, TaskState
 from tests.support.plans import explain
 from tests.tasks_app import factories as f

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.tasks import attempts, claim_candidates, claim_reservation, claims
-from tasks_app.domain.tasks.claim_types import Candidate, EmptyReason, Offer, in_order
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.claims import candidates, claims, reservation
+from tasks_app.domain.tasks.claims.values import Candidate, EmptyReason, Offer, in_order
 from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
@@ -307,7 +308,7 @@ def race_after(monkeypatch: pytest.MonkeyPatch, module: ModuleType, step: str, a
 def test_a_claim_passes_over_what_another_one_is_taking(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     """SKIP LOCKED: the second claimer neither waits nor comes back empty while the first holds its rows."""
     ids = f.submit_many(tenant, 6)
-    second = race_after(monkeypatch, claim_reservation, "lock_tasks", lambda: f.claim_ids(tenant, limit=2))
+    second = race_after(monkeypatch, reservation, "lock_tasks", lambda: f.claim_ids(tenant, limit=2))
     assert (f.claim_ids(tenant, limit=2), second) == (ids[:2], [ids[2:4]])
 
 
@@ -335,7 +336,7 @@ def test_a_permit_that_another_node_took_since_the_read_is_not_taken_twice(tenan
     """Both have seen one free permit; the guarded counter lets one of them have it, the other looks again."""
     f.change_queue(tenant, max_running=1)
     first, second = f.submit_many(tenant, 2)
-    other = race_after(monkeypatch, claim_candidates, "read_with_capacity", lambda: f.claim_ids(tenant))
+    other = race_after(monkeypatch, candidates, "read_with_capacity", lambda: f.claim_ids(tenant))
     assert (f.claim(tenant).reason, other) == (EmptyReason.QUEUE_LIMIT, [[first]])
     assert (f.state(first), f.state(second)) == (S.RESERVED, S.READY)
 

@@ -8,8 +8,11 @@ from django.test.utils import CaptureQueriesContext
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks import attempts, children, replays, submission
-from tasks_app.domain.tasks.children import ParentWaker
+from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.submission import submission
+from tasks_app.domain.tasks.workflows import children
+from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.upkeep import checks, retention, row_checks
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, InvalidArgument, PermissionDenied, QueueFull
 from tasks_app.models import Burst

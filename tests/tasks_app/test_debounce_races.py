@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from tasks_app.domain.tasks import gathered_submits
+from tasks_app.domain.tasks.submission import gathered_submits
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.debounce import Debounce
 from tasks_app.states import TaskState

@@ -6,8 +6,9 @@ from typing import Any, TypeVar
 
 import pytest
 
-from tasks_app.domain.tasks import attempts, claims
-from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
 from tasks_app.rules.attempt_items import RenewItem
 from tasks_app.states import TaskState
 from tests.support.mysql_proxy import MysqlProxy

@@ -8,8 +8,10 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app.domain.tasks import attempts, claims, key_rechecks
-from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.sweeps import key_rechecks
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.rules.attempt_items import Answer

@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import attempts, claim_reservation
-from tasks_app.domain.tasks.claims import EmptyReason
-from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.claims import reservation
+from tasks_app.domain.tasks.claims.claims import EmptyReason
+from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
 from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
@@ -61,7 +62,7 @@ def test_what_cannot_be_claimed_does_not_hold_back_what_has_ended(tenant: Tenant
     def broken(*_: Any, **__: Any) -> None:
         raise ValueError("a row that nobody can read")
 
-    monkeypatch.setattr(claim_reservation, "_assign", broken)
+    monkeypatch.setattr(reservation, "_assign", broken)
     (result,), outcome = finish_and_claim([f.report_of(running)], f.order(tenant))
     assert (result.answer, outcome) == (Answer.COMMITTED, None)
     assert (f.state(ended), f.state(waiting)) == (TaskState.SUCCEEDED, TaskState.READY)

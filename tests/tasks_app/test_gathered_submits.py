@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import gathered_submits
-from tasks_app.domain.tasks.gathered_submits import accept_batched
-from tasks_app.domain.tasks.submission import Accepted
+from tasks_app.domain.tasks.submission import gathered_submits
+from tasks_app.domain.tasks.submission.gathered_submits import accept_batched
+from tasks_app.domain.tasks.submission.submission import Accepted
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, holding

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tasks_app.domain.tasks.claims import Offer
-from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
 from tasks_app.runtime import hints
 from tasks_app.runtime.hints import Hint, HintKind, publish, subscribe
 from tests.tasks_app import factories as f

@@ -4,7 +4,7 @@ import pytest
 
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.fairness import backlogs
-from tasks_app.domain.tasks import claims
+from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tests.tasks_app import factories as f
 from tests.tasks_app.test_claim_cost import BACKLOG, assert_not_more, work_of

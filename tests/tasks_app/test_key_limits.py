@@ -7,9 +7,9 @@ import pytest
 from django.db import OperationalError, connections
 
 from tasks_app.domain.fairness import backlogs, key_settings
-from tasks_app.domain.tasks import attempts
-from tasks_app.domain.tasks.claims import EmptyReason
-from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.claims.claims import EmptyReason
+from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report

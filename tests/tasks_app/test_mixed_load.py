@@ -9,7 +9,10 @@ from functools import partial
 
 import pytest
 
-from tasks_app.domain.tasks import attempts, claims, key_rechecks, registry, sweeps
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.submission import registry
+from tasks_app.domain.tasks.sweeps import key_rechecks, sweeps
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.rules.attempt_items import Answer, RenewItem
 from tasks_app.rules.endings import Report

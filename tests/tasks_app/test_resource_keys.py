@@ -14,8 +14,9 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.resource_keys import NoPermit
-from tasks_app.domain.tasks import claim_reservation, claims, key_rechecks
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks.claims import claims, reservation
+from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.tasks.sweeps import key_rechecks
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.models import Task
@@ -241,7 +242,7 @@ def test_a_claim_that_meets_a_key_which_became_busy_puts_the_task_out_of_sight(
     other = tenant.queue()
     (here,) = waiting(tenant, 1)
     (there,) = waiting(tenant, 1, queue_id=other)
-    raced = race_after(monkeypatch, claim_reservation, "lock_tasks", lambda: f.claim_one(tenant, queue_ids=[other]))
+    raced = race_after(monkeypatch, reservation, "lock_tasks", lambda: f.claim_one(tenant, queue_ids=[other]))
     assert f.claim_ids(tenant) == []
     (offer,) = raced
     assert (offer.task.task_id, lane(here), f.state(here)) == (there, Lane.HELD, S.READY)

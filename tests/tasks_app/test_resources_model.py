@@ -15,7 +15,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState

@@ -11,17 +11,10 @@ from orbit_project.serving.front.long_polls import Wait
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import (
-    attempt_history,
-    attempts,
-    children,
-    claims,
-    descendants,
-    event_feed,
-    reads,
-    steps,
-    wait_reasons,
-)
+from tasks_app.domain.tasks import event_feed, reads, wait_reasons
+from tasks_app.domain.tasks.attempts import attempts, history
+from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.workflows import children, descendants, steps
 from tasks_app.domain.upkeep import retention
 from tasks_app.domain.webhooks import deliveries
 from tasks_app.rules.attempt_items import Answer, RenewItem, StepEvent, StepItem
@@ -116,9 +109,7 @@ def run_tasks(tenant, tasks):
 
     running, waiting = f.run_all(tenant, BATCH // 2), f.claim(tenant, limit=BATCH // 2).offers
     attempts.renew([RenewItem(f.held(offer), percent=1) for offer in running])
-    assert len(attempt_history.locate(tenant.namespace_id, [offer.task.attempt_id for offer in running])) == len(
-        running
-    )
+    assert len(history.locate(tenant.namespace_id, [offer.task.attempt_id for offer in running])) == len(running)
     pairs = zip(running, waiting, strict=True)
     results = attempts.finish([f.report_of(one, next=f.held(other), starter=f.starter(tenant)) for one, other in pairs])
     assert {result.next.answer for result in results} == {Answer.STARTED}

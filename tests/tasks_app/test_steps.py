@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import replays, steps
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.workflows import steps
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import KIB
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem

@@ -4,8 +4,8 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app.domain.tasks import sweep_batches, sweeps
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.tasks.sweeps import selection, sweeps
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
@@ -47,11 +47,11 @@ def test_what_is_not_due_is_left_alone(tenant: Tenant):
 def test_local_workers_get_a_task_that_another_node_made_ready(
     tenant: Tenant, told: list[Hint], monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(sweep_batches, "LOOKAHEAD_US", 60 * f.SECOND)
+    monkeypatch.setattr(selection, "LOOKAHEAD_US", 60 * f.SECOND)
     task_id = f.submit(tenant, delay_ms=500)
     sweeps.sweep_due()
     with monkeypatch.context() as other_node:
-        other_node.setattr(sweeps, "_selector", sweep_batches.BatchSelector())
+        other_node.setattr(sweeps, "_selector", selection.BatchSelector())
         eventually(lambda: sweeps.sweep_due() and f.state(task_id) is S.READY)
     told.clear()
     assert (sweeps.sweep_due().seen, sweeps.sweep_due().seen) == (0, 0)
@@ -91,7 +91,7 @@ def test_a_yielded_task_of_a_busy_key_comes_back_held(strict_tenant: Tenant):
 
 
 def test_a_sweep_takes_a_bounded_batch_oldest_first_and_says_that_there_is_more(tenant: Tenant, monkeypatch):
-    monkeypatch.setattr(sweep_batches, "BATCH", 3)
+    monkeypatch.setattr(selection, "BATCH", 3)
     ids = [due(tenant, seconds_ago=seconds)[0] for seconds in range(1, 5)]
     swept = sweeps.sweep_due()
     assert (swept, swept.more) == (sweeps.Swept(3, 3), True)
@@ -156,7 +156,7 @@ def test_a_cancel_that_commits_in_between_is_kept(tenant: Tenant, points: Points
 
 
 def test_the_backlog_of_one_application_does_not_keep_another_waiting(tenant: Tenant, monkeypatch):
-    monkeypatch.setattr(sweep_batches, "BATCH", 4)
+    monkeypatch.setattr(selection, "BATCH", 4)
     crowd, (last,) = due(tenant, 12, seconds_ago=100), due(make_tenant(), seconds_ago=0)
     assert sweeps.sweep_due().more
     assert f.state(last) is S.READY
@@ -166,14 +166,14 @@ def test_the_backlog_of_one_application_does_not_keep_another_waiting(tenant: Te
 
 def test_an_application_that_floods_the_node_has_a_smaller_part_of_each_batch(tenant: Tenant, monkeypatch):
     load = Load(flooding=frozenset({tenant.application_id}))
-    monkeypatch.setattr(sweep_batches, "FLOODING_SHARE_MAX", 1)
+    monkeypatch.setattr(selection, "FLOODING_SHARE_MAX", 1)
     due(tenant, 3)
     due(make_tenant(), 3)
     assert [sweeps.sweep_due(load).changed for _ in range(3)] == [1 + 3, 1, 1]
 
 
 def test_every_application_has_its_turn_where_there_are_more_than_fit_a_batch(database: None, monkeypatch):
-    monkeypatch.setattr(sweep_batches, "APPLICATIONS_PER_BATCH", 2)
+    monkeypatch.setattr(selection, "APPLICATIONS_PER_BATCH", 2)
     task_ids = [due(make_tenant())[0] for _ in range(5)]
     assert [sweeps.sweep_due().more for _ in range(3)] == [True, True, False]
     assert {f.state(task_id) for task_id in task_ids} == {S.READY}
@@ -181,7 +181,7 @@ def test_every_application_has_its_turn_where_there_are_more_than_fit_a_batch(da
 
 @ROWS_ARE_LOCKED
 def test_rows_that_a_dead_session_holds_do_not_hide_those_behind_them(tenant: Tenant, monkeypatch):
-    monkeypatch.setattr(sweep_batches, "BATCH", 3)
+    monkeypatch.setattr(selection, "BATCH", 3)
     held, (free,) = due(tenant, 7, seconds_ago=10), due(tenant)
     # By the primary key: a scan of another index would lock the free row as well.
     with holding("orbit_task FORCE INDEX (PRIMARY)", "task_id IN %s", [held]):
@@ -195,8 +195,8 @@ def test_rows_that_a_dead_session_holds_do_not_hide_those_behind_them(tenant: Te
 def test_a_row_whose_lock_is_gone_comes_due_although_the_backlog_of_another_tenant_continues(
     tenant: Tenant, monkeypatch
 ):
-    monkeypatch.setattr(sweep_batches, "BATCH", 4)
-    monkeypatch.setattr(sweep_batches, "LOCKED_SECONDS", 0)
+    monkeypatch.setattr(selection, "BATCH", 4)
+    monkeypatch.setattr(selection, "LOCKED_SECONDS", 0)
     due(tenant, 12)
     (held,) = due(make_tenant())
     with holding("orbit_task FORCE INDEX (PRIMARY)", "task_id = %s", [held]):

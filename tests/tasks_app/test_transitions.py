@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks import attempts
+from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard

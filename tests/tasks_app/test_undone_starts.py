@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.tasks import attempts
+from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.observability import tallies
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.states import EventType

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.claims import ClaimRequest, Offer
+from tasks_app.domain.tasks.claims.claims import ClaimRequest, Offer
 from tasks_app.limits import RESULT_BYTES_MAX
 from tasks_app.rules.attempt_items import Answer, Result
 from tasks_app.runtime.overload import Load, Use

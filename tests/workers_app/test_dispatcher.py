@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
-from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest, EmptyReason
+from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tests.workers_app.scheduling import PREPARE, RENDER, claimant

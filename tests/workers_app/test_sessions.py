@@ -8,7 +8,7 @@ from django.db import IntegrityError, transaction
 
 from tasks_app import ids
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.errors import NotFound, PermissionDenied, Unauthenticated
 from tasks_app.limits import SESSION_RESUME_SECONDS
 from tests.support.in_turn import in_turn

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from functools import partial
 from typing import Protocol
 
-from tasks_app.domain.tasks import claims
-from tasks_app.domain.tasks.claim_candidates import queues_with_work
-from tasks_app.domain.tasks.claim_types import ClaimOutcome, ClaimRequest, EmptyReason, Offer, in_order
+from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.claims.candidates import queues_with_work
+from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest, EmptyReason, Offer, in_order
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.observability import tracing
 from tasks_app.rules.attempt_items import Claimant, Starter

@@ -18,9 +18,10 @@ from typing import Generic, TypeVar
 from django.db import Error, OperationalError
 
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutcomeUnknown, is_lost
-from tasks_app.domain.tasks import attempt_history, attempts, steps
-from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest
-from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.attempts import attempts, history
+from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest
+from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.workflows import steps
 from tasks_app.rules.attempt_items import (
     UNKNOWN_TASK,
     Answer,
@@ -146,7 +147,7 @@ def _with_tasks(items: Sequence[T]) -> Sequence[T]:
             if held.task_id == UNKNOWN_TASK:
                 unknown[held.namespace_id, held.queue_scope].append(held)
     for (namespace_id, queue_scope), missing in unknown.items():
-        tasks = attempt_history.locate(namespace_id, [held.attempt_id for held in missing], queue_scope)
+        tasks = history.locate(namespace_id, [held.attempt_id for held in missing], queue_scope)
         for held in missing:
             held.task_id = tasks.get(held.attempt_id, UNKNOWN_TASK)
     return items

@@ -13,7 +13,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.rules.attempt_items import Starter
 from tasks_app.states import Policy
 from workers_app import telemetry

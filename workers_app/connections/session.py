@@ -13,7 +13,7 @@ from typing import Protocol
 
 from django.conf import settings
 
-from tasks_app.domain.tasks import logs
+from tasks_app.domain.tasks.attempts import logs
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.rules.attempt_items import Result, Starter

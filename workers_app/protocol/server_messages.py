@@ -19,7 +19,7 @@ from tasks_app.states import Policy, TaskState
 from workers_app.protocol.client_messages import Capability
 
 if TYPE_CHECKING:
-    from tasks_app.domain.tasks.claims import Offer
+    from tasks_app.domain.tasks.claims.claims import Offer
     from tasks_app.domain.tasks.rows import TaskRow
 
 # Attempts that were reserved, started or renewed in one transaction share an instant. Formatting it is half the work.

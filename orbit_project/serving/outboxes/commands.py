@@ -1,7 +1,7 @@
 """Delivers the cancels and signals that a Django project stores next to its outbox.
 
 The rules, including the placeholder for an entry that was canceled before it was sent, are those of
-`orbit_sdk.contrib.django.relaying.command_relay`.
+`orbit_sdk.contrib.django.outbox.relay.command_relay`.
 """
 
 import hashlib
@@ -13,8 +13,9 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from orbit_project.serving.outboxes.updates import COMMAND_TABLE, ENTRY_TABLE
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import cancellation, children, reads, references, signals
-from tasks_app.domain.tasks.submission import Outcome
+from tasks_app.domain.tasks import cancellation, reads, references
+from tasks_app.domain.tasks.submission.submission import Outcome
+from tasks_app.domain.tasks.workflows import children, signals
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import (
     AlreadyExists,

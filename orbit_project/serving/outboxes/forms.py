@@ -2,7 +2,7 @@
 
 A call's payload has an `id` only if it went through the outbox. Its priority level depends on the SDK's release and on
 whether the process knew the namespace's policy. A repeated key can therefore conflict with its own first use.
-`orbit_sdk.contrib.django.submissions` lists the same forms for the SDK's relay.
+`orbit_sdk.contrib.django.defining.submissions` lists the same forms for the SDK's relay.
 """
 
 import json

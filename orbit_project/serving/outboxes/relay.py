@@ -32,7 +32,7 @@ from orbit_project.serving.outboxes.updates import ENTRY_TABLE as TABLE
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.standing_cancels import clock_correction
-from tasks_app.domain.tasks.submission import Outcome, Submission, accept_some
+from tasks_app.domain.tasks.submission.submission import Outcome, Submission, accept_some
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of

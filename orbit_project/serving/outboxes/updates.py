@@ -1,4 +1,4 @@
-"""Updates and deletes batches of outbox entries, as `orbit_sdk.contrib.django.relaying.outbox_table` does."""
+"""Updates and deletes batches of outbox entries, as `orbit_sdk.contrib.django.outbox.relay.outbox_table` does."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

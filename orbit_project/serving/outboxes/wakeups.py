@@ -1,6 +1,6 @@
 """Wakes a node's outbox loop when a Django process on the same machine has committed an entry.
 
-`orbit_sdk.contrib.django.wakeups` sends the datagrams, and defines the socket's name.
+`orbit_sdk.contrib.django.outbox.wakeups` sends the datagrams, and defines the socket's name.
 """
 
 import hashlib

@@ -6,7 +6,7 @@ from functools import partial
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks

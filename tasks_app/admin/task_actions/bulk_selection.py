@@ -31,7 +31,7 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.cancellation import CANCELABLE
-from tasks_app.domain.tasks.children import FLOW_HANDLER
+from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime
 from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN

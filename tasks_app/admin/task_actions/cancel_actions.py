@@ -7,9 +7,9 @@ from tasks_app.admin import fields
 from tasks_app.admin.actions import AdminActions, FormData, Outcome, ReasonForm
 from tasks_app.admin.task_actions.task_forms import guarded, seen_state, sentences
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks import children
 from tasks_app.domain.tasks.cancellation import cancel
-from tasks_app.domain.tasks.descendants import Unfinished, count_unfinished
+from tasks_app.domain.tasks.workflows import children
+from tasks_app.domain.tasks.workflows.descendants import Unfinished, count_unfinished
 from tasks_app.models import Task
 from tasks_app.states import NOT_STARTED, TaskState
 

@@ -11,7 +11,7 @@ from tasks_app.admin.task_actions.replay_forms import CorrectSignalForm, EditAnd
 from tasks_app.admin.task_actions.task_forms import guarded, is_dead_letter, seen_state
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.inheritance import Edits, Records, SignalCorrection
+from tasks_app.domain.tasks.workflows.inheritance import Edits, Records, SignalCorrection
 from tasks_app.models import Task
 from tasks_app.states import NOT_STARTED, REPLAYABLE, RetryMode, Steps, TaskState
 

@@ -12,8 +12,8 @@ from tasks_app import limits
 from tasks_app.admin import fields
 from tasks_app.admin.actions import ReasonForm, StrOrPromise
 from tasks_app.admin.task_actions.task_forms import BoundedJson, check_priority, listed, open_step, sentences
-from tasks_app.domain.tasks.children import is_flow
-from tasks_app.domain.tasks.inheritance import Records
+from tasks_app.domain.tasks.workflows.children import is_flow
+from tasks_app.domain.tasks.workflows.inheritance import Records
 from tasks_app.models import Child, Step, Task
 from tasks_app.states import RetryMode, Steps
 from tasks_app.wire.strict_json import parse_document

@@ -13,8 +13,8 @@ from tasks_app.admin.labels import state_label
 from tasks_app.admin.tasks.reasons import suspended_ids, waiting_for
 from tasks_app.admin.tasks.task_children import Children, child_caption
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
-from tasks_app.domain.tasks import step_records
-from tasks_app.domain.tasks.step_records import Entry, Kind
+from tasks_app.domain.tasks.workflows import step_records
+from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.models import Attempt, Event, Task, TaskLog
 from tasks_app.states import EventType, TaskState
 

@@ -22,8 +22,8 @@ from tasks_app.admin.tasks.task_summary import (
     state_text,
     task_address,
 )
-from tasks_app.domain.tasks import step_records
-from tasks_app.domain.tasks.step_records import Entry, Kind
+from tasks_app.domain.tasks.workflows import step_records
+from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.instants import duration_text
 from tasks_app.models import Attempt, Step, Task, Wait
 from tasks_app.states import FINAL_STATES, NOT_STARTED, AttemptState, StepState, TaskState

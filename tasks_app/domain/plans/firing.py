@@ -25,7 +25,7 @@ from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
 from tasks_app.domain.plans.schedule import BadSchedule, Due, Misfire, Overlap, due
 from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.submission import Accepted, Submission, accept
+from tasks_app.domain.tasks.submission.submission import Accepted, Submission, accept
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import IdempotencyConflict, OrbitError, Unavailable
 from tasks_app.instants import format_rfc3339, to_datetime

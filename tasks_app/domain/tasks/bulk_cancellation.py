@@ -15,10 +15,11 @@ from typing import Final
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import children, reads, standing_cancels
+from tasks_app.domain.tasks import reads, standing_cancels
 from tasks_app.domain.tasks.cancellation import CANCELABLE, cancel_locked
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.rows import lock
+from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Child, Task

@@ -8,9 +8,9 @@ from typing import Any
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import steps
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.models import AuditEntry

@@ -25,16 +25,16 @@ from tasks_app.databases.transactions import (
 )
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import waits
-from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.cancellation import cancel_locked
-from tasks_app.domain.tasks.duplicates import find_receipt
-from tasks_app.domain.tasks.inheritance import NO_EDITS, Edits, copy_to_replay, replay_steps_status
 from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.registry import handler_refs
 from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revision, wrong_state
-from tasks_app.domain.tasks.submission import Receipt, Submission, accept
+from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
+from tasks_app.domain.tasks.submission.duplicates import find_receipt
+from tasks_app.domain.tasks.submission.registry import handler_refs
+from tasks_app.domain.tasks.submission.submission import Receipt, Submission, accept
 from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import waits
+from tasks_app.domain.tasks.workflows.inheritance import NO_EDITS, Edits, copy_to_replay, replay_steps_status
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import OrbitError

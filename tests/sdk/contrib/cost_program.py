@@ -97,9 +97,10 @@ class CostChecks(unittest.TestCase):
 
     def run_task(self, function: Any, count: int = 1) -> tuple[Any, ...]:
         """Enqueue and run the function, and return what its last result must say about the enqueue."""
-        from orbit_sdk.contrib.django import outbox, task
-        from orbit_sdk.contrib.django.execution import register_task
+        from orbit_sdk.contrib.django import task
+        from orbit_sdk.contrib.django.outbox import entries as outbox
         from orbit_sdk.contrib.django.relay import Relay
+        from orbit_sdk.contrib.django.worker.execution import register_task
 
         defined, handlers = task(function, takes_context=True), Handlers()
         register_task(handlers, defined, "default")

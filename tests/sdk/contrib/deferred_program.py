@@ -56,8 +56,8 @@ class DeferredChecks(unittest.TestCase):
     def run_task(self, function: Any) -> Any:
         """Enqueue the function with options of its own, run one attempt, and return the attempt's result."""
         from orbit_sdk.contrib.django import OrbitBackend, task
-        from orbit_sdk.contrib.django.execution import register_task
         from orbit_sdk.contrib.django.relay import Relay
+        from orbit_sdk.contrib.django.worker.execution import register_task
 
         orbit, handlers = InMemoryOrbit(queues=["default", "other"]), Handlers()
         defined = task(function, takes_context=True)

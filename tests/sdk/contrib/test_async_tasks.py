@@ -15,7 +15,7 @@ from django.test import override_settings
 
 from orbit_sdk import Context, Worker
 from orbit_sdk.contrib.django import task
-from orbit_sdk.contrib.django.execution import handler_for
+from orbit_sdk.contrib.django.worker.execution import handler_for
 from orbit_sdk.testing import run_handler
 from orbit_sdk.worker.running import lasting_loop
 from tests.sdk.fake_node import QUEUE, running_node

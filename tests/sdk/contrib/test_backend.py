@@ -17,13 +17,14 @@ from django.db import connection, transaction
 from django.test import override_settings
 
 from orbit_sdk import ApiError, InvalidRequest, Policy, SubmitTask, TaskState, WaitTimeout
-from orbit_sdk.contrib.django import compat, outbox
+from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, package, task_backends
-from orbit_sdk.contrib.django.connection import needs_development_node
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.server.connection import needs_development_node
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.worker.unknown import UnknownTasks

@@ -7,9 +7,9 @@ import pytest
 from django.test import override_settings
 
 from orbit_sdk import Policy
-from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.backend import orbit_priority
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.testing import orbit_in_memory
 from tests.sdk.contrib.test_backend import fresh_tasks, settings_of
 

@@ -12,8 +12,8 @@ from django.utils import timezone
 from orbit_sdk import InvalidRequest, SubmitTask
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import task_backends
+from orbit_sdk.contrib.django.defining.task import OrbitTask, OrbitTaskCanceled, OrbitTaskFailed
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.tasks import OrbitTask, OrbitTaskCanceled, OrbitTaskFailed
 from orbit_sdk.errors import api_error
 from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory

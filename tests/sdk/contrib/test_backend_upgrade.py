@@ -9,9 +9,9 @@ from django.core.checks import Error, Warning
 from django.test import override_settings
 
 from orbit_sdk import IdempotencyConflict, OutcomeUnknown, SubmitTask
-from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.compat import task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from orbit_sdk.worker.handling.handlers import Handlers

@@ -14,7 +14,7 @@ from orbit_sdk.contrib.django import OrbitBackend, checks, task
 from orbit_sdk.contrib.django.checks import check_outbox_engine
 from orbit_sdk.contrib.django.compat import task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.nodes import discovery
+from orbit_sdk.contrib.django.server import discovery
 from orbit_sdk.contrib.django.worker import polling
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
 from orbit_sdk.contrib.django.worker.task_worker import discover, register, task_worker

@@ -13,7 +13,7 @@ from django.views.debug import ExceptionReporter
 from sentry_sdk.utils import event_from_exception
 
 from orbit_sdk import AsyncOrbitClient, OrbitClient
-from orbit_sdk.contrib.django.connection import create_client
+from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, ConnectionLost
 from orbit_sdk.worker.connecting import open_websocket

@@ -7,9 +7,9 @@ import pytest
 from django.test import override_settings
 
 from orbit_sdk.contrib.django import compat, task
-from orbit_sdk.contrib.django.execution import handler_for
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired
+from orbit_sdk.contrib.django.worker.execution import handler_for
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers

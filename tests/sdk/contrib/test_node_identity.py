@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 from django.core.management import CommandError, call_command
 
-from orbit_sdk.contrib.django.nodes.identity import DatabaseGuard
+from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.errors import ConfigError
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]

@@ -7,10 +7,10 @@ import pytest
 from django.core.checks import run_checks
 from django.db.models.functions import Now
 
-from orbit_sdk.contrib.django.connection import create_client, find_credentials
-from orbit_sdk.contrib.django.nodes.models import NodeAddress
-from orbit_sdk.contrib.django.nodes.options import node_options
-from orbit_sdk.contrib.django.nodes.server import published_host, server_environment
+from orbit_sdk.contrib.django.server.connection import create_client, find_credentials
+from orbit_sdk.contrib.django.server.installed import published_host, server_environment
+from orbit_sdk.contrib.django.server.models import NodeAddress
+from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.errors import ConnectionLost
 from tests.support.server import ROOT
 

@@ -9,8 +9,8 @@ from django.test import override_settings
 from orbit_sdk import App, Config, ConfigError, Debounce, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.models import FeedPosition
-from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.testing import orbit_in_memory

@@ -17,12 +17,12 @@ from django.test import Client
 from django.utils import timezone
 
 from orbit_sdk import InvalidArgument, InvalidRequest, OrbitClient, RetryPolicy, Unauthenticated, WaitTimeout
-from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.admin import HELP_TEXTS
-from orbit_sdk.contrib.django.controls import OutboxControl
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import OutboxConflict, decode_request, encode_request
-from orbit_sdk.contrib.django.relay import Relay, RoundResult
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.outbox.entries import OutboxConflict, decode_request, encode_request
+from orbit_sdk.contrib.django.outbox.relay.relay import Relay, RoundResult
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.fake_api import FakeApi, a_task, receipt_object
 from tests.support.in_turn import in_turn

@@ -10,8 +10,8 @@ import pytest
 from django.test import override_settings
 
 from orbit_sdk import App, Config, RetryMode, RetryPolicy
-from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.contrib.test_backend import fresh_tasks, settings_of

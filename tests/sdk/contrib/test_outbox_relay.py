@@ -12,9 +12,9 @@ from django.test import Client
 from django.utils import timezone
 
 from orbit_sdk import OrbitClient
-from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.contrib.test_outbox import states, write

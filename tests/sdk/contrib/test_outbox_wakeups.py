@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 from django.db import connection, connections, transaction
 
-from orbit_sdk.contrib.django import outbox, outbox_batches, wakeups
-from orbit_sdk.contrib.django.controls import OutboxControl
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.relay import GATHER_SECONDS, Relay
+from orbit_sdk.contrib.django.outbox import batches, wakeups
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.outbox.relay.relay import GATHER_SECONDS, Relay
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.background import in_background
 from tests.sdk.contrib.test_outbox_relay import aliases
@@ -72,12 +73,12 @@ def test_a_commit_wakes_the_relay(orbit: InMemoryOrbit, alias: str) -> None:
 
 @with_commits
 def test_every_way_to_write_wakes_after_the_commit_only(alias: str, listener: socket.socket) -> None:
-    entry = outbox_batches.NewEntry("many", False, outbox.encode_request(a_task()), 0)
+    entry = batches.NewEntry("many", False, outbox.encode_request(a_task()), 0)
     control = OutboxControl(outbox.reference_of("one"), InMemoryOrbit)
     for write in (
         lambda: outbox.add("one", a_task(), backend=alias),
-        lambda: outbox_batches.add_new("new", a_task(), backend=alias),
-        lambda: outbox_batches.add_many([entry], lambda index: [], backend=alias),
+        lambda: batches.add_new("new", a_task(), backend=alias),
+        lambda: batches.add_many([entry], lambda index: [], backend=alias),
         lambda: control.signal("approved", None),
         lambda: control.cancel(None),
     ):

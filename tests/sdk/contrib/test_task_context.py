@@ -16,7 +16,7 @@ from orbit_sdk import App, Config, ConfigError, FailedPrecondition, Retry, Submi
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.checks import check_tasks
-from orbit_sdk.contrib.django.other_backends import patch_test_backends
+from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 from orbit_sdk.testing import orbit_in_memory
 
 pytestmark = pytest.mark.django_db
@@ -222,7 +222,7 @@ def poll_forever(context):
 
 
 def test_the_immediate_backend_ends_a_loop_of_sleeps(monkeypatch):
-    monkeypatch.setattr("orbit_sdk.contrib.django.immediate.STEPS_MAX", 5)
+    monkeypatch.setattr("orbit_sdk.contrib.django.worker.immediate.STEPS_MAX", 5)
     with project(IMMEDIATE):
         result = task(poll_forever, takes_context=True, steps=True).enqueue()
 

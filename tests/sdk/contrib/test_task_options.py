@@ -14,8 +14,8 @@ from orbit_sdk.app import chain
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, package, task_backends
+from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks import options as task_options
 from orbit_sdk.testing import orbit_in_memory

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk import Debounce, OrbitClient
-from orbit_sdk.contrib.django import outbox
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from tests.sdk.fake_api import a_task
 

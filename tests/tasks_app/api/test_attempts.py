@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.tasks import attempt_history
+from tasks_app.domain.tasks.attempts import history
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
@@ -51,7 +51,7 @@ def test_errors_of_earlier_attempts_remain_and_large_ones_end_a_page(
         return [[one["attempt"] for one in page["items"]] for page in caller.pages(f"{path}?limit=2")]
 
     assert pages() == [[1, 2], [3]]
-    monkeypatch.setattr(attempt_history, "PAGE_REPORTS_LENGTH_MAX", 10)
+    monkeypatch.setattr(history, "PAGE_REPORTS_LENGTH_MAX", 10)
     assert pages() == [[1], [2, 3]]
 
 

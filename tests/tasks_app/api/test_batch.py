@@ -8,7 +8,7 @@ import pytest
 from django.db import OperationalError
 
 from tasks_app.api import task_views
-from tasks_app.domain.tasks import batches, submission
+from tasks_app.domain.tasks.submission import batches, submission
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import Unavailable
 from tasks_app.models import CredentialQueue

@@ -7,8 +7,9 @@ import pytest
 from tasks_app.api import cancel_views
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import bulk_cancellation, children, reads
+from tasks_app.domain.tasks import bulk_cancellation, reads
 from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
+from tasks_app.domain.tasks.workflows import children
 from tasks_app.models import AuditEntry, Task
 from tasks_app.rules.endings import Report
 from tasks_app.states import Action

@@ -13,7 +13,9 @@ import pytest
 from django.urls import resolve
 
 from lifecycle_app.states import Decision
-from tasks_app.domain.tasks import children, logs, reads
+from tasks_app.domain.tasks import reads
+from tasks_app.domain.tasks.attempts import logs
+from tasks_app.domain.tasks.workflows import children
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.states import Action, TaskState

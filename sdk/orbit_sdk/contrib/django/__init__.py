@@ -4,6 +4,8 @@ INSTALLED_APPS = [..., "orbit_sdk.contrib.django"]
 TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {}}}
 
 `manage.py migrate` creates the outbox table, and `manage.py orbit` runs the enqueued tasks.
+
+The packages follow the path of a task: `defining`, `outbox`, `server`, `worker` and `results`. Start with `backend.py`.
 """
 
 from typing import Any
@@ -16,7 +18,7 @@ def __getattr__(name: str) -> Any:
 
         return OrbitBackend
     if name == "task":
-        from orbit_sdk.contrib.django.decorator import task
+        from orbit_sdk.contrib.django.defining.decorator import task
 
         return task
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -8,8 +8,8 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.errors import InvalidRequest
 
 # Translate the model's labels. Migrations run with translations disabled, so they do not detect a change.

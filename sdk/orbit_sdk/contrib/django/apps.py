@@ -6,7 +6,7 @@ from typing import Any
 from django.apps import AppConfig
 from django.core.exceptions import ImproperlyConfigured
 
-from orbit_sdk.contrib.django.nodes.secret_settings import hide_secret_settings
+from orbit_sdk.contrib.django.server.secret_settings import hide_secret_settings
 
 
 class OrbitConfig(AppConfig):
@@ -20,7 +20,7 @@ class OrbitConfig(AppConfig):
         hide_secret_settings()
         # Before any module with tasks is imported: a project's tests may run them on Django's own backends.
         with suppress(ImproperlyConfigured):  # a project that only uses the outbox needs no tasks library
-            from orbit_sdk.contrib.django.other_backends import patch_test_backends
+            from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 
             patch_test_backends()
 
@@ -28,12 +28,12 @@ class OrbitConfig(AppConfig):
         super().import_models()
         # Not in `ready()`: an app that is listed earlier may send a task from its own `ready()`.
         from orbit_sdk.app.sending import Outbox, register_outbox
-        from orbit_sdk.contrib.django.handles import OutboxHandle
-        from orbit_sdk.contrib.django.nodes import models  # noqa: F401 (registers the model)
-        from orbit_sdk.contrib.django.outbox import OutboxConflict
+        from orbit_sdk.contrib.django.outbox.app_handles import OutboxHandle
+        from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
+        from orbit_sdk.contrib.django.server import models  # noqa: F401 (registers the model)
 
         register_outbox(Outbox(OutboxHandle, OutboxConflict))
 
     def ready(self) -> None:
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
-        from orbit_sdk.contrib.django.nodes import checks as node_checks  # noqa: F401
+        from orbit_sdk.contrib.django.server import checks as node_checks  # noqa: F401

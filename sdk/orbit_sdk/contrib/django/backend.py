@@ -37,21 +37,23 @@ from django.utils import timezone
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_queue
-from orbit_sdk.contrib.django import bulk, compat, results, signals, submissions
-from orbit_sdk.contrib.django.connection import create_client, is_configured
-from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
-from orbit_sdk.contrib.django.options import InvalidSetting, checked_options_of, options_of, setting_errors
-from orbit_sdk.contrib.django.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
-from orbit_sdk.contrib.django.priorities import orbit_priority
-from orbit_sdk.contrib.django.results import class_path, worker_ids
-from orbit_sdk.contrib.django.task_results import OrbitTaskResult
-from orbit_sdk.contrib.django.tasks import (
+from orbit_sdk.contrib.django import bulk, compat, signals
+from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of, setting_errors
+from orbit_sdk.contrib.django.defining.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
+from orbit_sdk.contrib.django.defining.priorities import orbit_priority
+from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
     OrbitTaskCanceled,
     OrbitTaskExpired,
     OrbitTaskFailed,
     as_invalid_task,
 )
+from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
+from orbit_sdk.contrib.django.results import building
+from orbit_sdk.contrib.django.results.building import class_path, worker_ids
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.contrib.django.server.connection import create_client, is_configured
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict
 from orbit_sdk.models.tasks import SubmitTask
@@ -105,7 +107,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     @property
     def uses_outbox(self) -> bool:
         """Whether `enqueue` writes to the outbox. Otherwise it submits the task to Orbit at once."""
-        return apps.is_installed(results.APP) and not self.options.keys() & {"CLIENT", "SUBMIT_SECONDS"}
+        return apps.is_installed(building.APP) and not self.options.keys() & {"CLIENT", "SUBMIT_SECONDS"}
 
     @property
     def client(self) -> OrbitClient:
@@ -148,11 +150,11 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             yield self._error(str(error))
         for problem in setting_errors(self.options):
             yield self._error(str(problem))
-        if not apps.is_installed(results.APP):
+        if not apps.is_installed(building.APP):
             yield checks.Warning(
-                f"TASKS[{self.alias!r}]: {results.APP!r} is not in INSTALLED_APPS, so enqueue() submits each task at "
+                f"TASKS[{self.alias!r}]: {building.APP!r} is not in INSTALLED_APPS, so enqueue() submits each task at "
                 "once, even if the transaction rolls back, and `manage.py orbit` is not available.",
-                hint=f"Add {results.APP!r} to INSTALLED_APPS and run `manage.py migrate`.",
+                hint=f"Add {building.APP!r} to INSTALLED_APPS and run `manage.py migrate`.",
                 id="orbit_sdk.W002",
             )
         if is_configured(self.options):
@@ -220,28 +222,28 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         return await sync_to_async(self.enqueue_many)(task, calls)
 
     def _write_to_outbox(self, result: Any, given_key: str | None, options: TaskOptions) -> None:
-        from orbit_sdk.contrib.django import outbox, outbox_batches
+        from orbit_sdk.contrib.django.outbox import batches, entries
 
-        key = given_key or outbox.new_key()
-        reference = outbox.reference_of(key)
+        key = given_key or entries.new_key()
+        reference = entries.reference_of(key)
         call = Call(result.args, result.kwargs, result.task.priority, reference)
         request = self._submission(result.task, call, options)
         if given_key is None:
-            enqueued_at = outbox_batches.add_new(key, request, backend=self.alias)
+            enqueued_at = batches.add_new(key, request, backend=self.alias)
             result._set(id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})
             return
         try:
-            entry = outbox.add(key, request, backend=self.alias)
-        except outbox.OutboxConflict as conflict:
+            entry = entries.add(key, request, backend=self.alias)
+        except entries.OutboxConflict as conflict:
             holder = conflict.entry
-            if holder is None or not outbox.holds_one_of(holder, submissions.other_forms(key, request)):
+            if holder is None or not entries.holds_one_of(holder, submissions.other_forms(key, request)):
                 raise
             entry = holder
         result._set(id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
-        results.read_refusal(result, entry)
+        building.read_refusal(result, entry)
 
     def _submit(self, result: Any, given_key: str | None, options: TaskOptions) -> None:
-        key = given_key or f"{results.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
+        key = given_key or f"{building.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
         call = Call(result.args, result.kwargs, result.task.priority)
         request = self._submission(result.task, call, options)
         client, deadline = self.client, self._submit_seconds()
@@ -253,16 +255,16 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             if holder is None:
                 raise
             accepted = holder
-        result._set(id=accepted.task_id, enqueued_at=results.project_time(accepted.receipt.created_at))
+        result._set(id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
         if accepted.task is not None:
-            results.read_state(result, accepted.task)
+            building.read_state(result, accepted.task)
 
     def _submission(self, task: Any, call: Call, options: TaskOptions) -> SubmitTask:
         with as_invalid_task(task):
             return submissions.submission_of(task, call, self._known_policy(), options)
 
     def _result(self, task: Any, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OrbitTaskResult:
-        return results.new_result(task, result_id, args=args, kwargs=kwargs, alias=self.alias)
+        return building.new_result(task, result_id, args=args, kwargs=kwargs, alias=self.alias)
 
     # -- Results
 
@@ -270,9 +272,9 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         """Raises TaskResultDoesNotExist for a malformed id, or one that the outbox or Orbit no longer keeps."""
         entry = self._entry(result_id)
         if entry is not None:
-            return results.result_of_entry(self, result_id, entry)
+            return building.result_of_entry(self, result_id, entry)
         try:
-            return results.result_of_task(self, result_id)
+            return building.result_of_task(self, result_id)
         except ConfigError as error:
             if not self.uses_outbox:
                 raise
@@ -284,7 +286,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         entry = self._entry(result_id)
         if entry is None:
             return self.get_result(result_id)
-        return results.result_of_entry(self, result_id, entry, refresh=False)
+        return building.result_of_entry(self, result_id, entry, refresh=False)
 
     def wait_for(self, result_id: str, timeout: float | None) -> None:
         """Block until the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
@@ -292,15 +294,15 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             self.get_result(result_id)  # raises TaskResultDoesNotExist
             self.client.wait_task(result_id, timeout=timeout)
             return
-        from orbit_sdk.contrib.django import outbox
+        from orbit_sdk.contrib.django.outbox import entries
 
         try:
-            task_id, left = outbox.wait_until_sent(result_id, timeout=timeout)
+            task_id, left = entries.wait_until_sent(result_id, timeout=timeout)
         except ApiError:
-            if outbox.superseded_by(result_id):  # It has ended, like a task that was superseded in Orbit.
+            if entries.superseded_by(result_id):  # It has ended, like a task that was superseded in Orbit.
                 return
             raise
-        with outbox.reporting_whole_timeout(timeout):
+        with entries.reporting_whole_timeout(timeout):
             self.client.wait_task(task_id, timeout=left)
 
     def _entry(self, result_id: object) -> Any:
@@ -308,7 +310,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         if not isinstance(result_id, str) or not is_id(result_id):
             raise compat.TaskResultDoesNotExist(result_id)
         # Tests that pass a client may forbid database queries.
-        entry = None if "CLIENT" in self.options else results.find_entry(result_id)
+        entry = None if "CLIENT" in self.options else building.find_entry(result_id)
         # Entries from before the column existed have the main destination, whichever alias wrote them.
         if entry is not None and entry.destination not in (MAIN, destination_of(self.alias)):
             raise compat.TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")

@@ -5,11 +5,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from orbit_sdk.contrib.django import results, signals, submissions
-from orbit_sdk.contrib.django.options import options_of
-from orbit_sdk.contrib.django.outbox_keys import keys_of
-from orbit_sdk.contrib.django.payloads import Call
-from orbit_sdk.contrib.django.tasks import as_invalid_task
+from orbit_sdk.contrib.django import signals
+from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import Call
+from orbit_sdk.contrib.django.defining.task import as_invalid_task
+from orbit_sdk.contrib.django.outbox.keys import keys_of
+from orbit_sdk.contrib.django.results import building
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.batches import BatchItem
@@ -42,29 +44,30 @@ class _ManyCalls:
         self._results: list[Any] = []
 
     def write_to_outbox(self, calls: Calls) -> list[Any]:
-        from orbit_sdk.contrib.django import outbox, outbox_batches  # their models need the app registry
+        from orbit_sdk.contrib.django.outbox import batches
+        from orbit_sdk.contrib.django.outbox import entries as outbox  # their models need the app registry
 
         template = self._template()
         priority, keys = outbox.sending_priority(template), keys_of(template)
-        encode = None if self._options.depends_on_arguments else outbox_batches.request_encoder(template)
+        encode = None if self._options.depends_on_arguments else batches.request_encoder(template)
 
-        def new_entry(args: Sequence[Any], kwargs: Mapping[str, Any]) -> outbox_batches.NewEntry:
+        def new_entry(args: Sequence[Any], kwargs: Mapping[str, Any]) -> batches.NewEntry:
             key, is_new, call = self._prepare(args, kwargs, has_reference=True)
             if encode:
-                return outbox_batches.NewEntry(key, is_new, encode(call.as_payload()), priority, keys)
+                return batches.NewEntry(key, is_new, encode(call.as_payload()), priority, keys)
             task = self._submission(call)
-            return outbox_batches.NewEntry(key, is_new, outbox.encode_request(task), priority, keys_of(task))
+            return batches.NewEntry(key, is_new, outbox.encode_request(task), priority, keys_of(task))
 
         def other_forms(index: int) -> list[SubmitTask]:
             return submissions.other_forms(entries[index].key, outbox.decode_request(entries[index].request))
 
         entries = for_each_call(calls, new_entry)
-        written = outbox_batches.add_many(entries, other_forms, backend=self._backend.alias)
+        written = batches.add_many(entries, other_forms, backend=self._backend.alias)
         for result, earlier in zip(self._results, written.earlier, strict=True):
             result._set(enqueued_at=written.created_at if earlier is None else earlier.created_at)
             result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)
             if earlier is not None:
-                results.read_refusal(result, earlier)
+                building.read_refusal(result, earlier)
         return self._results
 
     def submit(self, calls: Calls) -> list[Any]:
@@ -85,7 +88,7 @@ class _ManyCalls:
 
         receipts = submit_many(client, for_each_call(calls, new_item), submit_one, seconds=seconds)
         for result, accepted in zip(self._results, receipts, strict=True):
-            result._set(id=accepted.task_id, enqueued_at=results.project_time(accepted.receipt.created_at))
+            result._set(id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
             result.metadata.update(task_id=accepted.task_id)
         return self._results
 
@@ -93,9 +96,9 @@ class _ManyCalls:
         self, args: Sequence[Any], kwargs: Mapping[str, Any], *, has_reference: bool
     ) -> tuple[str, bool, Call]:
         """Add the call's result. Return its key, whether that was generated, and the call with JSON arguments."""
-        result = results.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
+        result = building.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
         given_key = self._options.key_for(result.args, result.kwargs)
-        key = given_key or f"{results.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
+        key = given_key or f"{building.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
         reference = reference_of(key) if has_reference else None
         result._set(id=reference)
         self._results.append(result)

@@ -10,8 +10,8 @@ from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.db import connections, router
 
 from orbit_sdk.app.settled import signature_warnings
-from orbit_sdk.contrib.django.options import options_of, setting_errors, unused_patterns
-from orbit_sdk.contrib.django.payloads import known_task
+from orbit_sdk.contrib.django.defining.options import options_of, setting_errors, unused_patterns
+from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.tasks.settled import SIGNATURE_WARNING, can_follow, signature_of
@@ -113,7 +113,7 @@ def _check_schedules(project: Any) -> Iterator[CheckMessage]:
 
 def _check_execution(project: Any) -> Iterator[CheckMessage]:
     """Report middleware that cannot be loaded, and names that two tasks claim."""
-    from orbit_sdk.contrib.django.execution import configuration_errors
+    from orbit_sdk.contrib.django.worker.execution import configuration_errors
 
     for problem in configuration_errors(project.backend, project.tasks):
         yield Error(f"TASKS[{project.backend.alias!r}]: {problem}", id="orbit_sdk.E001")

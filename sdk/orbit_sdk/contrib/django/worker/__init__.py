@@ -1,1 +1,1 @@
-"""A Django project's worker and its background jobs. Start with `serving.py`."""
+"""Runs Django tasks. `serving.py` assembles the worker, and `execution.py` runs one attempt."""

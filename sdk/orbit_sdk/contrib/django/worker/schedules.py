@@ -7,10 +7,10 @@ from django.conf import settings
 
 from orbit_sdk.app.schedules import app_schedules
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import Call
+from orbit_sdk.contrib.django.defining.submissions import submission_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.options import options_of
-from orbit_sdk.contrib.django.payloads import Call
-from orbit_sdk.contrib.django.submissions import submission_of
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.states import Policy

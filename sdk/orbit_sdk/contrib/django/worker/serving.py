@@ -8,10 +8,10 @@ from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
-from orbit_sdk.contrib.django import connection
-from orbit_sdk.contrib.django.nodes.discovery import following_transport, node_finder
+from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
-from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.server import connection
+from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks

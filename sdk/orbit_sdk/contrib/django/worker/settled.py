@@ -17,12 +17,12 @@ from django.db import router, transaction
 
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django import outbox
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import FeedPosition
-from orbit_sdk.contrib.django.options import options_of
-from orbit_sdk.contrib.django.outbox import OutboxConflict
-from orbit_sdk.contrib.django.payloads import known_task, read_payload
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, project_task
@@ -98,7 +98,7 @@ class SettledTasks:
 
     def _store(self, key: str, request: SubmitTask) -> None:
         try:
-            outbox.add(key, request, backend=self._alias)
+            entries.add(key, request, backend=self._alias)
         except OutboxConflict:
             _log.info("Another version of the code has enqueued %s (key %s).", request.handler, key)
 

@@ -11,10 +11,10 @@ from orbit_sdk.app import App
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import Task, task_backends
-from orbit_sdk.contrib.django.execution import register_task
-from orbit_sdk.contrib.django.nodes.discovery import node_finder
-from orbit_sdk.contrib.django.options import options_of
-from orbit_sdk.contrib.django.payloads import VERSION, declared_task, read_payload
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import VERSION, declared_task, read_payload
+from orbit_sdk.contrib.django.server.discovery import node_finder
+from orbit_sdk.contrib.django.worker.execution import register_task
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
@@ -129,9 +129,9 @@ def outbox_entry(row: rows.Task) -> Any:
     call = read_payload(row.payload)
     if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:
         return None
-    from orbit_sdk.contrib.django import outbox  # Its models need the app, which `task_worker()` does not.
+    from orbit_sdk.contrib.django.outbox import entries  # Its models need the app, which `task_worker()` does not.
 
-    entry = outbox.find(call.reference)
+    entry = entries.find(call.reference)
     return entry if entry is not None and decode(entry.request)["handler"] == row.handler else None
 
 

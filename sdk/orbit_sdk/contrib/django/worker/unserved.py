@@ -14,9 +14,9 @@ from typing import Any
 from django.db import close_old_connections
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.defining.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
-from orbit_sdk.contrib.django.execution import register_task
-from orbit_sdk.contrib.django.payloads import VERSION, is_payload
+from orbit_sdk.contrib.django.worker.execution import register_task
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, outbox_entry, project_task
 from orbit_sdk.encoding.jsoncodec import decode

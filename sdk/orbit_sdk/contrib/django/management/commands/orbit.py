@@ -14,10 +14,10 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.utils.autoreload import get_child_arguments
 
-from orbit_sdk.contrib.django import connection
-from orbit_sdk.contrib.django.launch.development import USER, DevelopmentNode, list_queues_in_credentials
-from orbit_sdk.contrib.django.launch.production import production_node
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.server import connection
+from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, list_queues_in_credentials
+from orbit_sdk.contrib.django.server.production import production_node
 from orbit_sdk.contrib.django.worker.serving import ProjectService
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE

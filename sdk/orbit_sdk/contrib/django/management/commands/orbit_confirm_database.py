@@ -6,8 +6,8 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.nodes.identity import confirm_database
-from orbit_sdk.contrib.django.nodes.options import node_options
+from orbit_sdk.contrib.django.server.identity import confirm_database
+from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.errors import ConfigError
 
 

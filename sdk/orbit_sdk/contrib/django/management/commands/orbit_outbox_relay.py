@@ -15,11 +15,11 @@ from django.utils import timezone
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
-from orbit_sdk.contrib.django.connection import create_client
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
+from orbit_sdk.contrib.django.outbox.relay.relay import KEPT, POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
-from orbit_sdk.contrib.django.relay import KEPT, POLL_SECONDS, Relay, RoundResult
+from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.stop_signals import stop_signals

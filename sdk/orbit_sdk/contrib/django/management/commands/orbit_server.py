@@ -8,11 +8,11 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
-from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.launch.development import DevelopmentNode
-from orbit_sdk.contrib.django.nodes.options import node_options, project_folder
-from orbit_sdk.contrib.django.nodes.server import SERVER, server_environment
+from orbit_sdk.contrib.django.server import connection
+from orbit_sdk.contrib.django.server.development import DevelopmentNode
+from orbit_sdk.contrib.django.server.installed import SERVER, server_environment
+from orbit_sdk.contrib.django.server.options import node_options, project_folder
 from orbit_sdk.errors import ConfigError
 
 

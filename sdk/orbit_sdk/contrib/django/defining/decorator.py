@@ -1,0 +1,65 @@
+"""Defines the `task` decorator, which accepts Orbit's options on every supported version of Django."""
+
+from collections.abc import Callable
+from typing import Any, Unpack
+
+from orbit_sdk.contrib.django import compat
+from orbit_sdk.contrib.django.defining.task import OrbitTask
+from orbit_sdk.tasks.options import DefinitionOptions
+
+_TEST_BACKEND_MODULES = frozenset(
+    f"{package}.backends.{module}" for package in ("django.tasks", compat.BACKPORT) for module in ("immediate", "dummy")
+)
+
+
+def task(
+    function: Callable[..., Any] | None = None,
+    *,
+    priority: int = 0,
+    queue_name: str = "default",
+    backend: str = "default",
+    takes_context: bool = False,
+    **options: Unpack[DefinitionOptions],
+) -> Any:
+    """Define a Django task. Use it as `@task` or `@task(retry=3)`.
+
+    It takes the arguments of Django's decorator, and Orbit's options:
+
+    - `retry`: the maximum number of attempts, or a RetryPolicy. It declares the task safe to repeat. Without it, the
+      task starts at most once.
+    - `retry_on`: the exception classes that are retried (default: all).
+    - `timeout`, `expires_in`: seconds or a timedelta, for one attempt and for the whole task.
+    - `key`, `resource_key`: the idempotency key, and the name of a resource that only a limited number of tasks can
+      hold at once. Each is a string, or a function that receives the task's arguments and returns one.
+    - `fairness_key`: the customer or other group for which the task runs, as a string or such a function. The keys of a
+      queue share its slots.
+    - `debounce`: a `Debounce(key, wait, max_wait)`. Only the last call of a burst runs.
+    - `process`: run the function in a child process.
+    - `steps`: the task can use steps, waits and children. It is safe to repeat unless you set `retry`.
+    - `on_settled`: a task, or its module path, to enqueue when an operator has reconciled an unknown outcome.
+    - `aliases`: former names of the task.
+    - `schedule`, `timezone`: a cron expression or a timedelta, and the time zone of the cron expression.
+
+    Raises InvalidTaskError for a wrong value, and TypeError for an unknown option.
+    """
+    if "run_after" in options:
+        raise TypeError("run_after is not an option of @task. Set it for one call with .using(run_after=...).")
+
+    def define(func: Callable[..., Any]) -> Any:
+        return _task_class(compat.task_backends[backend])(
+            func=func,
+            priority=priority,
+            queue_name=queue_name,
+            backend=backend,
+            takes_context=takes_context,
+            run_after=None,
+            **options,
+        )
+
+    return define if function is None else define(function)
+
+
+def _task_class(backend: Any) -> Any:
+    """Any other production backend keeps its own class, which refuses the options that it would not honour."""
+    is_for_tests = type(backend).__module__ in _TEST_BACKEND_MODULES
+    return OrbitTask if is_for_tests else backend.task_class

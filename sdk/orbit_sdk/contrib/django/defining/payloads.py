@@ -1,0 +1,83 @@
+"""Writes and reads the payload that carries the call of a Django task.
+
+There are two shapes, and tasks of both may be queued at any time:
+
+    {"id": …, "args": […], "kwargs": {…}, "priority": …}    sent through the outbox; `id` is the id of the result
+    {"args": […], "kwargs": {…}, "priority": …}             submitted directly; the result has Orbit's task id
+
+Neither can gain a member. Deployed workers refuse members that they do not know, and a repeated key is the same task
+only while its payload is equal. A worker reads any other data from the outbox entry or from Orbit.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+from django.conf import settings
+from django.utils.module_loading import autodiscover_modules, import_string
+
+from orbit_sdk.contrib.django.defining.options import options_of
+
+VERSION = "v1"  # of the handler of every Django task
+EXPECTED = 'the payload must be {"args": […], "kwargs": {…}, "priority": …}, with or without "id"'
+_REQUIRED = {"args", "kwargs", "priority"}
+_PRIORITIES = range(-100, 101)
+
+# Every task that a backend has validated, by alias and module path. Backends are made per thread; tasks are not.
+DECLARED_TASKS: dict[tuple[str, str], Any] = {}
+
+
+@dataclass(frozen=True)
+class Call:
+    """The arguments and Django's priority of one enqueued task. `reference` is None if it bypassed the outbox."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    priority: int
+    reference: str | None = None
+
+    def as_payload(self) -> dict[str, Any]:
+        members = {"args": self.args, "kwargs": self.kwargs, "priority": self.priority}
+        return members if self.reference is None else {"id": self.reference, **members}
+
+
+def read_payload(payload: Any) -> Call | None:
+    """The call that a payload of either shape describes, or None if it is not the payload of a Django task."""
+    if not isinstance(payload, dict) or payload.keys() - {"id"} != _REQUIRED:
+        return None
+    args, kwargs, priority = payload["args"], payload["kwargs"], payload["priority"]
+    has_arguments = isinstance(args, list) and isinstance(kwargs, dict)
+    if not has_arguments or priority not in _PRIORITIES or not isinstance(payload.get("id", ""), str):
+        return None
+    return Call(args, kwargs, int(priority), payload.get("id"))
+
+
+def is_payload(payload: Any) -> bool:
+    """Whether `payload` is that of a Django task."""
+    return read_payload(payload) is not None
+
+
+def known_task(path: str) -> Any:
+    """The task of this project that has this module path, or None."""
+    from orbit_sdk.contrib.django import compat  # not at the top: the relay reads payloads without a tasks library
+
+    try:
+        found = import_string(path)
+    except ImportError:
+        autodiscover_modules("tasks")  # The path may be an alias of a task that is not imported yet.
+        return _renamed_task(path)
+    if isinstance(found, compat.Task):
+        return found
+    # After `later = task(function)`, the path names the plain function.
+    return declared_task(path)
+
+
+def declared_task(path: str) -> Any:
+    """The task with this module path or alias among those that are imported already, or None."""
+    task = next((task for (_alias, known), task in DECLARED_TASKS.copy().items() if known == path), None)
+    return task or _renamed_task(path)
+
+
+def _renamed_task(path: str) -> Any:
+    configured = getattr(settings, "TASKS", {})
+    tasks = [task for task in DECLARED_TASKS.copy().values() if task.backend in configured]
+    return next((task for task in tasks if path in (options_of(task).aliases or ())), None)

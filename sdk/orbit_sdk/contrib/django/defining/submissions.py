@@ -1,0 +1,68 @@
+"""Turns the call of a Django task into a submission, and recognizes the same call under a repeated key.
+
+Orbit and the outbox refuse a repeated key unless the content is equal. But one call has several forms: its payload has
+an `id` only if it went through the outbox, and its level depends on the release and on whether the process knew the
+namespace's policy.
+"""
+
+import hashlib
+from dataclasses import replace
+from typing import Any
+
+from django.utils import timezone
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, read_payload
+from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
+from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.states import Policy
+from orbit_sdk.tasks.options import TaskOptions
+
+
+def submission_of(task: Any, call: Call, policy: Policy | None, options: TaskOptions | None = None) -> SubmitTask:
+    """The submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError."""
+    submission = SubmitTask(
+        queue=task.queue_name,
+        handler=task.module_path,
+        handler_version=VERSION,
+        payload=call.as_payload(),
+        priority=orbit_priority(task.priority, policy),
+        available_at=aware_run_after(task),
+    )
+    return (options or options_of(task)).apply(submission, call.args, call.kwargs)
+
+
+def aware_run_after(task: Any) -> Any:
+    """`task.run_after` as an aware datetime, or None. Without USE_TZ, a naive one is in the project's time zone."""
+    if task.run_after is None or timezone.is_aware(task.run_after):
+        return task.run_after
+    return timezone.make_aware(task.run_after, timezone.get_default_timezone())
+
+
+def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
+    """The other submissions that mean the same call under `key`. Empty if `task` is not a Django task."""
+    call = read_payload(decode(encode_text(task.payload)))  # the relay has the payload's numbers as text
+    if call is None:
+        return []
+    direct = {name: value for name, value in task.payload.items() if name != "id"}
+    through_outbox = {"id": hashlib.sha256(key.encode()).hexdigest()[:32], **direct}
+    levels = possible_levels(call.priority)
+    forms = [replace(task, payload=payload, priority=level) for payload in (direct, through_outbox) for level in levels]
+    return [form for form in forms if form != task]
+
+
+def find_same_call(client: OrbitClient, key: str, task: SubmitTask, *, deadline: float = 0.0) -> Accepted | None:
+    """After an IDEMPOTENCY_CONFLICT, the task that holds `key` if it is the same call in another form, else None.
+
+    The key is taken, so none of these requests creates a task. Raises OrbitError if Orbit gives no certain answer
+    within `deadline` seconds.
+    """
+    for form in other_forms(key, task):
+        try:
+            return client.submit_task_until_known(key, form, deadline=deadline)
+        except (IdempotencyConflict, InvalidArgument):  # not this form, or a level that the namespace does not have
+            continue
+    return None

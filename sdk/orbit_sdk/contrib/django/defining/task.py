@@ -1,0 +1,188 @@
+"""Extends `django.tasks` tasks with Orbit's options."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, fields, replace
+from datetime import datetime
+from numbers import Number
+from typing import Any, Self, SupportsIndex
+
+from asgiref.sync import sync_to_async
+from django.utils.module_loading import import_string
+
+from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch
+from orbit_sdk.contrib.django.deferred import DeferredFields
+from orbit_sdk.contrib.django.defining.options import own_options
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.tasks.batches import Calls, for_each_call
+from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
+from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions, UnknownOption, refuse_unknown
+
+_DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
+_SET_BY_DECORATOR = ("func", "run_after")
+
+
+class OrbitTaskFailed(Exception):
+    """The task failed without raising an exception, for example because of a lost worker or an invalid payload."""
+
+
+class OrbitTaskCanceled(Exception):
+    """The task was cancelled."""
+
+
+class OrbitTaskExpired(Exception):
+    """The task's deadline passed."""
+
+
+class _DeferrableTask(DeferredFields, Task):
+    __slots__ = ("_load_deferred",)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OrbitTask(_DeferrableTask):
+    """A Django task with Orbit's options.
+
+    The fields hold the values as they were given. `options_of(task)` returns the options in effect, which include
+    those from the settings. See `orbit_sdk.contrib.django.task` for their meaning.
+    """
+
+    key: Any = None
+    retry: Any = None
+    resource_key: Any = None
+    on_settled: Any = None
+    retry_on: Any = None
+    timeout: Any = None
+    expires_in: Any = None
+    process: bool | None = None
+    steps: bool | None = None
+    aliases: Any = None
+    schedule: Any = None
+    timezone: Any = None
+    fairness_key: Any = None
+    debounce: Any = None
+
+    def __new__(cls, *args: Any, **given: Any) -> Self:
+        # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
+        names = [member.name for member in fields(cls) if member.name not in _SET_BY_DECORATOR]
+        refuse_unknown([name for name in given if name not in _SET_BY_DECORATOR], names)
+        return object.__new__(cls)
+
+    def __post_init__(self) -> None:
+        with as_invalid_task(self):
+            options = own_options(self)
+            if not isinstance(self.priority, Number):  # Django's own check would fail with a TypeError.
+                raise ConfigError(f"priority must be a whole number from -100 to 100, not {self.priority!r}")
+        # Tuples keep the task hashable.
+        object.__setattr__(self, "retry_on", options.retry_on)
+        object.__setattr__(self, "aliases", options.aliases)
+        # Not `super()`: a dataclass with slots is not the class that this function was written in.
+        Task.__post_init__(self)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in DJANGO_TASK_METHODS:
+            raise AttributeError(f"A Django task has no method {name}(). {DJANGO_TASK_METHODS[name]}.")
+        return DeferredFields.__getattr__(self, name)
+
+    def using(self, **changes: Any) -> Any:
+        """Return a copy of the task with other options for its calls.
+
+        It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
+        `expires_in`, `key`, `resource_key`, `fairness_key` and `debounce`. None keeps the task's value. Raises
+        InvalidTaskError, or TypeError for an unknown option.
+        """
+        for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}
+        with as_invalid_task(self):
+            TaskOptions.of_call(changes, other_names=_DJANGO_CALL_NAMES)
+            if not isinstance(run_after := for_django.get("run_after"), datetime | None):
+                raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
+        own = {name: changes[name] for name in CALL_NAMES if changes.get(name) is not None}
+        return replace(Task.using(self, **for_django), **own)
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        """Pickle the task's path and what `using()` changed, because its function and lambdas cannot be pickled."""
+        declared = _declared_task(self)
+        if declared is None:
+            return Task.__reduce_ex__(self, protocol)
+        values = {member.name: getattr(self, member.name) for member in fields(self)}
+        changes = {name: value for name, value in values.items() if value is not getattr(declared, name)}
+        return _unpickle_task, (self.module_path, changes)
+
+    def __copy__(self) -> "OrbitTask":
+        copied: OrbitTask = copy_task(self)
+        return copied
+
+    def enqueue_many(self, calls: Calls) -> list[Any]:
+        """Enqueue the task once for each `(args, kwargs)` in `calls`, and return the results in the same order."""
+        backend = self.get_backend()
+        if hasattr(backend, "enqueue_many"):
+            return list(backend.enqueue_many(self, calls))
+        return for_each_call(calls, lambda args, kwargs: backend.enqueue(self, args, kwargs))
+
+    async def aenqueue_many(self, calls: Calls) -> list[Any]:
+        return await sync_to_async(self.enqueue_many)(calls)
+
+    def get_result(self, result_id: str, *, refresh: bool = True) -> Any:
+        """Return a result of this task. Raises TaskResultDoesNotExist or TaskResultMismatch.
+
+        With `refresh=False`, it reads only the outbox, so that you can cancel or signal the task while Orbit is down.
+        Like the result of `enqueue()`, it is then READY until you refresh it.
+        """
+        backend = self.get_backend()
+        if not refresh and hasattr(backend, "get_unrefreshed_result"):
+            return self._own_result(backend.get_unrefreshed_result(result_id))
+        return self._own_result(backend.get_result(result_id))
+
+    async def aget_result(self, result_id: str, *, refresh: bool = True) -> Any:
+        if not refresh:
+            return await sync_to_async(self.get_result)(result_id, refresh=False)
+        return self._own_result(await self.get_backend().aget_result(result_id))
+
+    def _own_result(self, result: Any) -> Any:
+        # Django makes the same check, but packages that import the backport cannot catch its exception.
+        if result.task.func != self.func:
+            raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
+        return result
+
+
+def _declared_task(task: OrbitTask) -> OrbitTask | None:
+    """Return the task as its decorator created it, or None if its module does not have it under its name."""
+    found = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
+    return found if type(found) is type(task) and found.func is task.func else None
+
+
+def _unpickle_task(path: str, changes: dict[str, Any]) -> Any:
+    """Stored pickles refer to this function by its name. It does not validate, as the settings may have changed."""
+    task = copy_task(import_string(path))
+    for name, value in changes.items():
+        object.__setattr__(task, name, value)
+    return task
+
+
+def copy_task(task: Any) -> Any:
+    """Return a shallow copy of a task of any backend.
+
+    On Django 6.1, `copy.copy` imports the task by its function's name and validates it again. Either can fail.
+    """
+    copied = object.__new__(type(task))
+    for member in fields(task):
+        object.__setattr__(copied, member.name, getattr(task, member.name))
+    return copied
+
+
+@contextmanager
+def as_invalid_task(task: Any) -> Iterator[None]:
+    """Raise an error in the options of `task` as Django's exception for an invalid task, with the task's name."""
+    try:
+        yield
+    except UnknownOption:
+        raise
+    except ConfigError as error:
+        # Django has not yet checked that `func` is a function, so it may have no `module_path`.
+        name = task.module_path if hasattr(task.func, "__qualname__") else repr(task.func)
+        raise InvalidTaskError(f"{name}: {error}") from error.__cause__
+
+
+# Pickles and errors contain the public path, which every version of the SDK can import.
+for _stored in (OrbitTask, OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed, _unpickle_task):
+    _stored.__module__ = "orbit_sdk.contrib.django.tasks"

@@ -1,0 +1,155 @@
+"""Tasks of an App that go through the outbox of a Django project (`Config(outbox=True)`)."""
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+from asgiref.sync import sync_to_async
+
+from orbit_sdk.app import App
+from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
+from orbit_sdk.app.sending import LegacyForm, Submission
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.batches import NewEntry, add_many
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.outbox.keys import keys_of
+from orbit_sdk.encoding.wire import check_key
+from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, NotFound, OrbitError, OutcomeUnknown, Unavailable
+from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.states import TaskState
+from orbit_sdk.tasks.batches import prefix_call_index
+from orbit_sdk.tasks.controls import Control, DirectControl
+
+T = TypeVar("T")
+
+
+class SupersededInOutbox(TaskSuperseded):
+    """A newer call replaced the task before it was sent. Orbit never had it, so there is no `task`."""
+
+    def __init__(self, reference: str, superseded_by: str) -> None:
+        self.superseded_by = superseded_by
+        OrbitError.__init__(self, f"task {reference} was superseded by {superseded_by}")
+
+
+class OutboxHandle(TaskHandle[Any]):
+    """A task that is sent after the transaction commits. `task_id` and `task` need it to have been sent."""
+
+    def __init__(self, app: App, reference: str, *, deduplicated: bool = False) -> None:
+        self._deduplicated = deduplicated
+        self._app = app
+        self.reference = reference
+
+    @classmethod
+    def write(cls, app: App, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
+        """Write the task to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
+        entry_key = outbox.new_key() if key is None else check_key(key)
+        _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
+        return cls(app, outbox.reference_of(entry_key), deduplicated=not created)
+
+    @classmethod
+    def write_many(cls, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm) -> list[TaskHandle[Any]]:
+        """Like `write` for each submission, but all or none."""
+        entries = []
+        for index, (key, task) in enumerate(submissions):
+            try:
+                request = outbox.encode_request(task)
+            except InvalidRequest as error:
+                prefix_call_index(error, index)
+                raise
+            priority = outbox.sending_priority(task)
+            entries.append(NewEntry(key or outbox.new_key(), key is None, request, priority, keys_of(task)))
+        tasks = [task for _key, task in submissions]
+        written = add_many(entries, lambda index: [legacy_form(tasks[index])])
+        pairs = zip(entries, written.earlier, strict=True)
+        return [cls(app, outbox.reference_of(entry.key), deduplicated=earlier is not None) for entry, earlier in pairs]
+
+    @classmethod
+    def find(cls, app: App, result_id: str) -> Found:
+        """Look up a task in the outbox, or else in Orbit, which keeps it for longer. Raises NotFound."""
+        handle = cls(app, result_id)
+        entry = outbox.find(result_id)
+        task = handle._client.get_task(result_id) if entry is None else outbox.decode_request(entry.request)
+        return Found(handle, task.handler, task.handler_version)
+
+    @staticmethod
+    def project_client() -> OrbitClient | None:
+        """The client of the main alias in TASKS, whose relay sends the entries of Apps."""
+        main_backend = next(iter(orbit_backends().values()), None)
+        return None if main_backend is None else main_backend.client
+
+    @staticmethod
+    async def in_database_thread(function: Callable[[], T]) -> T:
+        return await sync_to_async(function)()
+
+    def __repr__(self) -> str:
+        return f"<OutboxHandle {self.reference}>"
+
+    @property
+    def id(self) -> str:
+        return self.reference
+
+    @property
+    def task_id(self) -> str:
+        """The Orbit task ID. Raises WaitTimeout if the task has not been sent yet."""
+        return self._wait_until_sent(0)[0]
+
+    @property
+    def deduplicated(self) -> bool:
+        """Whether the outbox had the key already."""
+        return self._deduplicated
+
+    @property
+    def state(self) -> TaskState:
+        entry = outbox.find(self.reference)
+        return (entry and _state_before_sending(entry)) or super().state
+
+    def get(self, timeout: float | None = None) -> Any:
+        try:
+            _, left = self._wait_until_sent(timeout)
+        except ApiError:
+            if newer := outbox.superseded_by(self.reference):
+                raise SupersededInOutbox(self.reference, newer) from None
+            raise
+        with outbox.reporting_whole_timeout(timeout):
+            return super().get(left)
+
+    def cancel(self, reason: str | None = None) -> Task | None:
+        """Cancel the task. If Orbit has it and can be reached, this takes effect at once, even inside a transaction."""
+        entry = outbox.find(self.reference)
+        if entry is not None and entry.task_id:
+            with suppress(OutcomeUnknown, Unavailable, ConfigError):  # The request is stored for a relay instead.
+                return DirectControl(self._client, entry.task_id).cancel(reason)
+        return super().cancel(reason)
+
+    def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
+        if outbox.find(self.reference) is None:
+            with suppress(NotFound):  # The entry was not pruned: another transaction has yet to commit it.
+                return self._client.get_task(self.reference).task_id, timeout
+        return outbox.wait_until_sent(self.reference, timeout=timeout)
+
+    @property
+    def _client(self) -> OrbitClient:
+        """The project's client, unless the App was given a client or credentials in code."""
+        has_own_client = self._app.config.credentials is not None or self._app._has_given_client
+        return (None if has_own_client else self.project_client()) or self._app.client
+
+    def _control(self) -> Control:
+        return OutboxControl(self.reference, lambda: self._client)
+
+    async def _in_thread(self, function: Callable[[], T]) -> T:
+        return await self.in_database_thread(function)
+
+
+def _state_before_sending(entry: OutboxEntry) -> TaskState | None:
+    """The state of a task that is only in the outbox. None if Orbit has accepted or refused it."""
+    if entry.superseded_by or entry.error_code == CANCELED:
+        return TaskState.CANCELED
+    if entry.state != OutboxState.PENDING and entry.error_code != CANCELING:
+        return None
+    task = outbox.decode_request(entry.request)
+    starts_later = task.available_at is not None and task.available_at > datetime.now(UTC)
+    return TaskState.SCHEDULED if starts_later or task.delay_ms or task.debounce else TaskState.READY

@@ -1,0 +1,220 @@
+"""Writes many submissions to the outbox with few statements, all or none."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+from django.db import IntegrityError, connections, transaction
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
+from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
+from orbit_sdk.encoding.trace_context import current_traceparent
+from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.batches import prefix_call_index
+
+ROWS_PER_STATEMENT = 1000
+STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a `max_allowed_packet` of 1 MiB.
+KEYS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
+_ROW_BYTES = 520  # more than a row needs besides its request
+_COLUMNS = (
+    *("key", "key_digest", "request", "priority", "destination", "next_attempt_at", "created_at", "updated_at"),
+    *EntryKeys._fields,
+    *("traceparent", "state", "attempts", "task_id", "error_code", "error_message"),
+)
+_ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
+
+
+class NewEntry(NamedTuple):
+    """An entry to write. `is_new` is true for a generated key, which cannot be in the outbox yet."""
+
+    key: str
+    is_new: bool
+    request: str
+    priority: int
+    keys: EntryKeys = NO_KEYS
+    due_at: datetime | None = None  # by default, the time of the write
+
+
+class Written(NamedTuple):
+    """The time of the new entries. For each call, `earlier` has the entry that already held its key, or None."""
+
+    created_at: datetime
+    earlier: list[OutboxEntry | None]
+
+
+def request_encoder(template: SubmitTask) -> Callable[[Any], str]:
+    """A faster `outbox.encode_request` for submissions that differ from `template` only in their payload."""
+    before_payload = outbox.encode_request(replace(template, payload=None)).removesuffix("null}")
+
+    def encode(payload: Any) -> str:
+        try:
+            text = encode_text(payload, level=2)
+        except InvalidJson as error:
+            raise InvalidRequest("task", str(error)) from None
+        if _size(text) > PAYLOAD_BYTES_MAX:
+            raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
+        return f"{before_payload}{text}}}"
+
+    return encode
+
+
+def add_many(
+    entries: Sequence[NewEntry], other_forms: Callable[[int], Sequence[SubmitTask]], *, backend: str | None = None
+) -> Written:
+    """Write the entries in the current transaction, or in one of their own. Raises OutboxConflict.
+
+    `other_forms(index)` gives the other submissions that mean the same call, which are no conflict under its key.
+    """
+    alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
+    with transaction.atomic(using=alias):
+        holders = _stored([entry.key for entry in entries if not entry.is_new], alias)
+        first_with_key = {entry.key: entry for entry in reversed(entries)}
+        missing = [first_with_key[key] for key in dict.fromkeys(entry.key for entry in entries) if key not in holders]
+        holders |= _insert_unless_taken(missing, alias, destination, now)
+        earlier: list[OutboxEntry | None] = []
+        for index, entry in enumerate(entries):
+            holder = holders.get(entry.key)
+            if holder is None and first_with_key[entry.key] is not entry:
+                holder = _model(first_with_key[entry.key], destination, now)
+            if holder is not None:
+                _require_same_call(holder, _model(entry, destination, now), index, other_forms)
+            earlier.append(holder)
+    if missing:
+        wake_relay_on_commit(alias, destination)
+    return Written(now, earlier)
+
+
+def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> datetime:
+    """A faster `outbox.add` for a generated key. It returns only the time of the entry. Raises InvalidRequest."""
+    alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
+    entry = NewEntry(key, True, outbox.encode_request(task), outbox.sending_priority(task), keys_of(task))
+    with transaction.mark_for_rollback_on_error(alias):  # as `Model.save()` does
+        _insert([entry], alias, destination, now)
+    wake_relay_on_commit(alias, destination)
+    return now
+
+
+def _require_same_call(
+    holder: OutboxEntry, entry: OutboxEntry, index: int, other_forms: Callable[[int], Sequence[SubmitTask]]
+) -> None:
+    try:
+        outbox.require_same(holder, entry)
+    except outbox.OutboxConflict as conflict:
+        if conflict.entry is None or not outbox.holds_one_of(holder, other_forms(index)):
+            prefix_call_index(conflict, index)
+            raise
+
+
+def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
+    if keys:
+        outbox.begin_writing(alias)
+    found: dict[str, OutboxEntry] = {}
+    for first in range(0, len(keys), KEYS_PER_QUERY):
+        digests = [outbox.digest_of(key) for key in keys[first : first + KEYS_PER_QUERY]]
+        found |= {entry.key: entry for entry in OutboxEntry.objects.using(alias).filter(key_digest__in=digests)}
+    return found
+
+
+def _insert_unless_taken(
+    entries: Sequence[NewEntry], alias: str, destination: str, now: datetime
+) -> dict[str, OutboxEntry]:
+    """Insert the entries, except those whose keys another transaction takes meanwhile. Return its entries by key."""
+    if all(entry.is_new for entry in entries):
+        _insert(entries, alias, destination, now)
+        return {}
+    # SQLite has one writer at a time.
+    ordered = entries if connections[alias].vendor == "sqlite" else _in_lock_order(entries, now)
+    taken: dict[str, OutboxEntry] = {}
+    try:
+        with transaction.atomic(using=alias):
+            _insert(ordered, alias, destination, now)
+    except IntegrityError:
+        models = [_model(entry, destination, now) for entry in ordered]
+        taken = {own.key: stored for own in models if (stored := outbox.get_or_insert(own, alias)) is not own}
+    last_calls = {entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in taken}
+    _supersede_overtaking([entry for entry in ordered if entry.key not in taken], last_calls, alias)
+    return taken
+
+
+def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
+    """Sort as the unique index does, so that transactions with the same keys wait at the first and do not deadlock.
+
+    The IDs then do not follow the calls. Due times that are a microsecond apart make relays send them in order.
+    """
+    timed = [
+        entry._replace(due_at=now - timedelta(microseconds=calls_after))
+        for calls_after, entry in enumerate(reversed(entries))
+    ]
+    return sorted(timed, key=lambda entry: outbox.digest_of(entry.key))
+
+
+def _supersede_overtaking(inserted: Sequence[NewEntry], last_calls: Mapping[str, str], alias: str) -> None:
+    """Supersede the entries inserted after their burst's last call, because relays let the highest ID win."""
+    seen: set[str] = set()
+    for entry in inserted:
+        if entry.keys.burst is not None and (last_key := last_calls[entry.keys.burst]) in seen:
+            row = OutboxEntry.objects.using(alias).filter(key_digest=outbox.digest_of(entry.key))
+            row.update(**outbox.superseded_columns(outbox.digest_of(last_key)))
+        seen.add(entry.key)
+
+
+def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:
+    """Not `bulk_create`: building and preparing model instances would take most of the time."""
+    connection = connections[alias]
+    moment = connection.ops.adapt_datetimefield_value(now)
+    traceparent = current_traceparent()
+    table, columns = OutboxEntry._meta.db_table, ", ".join(map(connection.ops.quote_name, _COLUMNS))
+    statement = f"INSERT INTO {connection.ops.quote_name(table)} ({columns}) VALUES "
+    with connection.cursor() as cursor:
+        for part in _statement_parts(entries):
+            rows = [
+                (
+                    entry.key,
+                    outbox.digest_of(entry.key),
+                    entry.request,
+                    entry.priority,
+                    destination,
+                    moment if entry.due_at is None else connection.ops.adapt_datetimefield_value(entry.due_at),
+                    moment,
+                    moment,
+                    *entry.keys,
+                    traceparent,
+                )
+                for entry in part
+            ]
+            if connection.vendor in ("mysql", "postgresql") or len(rows) == 1:
+                cursor.execute(statement + ", ".join([_ROW] * len(rows)), [value for row in rows for value in row])
+            else:  # SQLite limits the parameters of a statement, and repeats a prepared one quickly.
+                cursor.executemany(statement + _ROW, rows)
+
+
+def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
+    part: list[NewEntry] = []
+    bytes_left = STATEMENT_BYTES
+    for entry in entries:
+        size = _size(entry.request) + _ROW_BYTES
+        if part and (len(part) == ROWS_PER_STATEMENT or size > bytes_left):
+            yield part
+            part, bytes_left = [], STATEMENT_BYTES
+        part.append(entry)
+        bytes_left -= size
+    if part:
+        yield part
+
+
+def _model(entry: NewEntry, destination: str, now: datetime) -> OutboxEntry:
+    model = outbox.new_entry(entry.key, entry.request, entry.priority, destination, now, entry.keys)
+    model.next_attempt_at = entry.due_at or now
+    return model
+
+
+def _size(text: str) -> int:
+    return len(text) if text.isascii() else len(text.encode())

@@ -1,0 +1,117 @@
+"""Cancels and signals a task through the project's database, so that the request commits with the transaction."""
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from django.db import connections, transaction
+from django.utils import timezone
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.destinations import MAIN
+from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox.relay.command_relay import PERMANENT, CommandRelay
+from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.tasks.controls import DirectControl, Progress, Refusal, already_signaled
+
+_log = logging.getLogger("orbit_sdk.outbox")
+
+
+class OutboxControl:
+    """Stores each request as a command that a relay delivers.
+
+    Outside a transaction, a command for a task that Orbit has is also delivered at once, so that the caller gets the
+    answer. `client` is called only then, because a web process may have no credentials.
+    """
+
+    def __init__(self, reference: str, client: Callable[[], OrbitClient], destination: str = MAIN) -> None:
+        self._reference = reference
+        self._client = client
+        self._destination = destination
+        self._alias = entries.database()
+        self._entry = entries.with_reference(reference)
+        self._commands = OutboxCommand.objects.using(self._alias).filter(reference=reference)
+
+    def cancel(self, reason: str | None) -> Task | None:
+        # The entry is canceled if Orbit refused it too, or an operator could send it again.
+        unsent = self._entry.exclude(state=OutboxState.SENT).exclude(error_code__in=(CANCELING, CANCELED))
+        message = "The task was canceled before it left the outbox."
+        with transaction.atomic(using=self._alias):
+            unsent.update(
+                state=OutboxState.REFUSED, error_code=CANCELING, error_message=message, updated_at=timezone.now()
+            )
+            entry = entries.find(self._reference)
+            command = self._store(entry, action=OutboxCommand.Action.CANCEL, payload=encode_text(reason))
+        return self._deliver_now(entry, command)
+
+    def signal(self, name: str, payload: Any) -> None:
+        text = encode_text(payload)
+        with transaction.atomic(using=self._alias):
+            entries.begin_writing(self._alias)
+            entry = entries.find(self._reference)
+            refusal = self._refusal_of_signal(entry, name, text)
+            if refusal is None:
+                command = self._store(entry, action=OutboxCommand.Action.SIGNAL, name=name, payload=text)
+        if refusal is not None:
+            raise refusal
+        self._deliver_now(entry, command)
+
+    def progress(self) -> Progress | None:
+        entry = entries.find(self._reference)
+        if entry is not None and not entry.task_id:
+            return None
+        return DirectControl(self._client(), self._reference if entry is None else entry.task_id).progress()
+
+    def refusals(self) -> list[Refusal]:
+        refused = self._commands.filter(state=OutboxState.REFUSED).order_by("id")
+        return [Refusal(*row) for row in refused.values_list("action", "name", "error_code", "error_message")]
+
+    def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
+        """The error that is certain without asking Orbit, if there is one."""
+        if entry is not None and entry.state == OutboxState.REFUSED:
+            message = f"the task cannot receive a signal: {entry.error_message}"
+            return FailedPrecondition(code="FAILED_PRECONDITION", status=409, message=message)
+        # Names are compared here, because the database's collation may ignore case.
+        for earlier_name, earlier_text in self._commands.filter(state=OutboxState.PENDING).values_list(
+            "name", "payload"
+        ):
+            if earlier_name == name and decode(earlier_text) != decode(text):
+                return already_signaled(name)
+        return None
+
+    def _store(self, entry: OutboxEntry | None, **fields: str) -> OutboxCommand:
+        now = timezone.now()
+        return OutboxCommand.objects.using(self._alias).create(
+            reference=self._reference,
+            entry_id=None if entry is None else entry.pk,
+            destination=self._destination if entry is None else entry.destination,
+            next_attempt_at=now,
+            created_at=now,
+            **fields,
+        )
+
+    def _deliver_now(self, entry: OutboxEntry | None, command: OutboxCommand) -> Task | None:
+        """Deliver the command if it is committed and nothing has to be sent before it. Raises Orbit's refusal."""
+        connection = connections[self._alias]
+        is_committed = not connection.in_atomic_block and connection.get_autocommit()
+        is_unsent = entry is not None and entry.state != OutboxState.SENT
+        if (
+            not is_committed
+            or is_unsent
+            or self._commands.filter(state=OutboxState.PENDING, id__lt=command.pk).exists()
+        ):
+            wake_relay_on_commit(self._alias, command.destination)
+            return None
+        try:
+            return CommandRelay(self._client(), using=self._alias, destination=command.destination).deliver(command)
+        except OrbitError as error:
+            # A relay has its own credential, which may allow what this one does not.
+            if isinstance(error, PERMANENT) and not isinstance(error, PermissionDenied):
+                self._commands.filter(pk=command.pk).delete()
+                raise
+            _log.info("A relay will deliver %s, because this process cannot: %s", command, error)
+            return None

@@ -1,0 +1,299 @@
+"""Writes, finds and retries outbox entries."""
+
+import hashlib
+import secrets
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from datetime import datetime
+
+from django.db import IntegrityError, connections, router, transaction
+from django.db.models import QuerySet
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.comparison import different_members, is_same_content
+from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
+from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
+from orbit_sdk.encoding.references import reference_of as reference_of
+from orbit_sdk.encoding.trace_context import current_traceparent
+from orbit_sdk.encoding.typed_json import TypeMismatch, read
+from orbit_sdk.encoding.wire import check_key
+from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
+from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
+from orbit_sdk.models.tasks import SubmitTask
+
+POLL_SECONDS = 0.1  # while waiting for an entry to be sent
+# An entry stores only the code of a refusal. The other codes have the status 409.
+_STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
+_WAITS_FOR_BY_CODE = {"QUEUE_FULL": "room in its queue", "APPLICATION_FULL": "room in its application's quota"}
+
+
+class OutboxConflict(OrbitError):
+    """The outbox already has an entry with this key and different content."""
+
+    __module__ = "orbit_sdk.contrib.django.outbox"  # Stored errors contain the public path.
+
+    entry: OutboxEntry | None = None  # the entry that has the key, if it has the same destination
+
+
+def database() -> str:
+    """The alias of the outbox's database. Reads use it too, because a replica may not have an entry yet."""
+    alias: str = router.db_for_write(OutboxEntry)
+    return alias
+
+
+def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEntry:
+    """Write a submission to the outbox in the current transaction. The same key and content reuse the entry.
+
+    Call it inside `atomic()` on the database `using` (default: the outbox's database). Delays and deadlines count from
+    when Orbit accepts the task.
+
+    Raises TransactionManagementError outside a transaction, InvalidRequest for an invalid task, and OutboxConflict if
+    the key was used with different content.
+    """
+    alias = using or database()
+    if not transaction.get_connection(alias).in_atomic_block:
+        raise transaction.TransactionManagementError("outbox.submit() must be called inside transaction.atomic()")
+    check_key(key)
+    return add(key, task, using=alias)
+
+
+def new_key() -> str:
+    return f"django:{secrets.token_hex(16)}"
+
+
+def add(
+    key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
+) -> OutboxEntry:
+    """Write a submission to the outbox, in the current transaction if there is one.
+
+    Set `is_new` only if the key has never been used. `backend` is the TASKS alias whose relay sends the entry. Raises
+    InvalidRequest or OutboxConflict.
+    """
+    return get_or_add(key, task, using=using, is_new=is_new, backend=backend)[0]
+
+
+def get_or_add(
+    key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
+) -> tuple[OutboxEntry, bool]:
+    """Like `add`, but also return whether this call created the entry."""
+    alias = using or database()
+    request, destination = encode_request(task), destination_of(backend)
+    entry = new_entry(key, request, sending_priority(task), destination, timezone.now(), keys_of(task))
+    if is_new:
+        entry.save(using=alias, force_insert=True)
+        stored = entry
+    else:
+        stored = get_or_insert(entry, alias)
+        require_same(stored, entry)
+    if stored is entry:
+        wake_relay_on_commit(alias, entry.destination)
+    return stored, stored is entry
+
+
+def new_entry(
+    key: str, request: str, priority: int, destination: str, now: datetime, keys: EntryKeys = NO_KEYS
+) -> OutboxEntry:
+    """An unsaved entry."""
+    return OutboxEntry(
+        key=key,
+        key_digest=digest_of(key),
+        request=request,
+        priority=priority,
+        destination=destination,
+        fairness_hash=keys.fairness_hash,
+        burst=keys.burst,
+        traceparent=current_traceparent(),
+        next_attempt_at=now,
+        created_at=now,
+        updated_at=now,
+    )
+
+
+def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
+    """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
+    if stored.destination != entry.destination:
+        raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
+    if different := ", ".join(different_members(stored.request, entry.request, stored.destination)):
+        conflict = OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content: {different}")
+        conflict.entry = stored
+        raise conflict
+
+
+def holds_one_of(stored: OutboxEntry, tasks: Iterable[SubmitTask]) -> bool:
+    """Whether the entry has the same content as one of `tasks`."""
+    return any(is_same_content(stored.request, encode_request(task), stored.destination) for task in tasks)
+
+
+def sending_priority(task: SubmitTask) -> int:
+    """The task's priority, limited so that it fits the column. Orbit refuses an invalid one later."""
+    if not isinstance(task.priority, int):
+        return 0
+    return max(-AGED_PRIORITY_MAX, min(task.priority, AGED_PRIORITY_MAX))
+
+
+def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
+    """Return the entry that has this key, inserting `entry` if there is none.
+
+    If another open transaction has inserted the key, the unique index makes this one wait for its end.
+    """
+    vendor = connections[alias].vendor
+    same_key = OutboxEntry.objects.using(alias).filter(key_digest=entry.key_digest)
+    # On SQLite, a transaction that has read does not wait for another writer: it fails with "database is locked".
+    if vendor != "sqlite" and (stored := same_key.first()) is not None:
+        return stored
+    try:
+        with transaction.atomic(using=alias):  # The savepoint keeps the caller's transaction usable.
+            entry.save(using=alias, force_insert=True)
+    except IntegrityError:
+        stored = same_key.first()
+        if stored is None and vendor == "mysql":
+            stored = _read_past_snapshot(entry.key_digest, alias)
+        if stored is None:
+            raise
+        return stored
+    return entry
+
+
+def begin_writing(alias: str) -> None:
+    """Take SQLite's write lock now. Once a transaction has read, it fails instead of waiting for another writer."""
+    if connections[alias].vendor == "sqlite":
+        OutboxEntry.objects.using(alias).filter(pk=0).update(attempts=0)  # No row has this ID.
+
+
+def _read_past_snapshot(digest: str, alias: str) -> OutboxEntry | None:
+    """Read an entry that was committed after this REPEATABLE READ transaction began, on MySQL and MariaDB."""
+    # Not select_for_update(): every failed insert holds a shared lock, and two that upgrade theirs would deadlock.
+    statement = "SELECT * FROM orbit_outbox_outboxentry WHERE key_digest = %s LOCK IN SHARE MODE"
+    return next(iter(OutboxEntry.objects.raw(statement, [digest], using=alias)), None)
+
+
+def find(reference: str) -> OutboxEntry | None:
+    """The entry whose key has this reference (see `reference_of`)."""
+    # Not first(): its ORDER BY id could make the planner scan the primary key.
+    return next(iter(with_reference(reference)), None)
+
+
+def superseded_by(reference: str) -> str | None:
+    """The reference of the entry that replaced this one before it was sent, if any."""
+    entry = find(reference)
+    return None if entry is None else entry.superseded_by
+
+
+def superseded_columns(successor_digest: str) -> dict[str, str | None]:
+    """The values that mark an unsent entry as replaced by the entry with this key digest."""
+    return {
+        "state": OutboxState.REFUSED.value,
+        "error_code": CANCELED,
+        "error_message": "A newer call of the debounced task replaced this one before it left the outbox.",
+        "superseded_by": successor_digest[:32],
+        "burst": None,  # Later reads of the burst need not scan it.
+    }
+
+
+def with_reference(reference: str) -> QuerySet[OutboxEntry]:
+    """A query for the entry whose key has this reference."""
+    alias = database()
+    # A range depends on the collation: in Danish, "aa" sorts after "z". Each engine needs its own form to use an index.
+    if connections[alias].vendor == "sqlite":  # compares bytes, and has no index for LIKE
+        has_prefix = {"key_digest__gte": reference, "key_digest__lt": f"{reference}g"}
+    elif connections[alias].vendor == "mysql":  # `startswith` is LIKE BINARY, which cannot use the index
+        has_prefix = {"key_digest__istartswith": reference}
+    else:  # On PostgreSQL, Django adds a pattern index to every unique text column.
+        has_prefix = {"key_digest__startswith": reference}
+    return OutboxEntry.objects.using(alias).filter(**has_prefix)
+
+
+def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, float | None]:
+    """Wait until the entry is sent. Return the Orbit task ID and the remainder of `timeout`, in seconds.
+
+    Raises WaitTimeout, or ApiError if Orbit rejected the entry. Raises TransactionManagementError inside a transaction,
+    because entries are sent only after the commit.
+    """
+    deadline = None if timeout is None else time.monotonic() + timeout
+    while True:
+        entry = find(reference)
+        if entry is not None and entry.state == OutboxState.SENT:
+            return entry.task_id, None if deadline is None else max(0.0, deadline - time.monotonic())
+        if entry is not None and entry.state == OutboxState.REFUSED and entry.error_code != CANCELING:
+            raise api_error(
+                code=entry.error_code, status=_STATUSES.get(entry.error_code, 409), message=entry.error_message
+            )
+        if transaction.get_connection(database()).in_atomic_block:
+            advice = "Wait after the atomic block. In a test, use orbit_in_memory() and call run_pending() first"
+            raise transaction.TransactionManagementError(
+                f"cannot wait here: the task is sent when this transaction commits. {advice}"
+            )
+        if deadline is not None and time.monotonic() >= deadline:
+            raise _still_in_outbox(reference, entry, timeout or 0.0)
+        time.sleep(POLL_SECONDS)
+
+
+def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) -> WaitTimeout:
+    if entry is None:
+        commit = "the commit of its transaction, which may have been rolled back"
+        return WaitTimeout(reference, "not in the outbox", seconds, held_back_by="COMMIT", waits_for=commit)
+    code: str | None = entry.error_code
+    if code == CANCELING:  # The relay sends the cancel command instead of the entry, so the command has the error.
+        pending = OutboxCommand.objects.using(database()).filter(reference=reference, state=OutboxState.PENDING)
+        code = pending.order_by("id").values_list("error_code", flat=True).first()
+    if code in _WAITS_FOR_BY_CODE:
+        return WaitTimeout(reference, "in the outbox", seconds, held_back_by=code, waits_for=_WAITS_FOR_BY_CODE[code])
+    return WaitTimeout(reference, "in the outbox", seconds, held_back_by="manage.py orbit")
+
+
+@contextmanager
+def reporting_whole_timeout(timeout: float | None) -> Iterator[None]:
+    """Make a WaitTimeout report `timeout`, and not the remainder that `wait_until_sent` returned."""
+    try:
+        yield
+    except WaitTimeout as error:
+        raise error._after(timeout or 0.0) from None
+
+
+def retry(entry: OutboxEntry) -> bool:
+    """Requeue a REFUSED entry with the same key and content. Return whether it was still REFUSED.
+
+    Use this after you fix the cause, for example by creating a queue or granting a permission.
+    """
+    # The entry's own database: another one may have an entry with the same number.
+    return retry_all(OutboxEntry.objects.using(entry._state.db).filter(pk=entry.pk)) == 1
+
+
+def retry_all(entries: QuerySet[OutboxEntry]) -> int:
+    """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
+    now = timezone.now()
+    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
+    return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
+
+
+def encode_request(task: SubmitTask) -> str:
+    """Serialize a request for storage. Raises InvalidRequest if it cannot be sent."""
+    try:
+        if len(encode_text(task.payload).encode()) > PAYLOAD_BYTES_MAX:
+            raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
+        return encode_text(task.members())
+    except InvalidJson as error:
+        place = invalid_value_path({"payload": task.payload})
+        raise InvalidRequest("task", f"{place}: {error}" if place else str(error)) from None
+
+
+def decode_request(text: str) -> SubmitTask:
+    """The reverse of `encode_request`. Numbers in the payload keep every digit. Raises InvalidRequest."""
+    try:
+        members = decode(text)
+        if isinstance(members, dict) and "payload" in members:
+            members["payload"] = decode(text, numbers=Numbers.LITERAL)["payload"]
+        task: SubmitTask = read(SubmitTask, members, "task")
+    except InvalidJson as error:
+        raise InvalidRequest("task", str(error)) from None
+    except TypeMismatch as error:
+        raise InvalidRequest(error.place, error.reason) from None
+    return task
+
+
+def digest_of(key: str) -> str:
+    return hashlib.sha256(key.encode()).hexdigest()

@@ -1,0 +1,1 @@
+"""Sends committed entries, cancels and signals to Orbit. Start with `relay.py`."""

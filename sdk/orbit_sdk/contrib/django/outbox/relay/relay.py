@@ -1,0 +1,293 @@
+"""Sends outbox entries to Orbit in batches of up to 32, and deletes sent entries when they expire.
+
+An entry stays PENDING until its outcome is known. After a lost response, an unknown commit or a crash, it is sent again
+with the same key and content, and Orbit returns the original receipt. For the same reason, several relays can send
+one entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
+
+Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
+Fairness keys share a full batch (see `key_rotation`), and the newest entry of a debounced burst wins (see `bursts`).
+Each round also delivers the stored cancels and signals (see `command_relay`).
+`orbit_project.serving.outboxes.relay` follows the same rules inside a node (docs/internals/decisions/two-relays.md).
+"""
+
+import itertools
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from django.db import Error as DatabaseError
+from django.db import close_old_connections
+from django.utils import timezone
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.repeating import jittered
+from orbit_sdk.contrib.django.defining.submissions import find_same_call
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.entries import database, decode_request, retry_all
+from orbit_sdk.contrib.django.outbox.relay.bursts import Bursts
+from orbit_sdk.contrib.django.outbox.relay.command_relay import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, CommandRelay
+from orbit_sdk.contrib.django.outbox.relay.key_rotation import KeyRotation
+from orbit_sdk.contrib.django.outbox.relay.outages import Outage
+from orbit_sdk.contrib.django.outbox.relay.outbox_table import Changes, DueEntry, OutboxTable
+from orbit_sdk.contrib.django.outbox.wakeups import WakeUps
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
+from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
+from orbit_sdk.models.batches import BatchItem, BatchItemResult
+
+_log = logging.getLogger("orbit_sdk.outbox")
+POLL_SECONDS = 0.2  # how often an empty outbox is polled
+GATHER_SECONDS = 0.02  # the least time between rounds without a backlog, so that a stream of entries forms batches
+FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
+OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
+ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
+WARNING_SECONDS = 60.0  # between two warnings about postponed entries
+PRUNE_SECONDS = 60.0
+PRUNE_ENTRIES = 500
+BY_PRIORITY = ("-priority", "next_attempt_at", "id")
+BY_AGE = ("next_attempt_at", "id")
+ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
+KEPT = timedelta(days=30)  # how long results stay readable; the same as Orbit's default retention
+_ENTRY_BYTES = 512  # the overhead of one entry in a batch: its key, member names and queue id
+_SENT, _REFUSED = OutboxState.SENT.value, OutboxState.REFUSED.value
+# Errors that a retry would not fix. An item that is UNKNOWN or NOT_ATTEMPTED never has one of these codes.
+_FINAL_CODES = {
+    "INVALID_ARGUMENT",
+    "PAYLOAD_TOO_LARGE",
+    "NOT_FOUND",
+    "PERMISSION_DENIED",
+    "FAILED_PRECONDITION",
+}
+
+
+@dataclass
+class RoundResult:
+    seen: int = 0
+    sent: int = 0
+    refused: int = 0
+    later: int = 0
+
+
+class Relay:
+    """Sends the entries of one database to one namespace.
+
+    `using` defaults to the database that the routers write the outbox to. `backend` is the alias in TASKS that `client`
+    belongs to, by default the main one.
+    """
+
+    def __init__(
+        self, client: OrbitClient, *, using: str | None = None, batch: int = BATCH_ITEMS_MAX, backend: str | None = None
+    ) -> None:
+        if not 1 <= batch <= BATCH_ITEMS_MAX:
+            raise InvalidRequest("batch", f"must be 1 to {BATCH_ITEMS_MAX}")
+        self._client = client
+        self._entries = OutboxEntry.objects.using(using or database())
+        self._destination = destination_of(backend)
+        self._own_entries = self._entries.filter(destination=self._destination)
+        self._table = OutboxTable(self._entries.db, self._destination)
+        self._commands = CommandRelay(client, using=self._entries.db, destination=self._destination)
+        self._rotation = KeyRotation(self._table)
+        self._outage = Outage(client)
+        self._bursts = Bursts(client, self._table, self._outage)
+        self._batch = batch
+        self._orders = itertools.cycle(ORDERS)
+        self._prune_at = 0.0
+        self._warn_at = 0.0
+
+    def run(
+        self,
+        stopping: threading.Event,
+        *,
+        interval: float = POLL_SECONDS,
+        kept: timedelta = KEPT,
+        report: Callable[[RoundResult | OrbitError], None] = lambda outcome: None,
+    ) -> None:
+        """Send what is due until `stopping` is set, and delete sent entries that are older than `kept`.
+
+        An empty outbox is polled every `interval` seconds, and when a process on this machine commits an entry.
+        Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
+        It receives nothing for a round in which Orbit could not be reached.
+        """
+        with closing(WakeUps(self._entries.db, self._destination)) as wake_ups:
+            while not stopping.is_set():
+                began = time.monotonic()
+                wake_ups.clear()
+                try:
+                    done = self.run_once()
+                    is_cut_off = self._outage.is_detected and not done.sent
+                    if not is_cut_off:
+                        report(done)
+                    has_more_to_prune = self._prune_if_due(kept)
+                except (OrbitError, DatabaseError) as error:
+                    # The entries stay PENDING, and are sent once that is fixed.
+                    _log.error("the outbox cannot be sent: %s", error)
+                    if isinstance(error, OrbitError):
+                        report(error)
+                    close_old_connections()
+                    wake_ups.close()
+                    stopping.wait(FAILURE_SECONDS)
+                    continue
+                release_pooled_connections()
+                if is_cut_off:
+                    wake_ups.close()
+                    stopping.wait(OUTAGE_SECONDS)
+                    continue
+                made_progress = done.seen > done.later
+                if has_more_to_prune or (made_progress and done.seen >= self._batch):
+                    continue
+                if not made_progress:
+                    wake_ups.wait(interval, stopping)
+                stopping.wait(began + min(GATHER_SECONDS, interval) - time.monotonic())
+
+    def _prune_if_due(self, kept: timedelta) -> bool:
+        """Delete one batch of expired entries, and return whether there may be more."""
+        if time.monotonic() < self._prune_at:
+            return False
+        if self.prune_sent(timezone.now() - kept) == PRUNE_ENTRIES:
+            return True
+        self._prune_at = time.monotonic() + min(PRUNE_SECONDS, kept.total_seconds())
+        return False
+
+    def retry_refused(self) -> int:
+        """Make every refused entry pending again, and return how many there were."""
+        return retry_all(self._own_entries)
+
+    def run_once(self) -> RoundResult:
+        """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
+        self._outage.begin_round()
+        work = self._table.find_work()
+        entries = self._due(has_keys=work.has_keys) if work.has_entries else []
+        done = RoundResult(seen=len(entries))
+        choice = self._bursts.choose(entries)
+        self._send(choice.entries, done)
+        self._send(self._bursts.followers(choice), done)
+        done.seen = max(done.seen, done.sent + done.refused + done.later)
+        if work.can_deliver or (work.has_commands and done.sent):  # Commands may have been waiting for these entries.
+            outcomes = self._commands.deliver_due(self._outage)
+            done.seen += outcomes.total()
+            done.sent += outcomes[OutboxState.SENT]
+            done.refused += outcomes[OutboxState.REFUSED]
+            done.later += outcomes[OutboxState.PENDING]
+        return done
+
+    def _due(self, *, has_keys: bool = False) -> list[DueEntry]:
+        entries = self._table.due_entries(next(self._orders), self._batch)
+        if has_keys and len(entries) == self._batch:
+            entries = self._rotation.share(entries)
+        fitting = _first_that_fit(entries)
+        self._rotation.put_back([entry.id for entry in entries[len(fitting) :]])
+        return fitting
+
+    def _send(self, entries: Sequence[DueEntry], done: RoundResult) -> None:
+        """Submit the entries, and record every outcome that is known, even if Orbit then rejects the credential."""
+        changes: dict[int, Changes] = {}
+        try:
+            # It takes several requests only if the entries chosen for bursts are larger than those in the batch.
+            while part := _first_that_fit(entries[len(changes) :]):
+                for entry, change in self._submit(part):
+                    changes[entry.id] = change
+        finally:
+            updated_at = self._table.moment(timezone.now())
+            self._table.update_pending(
+                {entry_id: {**new, "updated_at": updated_at} for entry_id, new in changes.items()}
+            )
+        states = [change.get("state") for change in changes.values()]
+        done.sent += states.count(_SENT)
+        done.refused += states.count(_REFUSED)
+        done.later += states.count(None)
+
+    def _submit(self, entries: Sequence[DueEntry]) -> Iterator[tuple[DueEntry, Changes]]:
+        """Yield each entry with the changes that record its outcome."""
+        release_pooled_connections()
+        try:
+            items = [
+                BatchItem(entry.key, decode_request(entry.request), entry.traceparent, self._table.enqueued_at(entry))
+                for entry in entries
+            ]
+            result = self._client.submit_tasks(items)
+        except (InvalidRequest, InvalidArgument, PayloadTooLarge) as error:
+            if len(entries) == 1:
+                yield entries[0], _refused(entries[0], getattr(error, "code", "INVALID_ARGUMENT"), _message(error))
+            else:
+                # One malformed entry fails the whole batch: find it, and let the others through.
+                for entry in entries:
+                    yield from self._submit([entry])
+        except OrbitError as error:
+            for entry in entries:
+                yield entry, self._postponed(entry, error)
+            if isinstance(error, ApiError) and not error.outcome_unknown and error.retry_after_ms is None:
+                raise
+        else:
+            for entry, item in zip(entries, result.items, strict=True):
+                yield entry, self._outcome(entry, item)
+
+    def _outcome(self, entry: DueEntry, item: BatchItemResult) -> Changes:
+        if item.receipt is not None:
+            return _sent(item.receipt.task_id)
+        if item.error is not None and item.error.code == "IDEMPOTENCY_CONFLICT":
+            return self._resolve_conflict(entry, item.error)
+        if item.error is not None and item.error.code in _FINAL_CODES:
+            return _refused(entry, item.error.code, item.error.message)
+        return self._postponed(entry, item.error)
+
+    def _resolve_conflict(self, entry: DueEntry, conflict: BatchItemError) -> Changes:
+        """Refuse the entry, unless the task that holds its key is the same call in another form."""
+        try:
+            holder = find_same_call(self._client, entry.key, decode_request(entry.request))
+        except OrbitError as error:
+            return self._postponed(entry, error)
+        return _refused(entry, conflict.code, conflict.message) if holder is None else _sent(holder.task_id)
+
+    def _postponed(self, entry: DueEntry, error: OrbitError | None) -> Changes:
+        attempts, code = entry.attempts + 1, type(error).__name__
+        delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
+        if isinstance(error, ApiError | BatchItemError):
+            code, delay = error.code, max(delay, error.retry_after or 0.0)
+        due_at = self._table.moment(timezone.now() + timedelta(seconds=delay))
+        message = _message(error)
+        if attempts >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
+            self._warn_at = time.monotonic() + WARNING_SECONDS
+            _log.warning("Outbox entries cannot be sent yet, and will be retried: %s: %s", code, message)
+        failure: Changes = {"attempts": attempts, "error_code": code[:64], "error_message": message}
+        return failure if self._outage.explains(error, attempts) else failure | {"next_attempt_at": due_at}
+
+    def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
+        """Delete up to `limit` entries that were sent or superseded before a moment, and return how many."""
+        ids = self._table.expired(before, limit)
+        if ids:
+            self._commands.prune_refused(before)
+            # Superseded entries are deleted first, because this query runs only while there are expired sent entries.
+            ids = [*self._table.expired(before, limit, superseded=True), *ids][:limit]
+        return self._table.delete(ids)
+
+
+def _first_that_fit(entries: Sequence[DueEntry]) -> list[DueEntry]:
+    """The entries for one request: at least one, if there are any."""
+    chosen: list[DueEntry] = []
+    bytes_left = BATCH_BODY_BYTES_MAX - _ENTRY_BYTES
+    for entry in entries:
+        size = len(entry.request.encode()) + _ENTRY_BYTES
+        if chosen and size > bytes_left:
+            break
+        bytes_left -= size
+        chosen.append(entry)
+    return chosen
+
+
+def _sent(task_id: str) -> Changes:
+    return {"state": _SENT, "task_id": task_id, "error_code": "", "error_message": ""}
+
+
+def _message(error: OrbitError | None) -> str:
+    """The error's text without its code, which has a column of its own."""
+    return error.message if isinstance(error, ApiError | BatchItemError) else str(error)
+
+
+def _refused(entry: DueEntry, code: str, message: str) -> Changes:
+    _log.error("Orbit refused the outbox entry %s (%s): %s: %s", entry.id, entry.key, code, message)
+    return {"state": _REFUSED, "error_code": code[:64], "error_message": message}

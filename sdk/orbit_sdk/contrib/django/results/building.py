@@ -1,0 +1,394 @@
+"""Builds the results of `django.tasks` from outbox entries, from Orbit's tasks and from running attempts."""
+
+import logging
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+from django.conf import settings
+from django.db import Error as DatabaseError
+from django.utils import timezone
+
+from orbit_sdk import in_memory
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django import compat
+from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist, TaskResultStatus
+from orbit_sdk.contrib.django.deferred import DeferredRead
+from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, known_task, read_payload
+from orbit_sdk.contrib.django.defining.task import (
+    OrbitTask,
+    OrbitTaskCanceled,
+    OrbitTaskExpired,
+    OrbitTaskFailed,
+    copy_task,
+)
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.errors import NotFound, OrbitError
+from orbit_sdk.models.tasks import Attempt, Task, TaskError
+from orbit_sdk.states import EventType, RetryMode, TaskState
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.backend import OrbitBackend
+    from orbit_sdk.contrib.django.models import OutboxEntry
+    from orbit_sdk.worker.handling.context import Context, OfferedTask
+
+_log = logging.getLogger("orbit_sdk.tasks")
+APP = "orbit_sdk.contrib.django"
+GENERATED_KEY_PREFIX = "django:"
+STATUS = {
+    TaskState.SCHEDULED: TaskResultStatus.READY,
+    TaskState.READY: TaskResultStatus.READY,
+    TaskState.RESERVED: TaskResultStatus.READY,
+    TaskState.RUNNING: TaskResultStatus.RUNNING,
+    TaskState.UNKNOWN: TaskResultStatus.RUNNING,
+    TaskState.SUCCEEDED: TaskResultStatus.SUCCESSFUL,
+    TaskState.FAILED: TaskResultStatus.FAILED,
+    TaskState.CANCELED: TaskResultStatus.FAILED,
+    TaskState.EXPIRED: TaskResultStatus.FAILED,
+}
+_PAGE_SIZE = 200
+_ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key")  # that an offer does not have
+_INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %s"
+
+
+def new_result(task: Any, result_id: str, *, args: Sequence[Any], kwargs: Any, alias: str) -> OrbitTaskResult:
+    """A READY result. Django converts the arguments to JSON types, or raises TypeError or ValueError."""
+    return OrbitTaskResult(
+        task=task,
+        id=result_id,
+        status=TaskResultStatus.READY,
+        enqueued_at=None,
+        started_at=None,
+        finished_at=None,
+        last_attempted_at=None,
+        args=list(args),
+        kwargs=dict(kwargs),
+        backend=alias,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+# -- In a worker
+
+
+def running_result(alias: str, task: Any, ctx: "Context", call: Call) -> OrbitTaskResult:
+    """The RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
+
+    The time and the options of the enqueue are not in the offer. They are read from the project's database or from
+    Orbit on first access. If a read fails, the task still runs: the failure is logged, and the result has what the
+    offer and the task's definition say.
+    """
+    offered = ctx.task
+    known = {"priority": call.priority, "backend": alias, "resource_key": offered.resource_key}
+    result_id = call.reference or offered.task_id
+    result = new_result(_with_options(task, **known), result_id, args=call.args, kwargs=call.kwargs, alias=alias)
+    now = timezone.now()
+    result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
+    result._set(
+        status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=worker_ids(ctx.attempt)
+    )
+    defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
+    defaults["enqueued_at"] = min(project_time(offered.available_at), now)
+    read = partial(_read_enqueue, alias, task, offered, call.reference, defaults)
+    # A test may inspect the result when its in-memory Orbit, its transaction and its settings are gone.
+    if isinstance(task, OrbitTask) and in_memory.orbit is None:
+        load = DeferredRead(read, defaults)
+        result._defer(["enqueued_at"], load)
+        result.task._defer([name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))], load)
+    else:
+        _apply_enqueue(result, read())
+    if ctx.attempt > 1:
+        _read_earlier_attempts(result, alias, offered)
+    return result
+
+
+def _read_enqueue(
+    alias: str, task: Any, offered: "OfferedTask", reference: str | None, defaults: dict[str, Any]
+) -> dict[str, Any]:
+    """`enqueued_at` and the options of the enqueue, for an attempt of `task`."""
+    try:
+        entry = None if reference is None else find_entry(reference)
+        if entry is not None:
+            return defaults | _enqueue_of_entry(entry)
+    except DatabaseError as error:  # The task may have broken its connection. Orbit has everything but the key.
+        _log.warning(_INCOMPLETE, reference, error)
+    try:
+        client = compat.task_backends[alias].client
+        return defaults | _enqueue_of_submission(task, client, client.get_task(offered.task_id))
+    except OrbitError as error:
+        _log.warning(_INCOMPLETE, reference or offered.task_id, error)
+        return defaults
+
+
+def _read_earlier_attempts(result: Any, alias: str, offered: "OfferedTask") -> None:
+    try:
+        attempts = _attempts(compat.task_backends[alias].client, offered.task_id)
+        earlier = [item for item in attempts if item.attempt < offered.attempt]
+    except OrbitError as error:
+        _log.warning(_INCOMPLETE, result.id, error)
+        return
+    if earlier:
+        result._set(started_at=project_time(earlier[0].started_at))
+        result._set(errors=_errors_of(earlier, offered.attempt_timeout_ms))
+
+
+# -- Stored results
+
+
+def result_of_entry(
+    backend: "OrbitBackend", result_id: str, entry: "OutboxEntry", *, refresh: bool = True
+) -> OrbitTaskResult:
+    """The result of a task that went through the outbox. Raises TaskResultDoesNotExist.
+
+    Without `refresh`, it has only what the entry says.
+    """
+    request = decode(entry.request)
+    result = _stored_result(backend, result_id, request["handler"], request["handler_version"], request["payload"])
+    _apply_enqueue(result, _enqueue_of_entry(entry))
+    result.metadata.update(orbit_state=str(entry.state))
+    if not entry.task_id:
+        read_refusal(result, entry)
+    elif refresh:
+        _read_outcome(result, backend.client, _get_task(backend.client, entry.task_id, result_id))
+    return result
+
+
+def result_of_task(backend: "OrbitBackend", result_id: str) -> OrbitTaskResult:
+    """The result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
+    row = _get_task(backend.client, result_id, result_id)
+    result = _stored_result(backend, result_id, row.handler, row.handler_version, row.payload)
+    _apply_enqueue(result, _enqueue_of_submission(result.task, backend.client, row))
+    _read_outcome(result, backend.client, row)
+    return result
+
+
+def find_entry(reference: str) -> "OutboxEntry | None":
+    """The outbox entry with this reference. A project without the app has none."""
+    if not apps.is_installed(APP):
+        return None
+    from orbit_sdk.contrib.django.outbox import entries  # its models need the app registry
+
+    return entries.find(reference)
+
+
+def read_refusal(result: Any, entry: "OutboxEntry") -> None:
+    """Make the result FAILED if Orbit refused its entry. An entry that is only delayed stays READY."""
+    if not entry.error_code:
+        return
+    from orbit_sdk.contrib.django.models import CANCELED, CANCELING  # needs the app registry
+
+    if entry.error_code == CANCELING:  # READY until a relay has made sure that the task did not start
+        result.metadata.update(orbit_state="PENDING", cancel_requested=True)
+        return
+    if entry.error_code == CANCELED:
+        error = _error(OrbitTaskCanceled, entry.error_message)
+        result.metadata.update(orbit_state=str(TaskState.CANCELED))
+        if entry.superseded_by:
+            result.metadata.update(superseded_by=entry.superseded_by)
+        result._set(status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
+        return
+    reason = f"{entry.error_code}: {entry.error_message}"
+    result.metadata.update(refusal=reason)
+    if entry.state == "REFUSED":
+        text = f"Orbit refused the task: {reason}"
+        if entry.error_code == "IDEMPOTENCY_CONFLICT":  # The ID is derived from the key, so both calls have it.
+            text += f"\nThis does not affect the earlier task with that key. To see it: orbit task show {result.id}"
+        error = _error(OrbitTaskFailed, text)
+        result._set(status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
+
+
+def read_state(result: Any, row: Task) -> None:
+    """Copy the state of Orbit's task into the result, with its return value or its last error."""
+    result.metadata.update(
+        orbit_state=str(row.state), priority=row.priority, revision=row.revision, task_id=row.task_id
+    )
+    if row.superseded_by:
+        result.metadata.update(superseded_by=row.superseded_by)
+    if row.replayed_as:
+        result.metadata.update(replayed_as=row.replayed_as)
+    result._set(
+        status=STATUS[row.state],
+        finished_at=row.finished_at and project_time(row.finished_at),
+        worker_ids=worker_ids(row.attempts),
+    )
+    if row.state is TaskState.SUCCEEDED:
+        result._set(_return_value=row.result)
+    elif STATUS[row.state] is TaskResultStatus.FAILED:
+        result._set(errors=[_final_error(row)])
+
+
+def _get_task(client: OrbitClient, task_id: str, result_id: str) -> Task:
+    try:
+        return client.get_task(task_id)
+    except NotFound:
+        raise TaskResultDoesNotExist(result_id) from None
+
+
+def _stored_result(
+    backend: "OrbitBackend", result_id: str, handler: str, version: str, payload: Any
+) -> OrbitTaskResult:
+    call = read_payload(payload) if version == VERSION else None
+    task = None if call is None else known_task(handler)
+    if call is None or task is None:
+        raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
+    task = _with_options(task, priority=call.priority, backend=backend.alias)
+    return new_result(task, result_id, args=call.args, kwargs=call.kwargs, alias=backend.alias)
+
+
+def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
+    """The time and the options of the enqueue, from the outbox entry."""
+    request = decode(entry.request)
+    run_after = request.get("available_at")
+    return {
+        "enqueued_at": entry.created_at,
+        "queue_name": request["queue"],
+        "run_after": run_after and project_time(parse_instant(run_after)),
+        "retry": request.get("retry", {}).get("max_attempts"),
+        "resource_key": request.get("resource_key"),
+        "fairness_key": request.get("fairness_key"),
+        "key": None if entry.key.startswith(GENERATED_KEY_PREFIX) else entry.key,
+    }
+
+
+def _enqueue_of_submission(task: Any, client: OrbitClient, row: Task) -> dict[str, Any]:
+    """The time and the options of the enqueue, from Orbit's task, which does not have the key."""
+    # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
+    was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
+    is_debounced = getattr(task, "debounce", None) is not None
+    is_deferred = row.available_at > row.created_at and not was_rescheduled and not is_debounced
+    queue_name = client.credentials.queue_name(row.queue_id)
+    return {
+        "enqueued_at": project_time(row.created_at),
+        "queue_name": task.queue_name if queue_name == row.queue_id else queue_name,
+        "run_after": project_time(row.available_at) if is_deferred else None,
+        "retry": row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else None,
+        "resource_key": row.resource_key,
+        "fairness_key": row.fairness_key,
+    }
+
+
+def _apply_enqueue(result: Any, values: dict[str, Any]) -> None:
+    options = {name: value for name, value in values.items() if name != "enqueued_at"}
+    result._set(task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
+
+
+def _read_outcome(result: Any, client: OrbitClient, row: Task) -> None:
+    """Copy the state of Orbit's task and the history of its attempts."""
+    read_state(result, row)
+    if not row.attempts:
+        return
+    # An attempt may have started or ended since `row` was read. The result describes the moment of `row`.
+    attempts = [item for item in _attempts(client, row.task_id) if item.attempt <= row.attempts]
+    starts = [item.started_at for item in attempts] or _starts_in_events(client, row.task_id)
+    if starts:
+        result._set(started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
+    if row.state is TaskState.RUNNING:
+        attempts = attempts[:-1]
+    elif result.status == TaskResultStatus.FAILED and attempts and _ended_the_task(attempts[-1], row):
+        attempts = attempts[:-1]  # its error is the task's own, which the result has already
+    result._set(errors=[*_errors_of(attempts, row.attempt_timeout_ms), *result.errors])
+
+
+def _attempts(client: OrbitClient, task_id: str) -> list[Attempt]:
+    """The attempts of a task, oldest first. Empty if the node is too old to list them."""
+    try:
+        return list(client.task_attempts(task_id, page_size=_PAGE_SIZE))
+    except NotFound:
+        return []
+
+
+def _starts_in_events(client: OrbitClient, task_id: str) -> list[datetime]:
+    events = client.task_events(task_id, page_size=_PAGE_SIZE)
+    return [event.created_at for event in events if event.type is EventType.STARTED]
+
+
+def _with_options(task: Any, **options: Any) -> Any:
+    """A copy of the task with the options that it was enqueued with.
+
+    Not `using()`, which validates them again: a result must stay readable after its queue has left the settings.
+    """
+    changed = copy_task(task)
+    for name, value in options.items():
+        # A task that was defined for another backend lacks Orbit's options. A key function stays, because the copy
+        # can be enqueued with other arguments.
+        if hasattr(changed, name) and not callable(getattr(changed, name)):
+            object.__setattr__(changed, name, value)
+    return changed
+
+
+def project_time(moment: datetime) -> datetime:
+    """An aware datetime in the form of `timezone.now()`: without USE_TZ, naive and in the project's time zone."""
+    return moment if settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
+
+
+def worker_ids(attempts: int) -> list[str]:
+    """Django derives a result's number of attempts from its worker ids."""
+    return [f"attempt-{number}" for number in range(1, attempts + 1)]
+
+
+# -- Errors
+
+
+def class_path(kind: type[BaseException]) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[Any]:
+    """One error for each attempt that failed, timed out or lost its worker."""
+    errors = []
+    for attempt in attempts:
+        if attempt.error is not None:
+            errors.append(_reported_error(attempt.error))
+        elif (text := _unreported_failure(attempt, timeout_ms)) is not None:
+            errors.append(_error(OrbitTaskFailed, text))
+    return errors
+
+
+def _unreported_failure(attempt: Attempt, timeout_ms: int | None) -> str | None:
+    """Why an attempt without an error failed, or None if it did not."""
+    is_lost = attempt.state == "LOST"
+    no_report = f"the worker {attempt.worker_name} did not report an outcome"
+    duration = (attempt.finished_at or attempt.started_at) - attempt.started_at
+    if timeout_ms is not None and duration >= timedelta(milliseconds=timeout_ms):
+        exceeded = f"Attempt {attempt.attempt} exceeded its timeout of {timeout_ms / 1000:g} s"
+        if is_lost:
+            return f"{exceeded}, and {no_report}."
+        if attempt.state == "CANCELED":
+            return f"{exceeded} and was stopped."
+    return f"Attempt {attempt.attempt} was lost: {no_report}." if is_lost else None
+
+
+def _ended_the_task(last: Attempt, row: Task) -> bool:
+    """Whether the task ended with its last attempt, and not later, for example by a cancel before a retry."""
+    return row.state is TaskState.FAILED or last.state == "CANCELED" or last.finished_at == row.finished_at
+
+
+def _final_error(row: Task) -> Any:
+    if row.superseded_by:
+        return _error(OrbitTaskCanceled, "A newer call of the debounced task replaced this one.")
+    if row.state is TaskState.FAILED and row.error is not None:
+        return _reported_error(row.error)
+    kinds = {TaskState.CANCELED: OrbitTaskCanceled, TaskState.EXPIRED: OrbitTaskExpired}
+    text = str(row.state) if row.error is None else f"{row.error.code}: {row.error.message}"
+    return _error(kinds.get(row.state, OrbitTaskFailed), text)
+
+
+def _reported_error(error: TaskError) -> Any:
+    """The project's exception if the worker named one, else OrbitTaskFailed with Orbit's code and message."""
+    details = error.details if isinstance(error.details, dict) else {}
+    path, summary = details.get("exception_class"), f"{error.code}: {error.message}"
+    traceback = str(details.get("traceback", summary))
+    if isinstance(path, str):
+        return compat.TaskError(exception_class_path=path, traceback=traceback)
+    if error.message not in traceback:  # After `raise Unknown(…) from error`, the traceback is that of the cause.
+        traceback = f"{traceback.rstrip()}\n\n{summary}"
+    return _error(OrbitTaskFailed, traceback)
+
+
+def _error(kind: type[Exception], text: str) -> Any:
+    return compat.TaskError(exception_class_path=class_path(kind), traceback=text)

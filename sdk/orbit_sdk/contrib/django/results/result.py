@@ -1,0 +1,95 @@
+"""Extends the result of a `django.tasks` task with its state in Orbit."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields
+from typing import Any, TypeVar
+
+from asgiref.sync import sync_to_async
+
+from orbit_sdk.client.async_polling import poll_task
+from orbit_sdk.contrib.django.compat import TaskResult
+from orbit_sdk.contrib.django.deferred import DeferredFields
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.errors import ApiError
+from orbit_sdk.tasks.controls import Control, Controls, DirectControl
+
+T = TypeVar("T")
+
+
+class _DeferrableResult(DeferredFields, TaskResult):
+    __slots__ = ("_load_deferred",)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OrbitTaskResult(Controls, _DeferrableResult):
+    """A task result that includes the task's state in Orbit, and can cancel and signal the task and read its progress.
+
+    `metadata["orbit_state"]` is PENDING until the task reaches Orbit, and then its Orbit state. If Orbit rejects the
+    task, it is REFUSED and `metadata["refusal"]` holds the reason. `metadata["task_id"]` is the Orbit task ID.
+    If a newer call of a debounced task replaced this one, `metadata["superseded_by"]` is an ID for `get_result`.
+    So is `metadata["replayed_as"]`, if the task was replayed.
+    """
+
+    metadata: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def return_value(self) -> Any:
+        """The task's return value. Raises ValueError unless the task succeeded."""
+        if newer := self.metadata.get("superseded_by"):
+            raise ValueError(f"Task did not run: a newer call of the debounced task replaced it. Its ID is {newer}")
+        if self.metadata.get("orbit_state") == "CANCELED":
+            raise ValueError("Task failed: it was canceled")
+        return super(OrbitTaskResult, self).return_value  # With `slots`, super() needs its arguments.
+
+    def refresh(self) -> None:
+        """Reload the task's state."""
+        self._update_from(self.task.get_backend().get_result(self.id))
+
+    async def arefresh(self) -> None:
+        self._update_from(await self.task.get_backend().aget_result(self.id))
+
+    def wait(self, timeout: float | None = None) -> Any:
+        """Wait up to `timeout` seconds for the task to finish, and return this result, refreshed.
+
+        It also returns if the outcome is unknown; `is_finished` is then false. Raises WaitTimeout, or ApiError if Orbit
+        rejected the task. Raises TransactionManagementError inside the transaction that enqueued the task, because the
+        task is sent only after the commit.
+
+        A debounced task that a newer call replaced has finished, as FAILED. This does not wait for the newer call.
+        """
+        backend = self.task.get_backend()
+        try:
+            backend.wait_for(self.id, timeout)
+        except ApiError:
+            if backend.uses_outbox and (stored := backend.get_unrefreshed_result(self.id)).is_finished:
+                self._update_from(stored)  # Orbit refused the task, so the result is FAILED.
+            raise
+        self.refresh()
+        return self
+
+    async def wait_async(self, timeout: float | None = None) -> Any:  # noqa: ASYNC109 (as in `wait`)
+        """The async form of `wait`. It polls at least once a second, and occupies no thread between polls."""
+        return await poll_task(self.id, lambda: self._in_thread(lambda: self.wait(0)), timeout)
+
+    def _control(self) -> Control:
+        backend = self.task.get_backend()
+        if not backend.uses_outbox:
+            return DirectControl(backend.client, self.metadata.get("task_id") or self.id)
+        from orbit_sdk.contrib.django.outbox.controls import OutboxControl  # its models need the app registry
+
+        return OutboxControl(self.id, lambda: backend.client, destination_of(backend.alias))
+
+    async def _in_thread(self, function: Callable[[], T]) -> T:
+        return await sync_to_async(function)()  # in the thread that has the request's database connection
+
+    def _update_from(self, fresh: Any) -> None:
+        self._set(**{member.name: getattr(fresh, member.name) for member in fields(fresh)})
+
+    def _set(self, **members: Any) -> None:
+        """Set fields of a frozen result, in the same way as Django's own backends."""
+        for name, value in members.items():
+            object.__setattr__(self, name, value)
+
+
+# Pickles contain this path, which earlier versions of the SDK can import too.
+OrbitTaskResult.__module__ = "orbit_sdk.contrib.django.task_results"

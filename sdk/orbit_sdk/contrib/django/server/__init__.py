@@ -1,0 +1,1 @@
+"""Finds the project's Orbit server (`connection.py`), or runs one (`development.py` and `production.py`)."""

@@ -1,0 +1,43 @@
+"""Checks `OPTIONS["NODE"]` for `manage.py check`."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from django.core.checks import CheckMessage, Error, Warning, register
+
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, invalid_settings
+from orbit_sdk.contrib.django.server.options import WEAK_KEY, NodeOptions, node_options
+from orbit_sdk.errors import ConfigError
+
+
+@register
+def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    first_by_name: dict[str, tuple[str, NodeOptions]] = {}
+    for alias, backend in orbit_backends().items():
+        place = f"TASKS[{alias!r}]"
+        try:
+            node = node_options(backend.options)
+        except ConfigError as error:
+            yield Error(f"{place}: {error}", id="orbit_sdk.E020")
+            continue
+        if node is None:
+            continue
+        first_place, first = first_by_name.setdefault(node.name, (place, node))
+        if first != node:
+            problem = f'NODE differs from that of {first_place}, so it needs its own NODE["NAMESPACE"]'
+            yield Error(f"{place}: {problem}", id="orbit_sdk.E020")
+        if node.has_weak_key:
+            yield Warning(f"{place}: {WEAK_KEY}", id="orbit_sdk.W020")
+        if node.database_url:
+            yield from _check_server(place, node)
+
+
+def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:
+    try:
+        problems = invalid_settings(node)
+    except ServerNotInstalled as error:
+        yield Warning(f"{place}: {error}", hint="Only `manage.py orbit` needs the server.", id="orbit_sdk.W021")
+        return
+    for problem in problems:
+        yield Error(f"{place}: NODE has an invalid server setting. {problem}", id="orbit_sdk.E020")

@@ -1,0 +1,101 @@
+"""Finds a Django project's Orbit server: in TASKS, in the environment, or a node that the project runs."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues
+from orbit_sdk.contrib.django.server.discovery import NodeTransport, known_url, node_urls
+from orbit_sdk.contrib.django.server.installed import local_url
+from orbit_sdk.contrib.django.server.options import DEFAULT_PORT, node_options, project_folder
+from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
+from orbit_sdk.encoding.redaction import Secret
+from orbit_sdk.errors import ConfigError
+
+FOLDER = ".orbit"  # in the project; holds the development node's database, credential and log
+SECRET_KEY_FILE = "secret-key"  # noqa: S105 (the name of a file in FOLDER)
+
+
+def development_folder() -> Path:
+    return project_folder() / FOLDER
+
+
+def development_credentials() -> Path:
+    return development_folder() / "credentials.json"
+
+
+def is_configured(options: Mapping[str, Any]) -> bool:
+    """Whether the options or the environment configure a server, so that no development node is needed."""
+    in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
+    return in_environment or _is_in_options(options)
+
+
+def _is_in_options(options: Mapping[str, Any]) -> bool:
+    is_given = "CLIENT" in options or options.get("NODE") is not None
+    return is_given or bool(options.get("URL") or options.get("CREDENTIALS_FILE"))
+
+
+def needs_development_node(options: Mapping[str, Any]) -> bool:
+    """Whether no server is configured, or the environment only names the development node's credentials file.
+
+    The worker that `manage.py orbit` starts for that node also gets its URL, so it does not start another.
+    """
+    if not is_configured(options):
+        return True
+    if _is_in_options(options) or os.environ.get(URL_VARIABLE, "").strip():
+        return False
+    is_users_file = development_credentials().exists() and not (development_folder() / SECRET_KEY_FILE).exists()
+    return environment_names_development_node() and not is_users_file
+
+
+def environment_names_development_node() -> bool:
+    """Whether the variables point to the development node, as they do in a shell that runs the `orbit` command."""
+    path = os.environ.get(FILE_VARIABLE, "").strip()
+    return bool(path) and Path(path).resolve() == development_credentials().resolve()
+
+
+def is_development_node(credentials: Credentials) -> bool:
+    """Whether a development node wrote these credentials. A project may also keep a file of its own at that path."""
+    is_at_that_path = credentials.path is not None and credentials.path.resolve() == development_credentials().resolve()
+    return is_at_that_path and (development_folder() / SECRET_KEY_FILE).exists()
+
+
+def create_client(options: Mapping[str, Any]) -> OrbitClient:
+    """Create a client, without any query or request. With NODE it finds a node for each request. Raises ConfigError."""
+    node = node_options(options)
+    if node is None:
+        return OrbitClient.from_credentials(find_credentials(options))
+    credentials = node.credentials(known_url(node) or local_url(node, node.port or DEFAULT_PORT))
+    client = OrbitClient.from_credentials(credentials, transport=NodeTransport(node))
+    make_missing_queues(client)
+    return client
+
+
+def find_credentials(options: Mapping[str, Any]) -> Credentials:
+    """Read credentials from OPTIONS, the environment or the development node, in that order. Raises ConfigError.
+
+    With NODE, they name one node that is running now, and ConnectionLost is raised if there is none.
+    """
+    if node := node_options(options):
+        return node.credentials(node_urls(node)[0])
+    if "CLIENT" in options:
+        given: Credentials = options["CLIENT"].credentials
+        return given
+    url = options.get("URL") or os.environ.get(URL_VARIABLE)
+    if options.get("CREDENTIALS_FILE"):
+        return Credentials.from_file(options["CREDENTIALS_FILE"], url=url)
+    if is_configured(options):
+        variables = {name: Secret(os.environ.get(name, "")) for name in (FILE_VARIABLE, TOKEN_VARIABLE)}
+        return Credentials.from_env({**variables, URL_VARIABLE: url or ""})
+    path = development_credentials()
+    if settings.DEBUG and path.exists():
+        return Credentials.from_file(path)
+    started = "start `manage.py orbit`, or " if settings.DEBUG else ""
+    raise ConfigError(
+        f"no Orbit server is configured: {started}set NODE, or URL and CREDENTIALS_FILE, in the OPTIONS of TASKS, "
+        f"or {URL_VARIABLE} and {FILE_VARIABLE} in the environment"
+    )

@@ -1,0 +1,218 @@
+"""Creates a development node in the project's folder `.orbit`, and runs it while `manage.py orbit` runs.
+
+Its database is SQLite, or what ORBIT_DATABASE_URL names. Delete the folder to start from scratch.
+"""
+
+import json
+import os
+import secrets
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import IO, Self
+from urllib.parse import urlsplit
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.server.connection import SECRET_KEY_FILE, development_credentials, development_folder
+from orbit_sdk.contrib.django.server.environment import inherited_environment
+from orbit_sdk.contrib.django.server.package_source import (
+    SERVER_WHEEL,
+    NoServerSource,
+    ServerSource,
+    find_server_source,
+    sdk_fingerprint,
+)
+from orbit_sdk.contrib.django.server.process import NodeDidNotStart, NodeProcess, listen
+from orbit_sdk.credentials import FILE_VARIABLE
+from orbit_sdk.encoding.redaction import Secret
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.states import Policy
+from orbit_sdk.stop_signals import stop_signals
+from orbit_sdk.version import VERSION
+
+USER = "orbit"
+PROGRAM = "orbit-server"
+SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user creates; it is never modified
+
+
+class DevelopmentNode:
+    """A node process on a loopback port, with a namespace, a credential and an operator of its own.
+
+    If another command already runs the project's node, that one is used and `is_shared` is true. `policy` applies only
+    when the namespace is created.
+
+    Use it in a `with`. Raises ConfigError if there is no server to start, or it does not start.
+    """
+
+    def __init__(
+        self, project: str, report: Callable[[str], None] = lambda message: None, *, policy: Policy = Policy.AGED
+    ) -> None:
+        self.folder = development_folder()
+        self._project = project
+        self._policy = policy
+        self._report = report
+        self._log = self.folder / "node.log"
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Self:
+        self.folder.mkdir(exist_ok=True)  # The user may have created it, for SUPPLIED_SERVER.
+        if not (gitignore := self.folder / ".gitignore").exists():
+            gitignore.write_text("*\n")
+        try:
+            with (self.folder / "start.lock").open("w") as starting:
+                _lock(starting, wait=True)  # The next process to get the lock finds a ready node, or none.
+                self.is_shared = not _lock(self._stack.enter_context((self.folder / "run.lock").open("w")), wait=False)
+                if self.is_shared:
+                    self.url = f"http://127.0.0.1:{_last_port()}"
+                else:
+                    self._start()
+        except BaseException:  # Includes Ctrl-C, which would otherwise leave a process running.
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()
+
+    def _start(self) -> None:
+        server = self._server()
+        self.password = self._secret("password")
+        credentials = development_credentials()
+        # The port of the last run if it is free, so that running web processes find the node again.
+        listener = self._stack.enter_context(listen("127.0.0.1", [_last_port(), 0]))
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        self.url = f"http://{address}"
+        environ = self._environment(address)
+        arguments = [
+            *("--application", self._project, "--namespace", self._project, "--policy", self._policy.value),
+            *("--environment", "development", "--worker-access", "--output", str(credentials)),
+            *("--superuser", USER, "--superuser-password-file", str(self.folder / "password")),
+        ]
+        setup = {"bootstrap": {"credentials": str(credentials), "arguments": arguments}}
+        log = self._stack.enter_context(self._log.open("ab"))
+        try:
+            self._stack.enter_context(NodeProcess(server, environ, listener, setup, log))
+        except NodeDidNotStart:
+            raise ConfigError(f"the development node did not start; see {self._log}") from None
+        _update_credentials(url=self.url)
+
+    def server_command(self) -> tuple[list[str], dict[str, str]]:
+        """The program and the environment that run one of the server's commands on this node's database."""
+        if not development_credentials().exists():
+            raise ConfigError("there is no development server yet; start `manage.py orbit` first")
+        with self._stack:
+            return self._server(), self._environment(f"127.0.0.1:{_last_port()}")
+
+    def _environment(self, address: str) -> dict[str, str]:
+        return {
+            "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / 'orbit.sqlite3'}",
+            **inherited_environment(),
+            "ORBIT_DEBUG": "1",
+            "ORBIT_SECRET_KEY": self._secret(SECRET_KEY_FILE),
+            "ORBIT_HTTP_ADDR": address,
+        }
+
+    def _server(self) -> list[str]:
+        """Return the command that runs the server, installing the server first if there is none.
+
+        It gets a virtual environment of its own, because it may need another version of Django than the project.
+        """
+        supplied = (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM))
+        installed = next((str(path) for path in supplied if path.exists()), None) or shutil.which(PROGRAM)
+        if installed is not None:
+            return [installed]
+        environment = self.folder / f"server-{VERSION}{_server_extra()}"
+        program = environment / "bin" / PROGRAM
+        try:
+            source = find_server_source()
+        except NoServerSource as reason:
+            if program.exists():  # installed while the source was still available
+                return [str(program)]
+            advice = _how_to_supply_server(self.folder)
+            raise ConfigError(f"cannot find Orbit's server: {reason}.\n{advice}") from None
+        if source.checkout is not None and (python := source.checkout / ".venv" / "bin" / "python").exists():
+            return [str(python), str(source.checkout / "manage.py")]
+        stamp, fingerprint = environment / "sdk-fingerprint", sdk_fingerprint()
+        if not (program.exists() and stamp.exists() and stamp.read_text() == fingerprint):
+            self._install(source, environment)
+            stamp.write_text(fingerprint)
+        return [str(program)]
+
+    def _install(self, source: ServerSource, environment: Path) -> None:
+        self._report(f"installing the server from {source.url}; this takes a minute or two")
+        venv = [sys.executable, "-m", "venv", "--clear", str(environment)]
+        if not self._succeeds(venv):
+            raise ConfigError(f"creating a virtual environment failed; see {self._log}")
+        pip = [str(environment / "bin" / "python"), "-m", "pip", "install", "--no-input"]
+        if not self._succeeds([*pip, source.requirement(_server_extra())]):
+            advice = _how_to_supply_server(self.folder)
+            raise ConfigError(f"installing Orbit's server from {source.url} failed; see {self._log}.\n{advice}")
+
+    def _succeeds(self, command: list[str]) -> bool:
+        """Run a command that writes to the log. A signal is deferred until `__exit__` knows the process."""
+        with self._log.open("ab") as log, stop_signals() as signals:
+            process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)  # noqa: S603
+            self._stack.callback(process.wait)
+            self._stack.callback(process.terminate)
+        if signals:
+            sys.exit(128 + signals[0])
+        return process.wait() == 0
+
+    def _secret(self, name: str) -> str:
+        path = self.folder / name
+        if not path.exists():
+            path.touch(mode=0o600)
+            path.write_text(secrets.token_urlsafe(32))
+        return Secret(path.read_text())
+
+
+def _lock(file: IO[str], *, wait: bool) -> bool:
+    """Lock the file until it is closed or this process ends. Without `wait`, return False if another process has it."""
+    import fcntl  # Windows lacks it, and imports this module too.
+
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _last_port() -> int:
+    """The port of the node's last run, or 0 before its first."""
+    credentials = development_credentials()
+    return (urlsplit(json.loads(credentials.read_text())["url"]).port or 0) if credentials.exists() else 0
+
+
+def list_queues_in_credentials(client: OrbitClient) -> None:
+    """Add the node's queues to its credentials file, so that clients that read the file can refer to them by name."""
+    _update_credentials(queues={queue.name: queue.queue_id for queue in client.list_queues(page_size=200)})
+
+
+def _update_credentials(**members: object) -> None:
+    """Replace the file in one step, because web processes can read it at any time."""
+    path = development_credentials()
+    document = {**json.loads(path.read_text()), **members}
+    with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as draft:  # Only its owner can read it.
+        json.dump(document, draft, indent=2)
+    os.replace(draft.name, path)
+
+
+def _how_to_supply_server(folder: Path) -> str:
+    environment = shlex.quote(str(folder / SUPPLIED_SERVER))
+    wheel = shlex.quote(f"/path/to/{SERVER_WHEEL}{_server_extra()}")
+    return (
+        "Orbit is not published on a package index. Install the server from its wheel, or from a checkout or a git "
+        "URL in place of the wheel, and run this command again:\n"
+        f"    {shlex.quote(sys.executable)} -m venv {environment}\n"
+        f"    {environment}/bin/pip install {wheel}\n"
+        f"To use a node that is already running, set ORBIT_URL and {FILE_VARIABLE} instead."
+    )
+
+
+def _server_extra() -> str:
+    return "[mysql]" if os.environ.get("ORBIT_DATABASE_URL", "").strip().lower().startswith("mysql") else ""

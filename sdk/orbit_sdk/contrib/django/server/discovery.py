@@ -1,0 +1,224 @@
+"""Lists running nodes in the project's database, and sends a process's requests to one of them.
+
+Times come from the database's clock, so the clocks of the machines need not agree.
+"""
+
+import json
+import logging
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import Any
+from urllib.parse import urlsplit
+
+import httpx2
+from django.apps import apps
+from django.db import Error as DatabaseError
+from django.db import connections, router
+from django.db.models.functions import Now
+
+from orbit_sdk.client.transport import HttpTransport
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.server.options import NodeOptions, is_loopback, node_options
+from orbit_sdk.encoding.wire import Request, Response
+from orbit_sdk.errors import ConfigError, ConnectionLost
+
+_log = logging.getLogger("orbit_sdk.node")
+OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which node it runs
+HEARTBEAT_SECONDS = 5.0
+EXPIRY = timedelta(seconds=30)
+
+
+def node_urls(node: NodeOptions) -> list[str]:
+    """The URLs to try, in order. Raises ConnectionLost if no node is running that this machine can reach."""
+    if url := known_url(node):
+        return [url]
+    machine = socket.gethostname()
+    live = list(_addresses().filter(namespace=node.name, seen_at__gt=Now() - EXPIRY).order_by("-seen_at"))
+    local = [row.url for row in live if row.machine == machine]
+    remote = [row.url for row in live if row.machine != machine and not is_loopback(_host(row.url))]
+    if live and not local and not remote:
+        raise ConnectionLost(
+            "Orbit's nodes run on other machines and listen only on loopback addresses. "
+            'Set NODE["BIND"] to reach them over a private network, or NODE["URL"] to reach them through a proxy'
+        )
+    if not live:
+        raise ConnectionLost("no Orbit node is running; start `manage.py orbit`")
+    return list(dict.fromkeys(local + remote))
+
+
+def known_url(node: NodeOptions) -> str:
+    """The URL of this process's own node, or else NODE["URL"]. Empty if the database must be asked."""
+    own_nodes: dict[str, str] = json.loads(os.environ.get(OWN_NODE_VARIABLE, "{}"))
+    return own_nodes.get(node.name, node.url)
+
+
+class NodeTransport:
+    """Sends each request to a running node. It tries the next node only if that cannot repeat a change."""
+
+    def __init__(self, node: NodeOptions) -> None:
+        self._node = node
+        self._tokens = node.tokens
+        self._transports: dict[tuple[str, str], HttpTransport] = {}
+
+    def send(self, request: Request, *, timeout: float) -> Response:
+        *urls, last_url = self.urls()
+        for url in urls:
+            try:
+                return self._send_to(url, request, timeout)
+            except ConnectionLost as error:
+                was_not_sent = isinstance(error.__cause__, httpx2.ConnectError | httpx2.ConnectTimeout)
+                if not was_not_sent and request.method != "GET":
+                    raise
+        return self._send_to(last_url, request, timeout)
+
+    def urls(self) -> list[str]:
+        """The URLs to try for a request, in order. Raises ConnectionLost."""
+        return node_urls(self._node)
+
+    def _send_to(self, url: str, request: Request, timeout: float) -> Response:
+        """Try the token of each secret key, because no node may have registered a new key yet."""
+        tokens = self._tokens
+        for position, token in enumerate(tokens):
+            response = self._transport(url, token).send(request, timeout=timeout)
+            # A node answers 429 instead of 401 after repeated failures, so the token that works is tried first.
+            if response.status != 401:
+                self._tokens = tokens[position:] + tokens[:position]
+                break
+        return response
+
+    def _transport(self, url: str, token: str) -> HttpTransport:
+        if (url, token) not in self._transports:
+            transport = HttpTransport(replace(self._node.credentials(url), token=token))
+            self._transports.setdefault((url, token), transport)
+        return self._transports[url, token]
+
+    def close(self) -> None:
+        for transport in list(self._transports.values()):
+            transport.close()
+
+
+def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
+    """The value for `Worker.find_nodes`, given a backend's OPTIONS. None if the node's URL is fixed."""
+    node = node_options(options)
+    return None if node is None or known_url(node) else partial(_running_nodes, node)
+
+
+def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
+    """The transport for background jobs, given a backend's OPTIONS. None if the node's URL is fixed."""
+    node = node_options(options)
+    return None if node is None or known_url(node) else _FollowingTransport(node)
+
+
+class _FollowingTransport(NodeTransport):
+    """Reads the addresses once per heartbeat and after a failure, instead of for each request."""
+
+    def __init__(self, node: NodeOptions) -> None:
+        super().__init__(node)
+        self._known: list[str] = []
+        self._read_at = -math.inf
+
+    def send(self, request: Request, *, timeout: float) -> Response:
+        try:
+            return super().send(request, timeout=timeout)
+        except ConnectionLost:
+            self._read_at = -math.inf
+            raise
+
+    def urls(self) -> list[str]:
+        if time.monotonic() - self._read_at > HEARTBEAT_SECONDS:
+            try:
+                self._known = _running_nodes(self._node)
+            except ConnectionLost:
+                if not self._known:  # Otherwise those are tried: a node can outlast an outage of the database.
+                    raise
+            self._read_at = time.monotonic()
+        return self._known
+
+
+def _running_nodes(node: NodeOptions) -> list[str]:
+    """Read the addresses in another thread, so that the caller keeps no connection. Raises ConnectionLost."""
+
+    def read() -> list[str]:
+        try:
+            return node_urls(node)
+        except DatabaseError as error:
+            raise ConnectionLost(f"the nodes' addresses cannot be read from the project's database: {error}") from error
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1, "orbit-node-lookup") as thread:
+        return thread.submit(read).result()
+
+
+def require_table() -> None:
+    """Raises ConfigError if the table of addresses cannot be read."""
+    addresses = _addresses()
+    try:
+        connections[addresses.db].ensure_connection()
+    except DatabaseError as error:
+        raise ConfigError(f"cannot connect to the project's database: {error}") from None
+    try:
+        addresses.exists()
+    except DatabaseError as error:
+        raise ConfigError(f"the project's database is not ready ({error}); run `manage.py migrate`") from None
+    release_pooled_connections()
+
+
+@contextmanager
+def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iterator[None]:
+    """List `url` for the duration of the block, whenever the node is ready."""
+    identity = {"namespace": node.name, "machine": socket.gethostname(), "url": url}
+    stopping, was_written = threading.Event(), threading.Event()
+
+    def heartbeat() -> None:
+        while True:
+            is_last = stopping.is_set()
+            _write(identity, is_listed=is_ready() and not is_last)
+            was_written.set()
+            if is_last:
+                connections.close_all()
+                return
+            stopping.wait(HEARTBEAT_SECONDS)
+
+    thread = threading.Thread(target=heartbeat, name="orbit-node-address", daemon=True)
+    thread.start()
+    try:
+        was_written.wait(HEARTBEAT_SECONDS)
+        yield
+    finally:
+        stopping.set()
+        thread.join()
+
+
+def _write(identity: dict[str, str], *, is_listed: bool) -> None:
+    own = _addresses().filter(**identity)
+    try:
+        if not is_listed:
+            own.delete()
+        elif not own.update(seen_at=Now()):
+            _addresses().create(**identity, seen_at=Now())
+            _addresses().filter(seen_at__lt=Now() - EXPIRY).delete()  # left by copies that were killed
+    except DatabaseError as error:
+        _log.error("the node's address cannot be written to the project's database: %s", error)
+        connections.close_all()  # The next heartbeat reconnects.
+    finally:
+        release_pooled_connections()
+
+
+def _addresses() -> Any:
+    """The table on the primary database, because a replica may lag. Backends are imported before models are."""
+    model = apps.get_model("orbit_outbox", "NodeAddress")
+    return model.objects.using(router.db_for_write(model))
+
+
+def _host(url: str) -> str:
+    return urlsplit(url).hostname or ""

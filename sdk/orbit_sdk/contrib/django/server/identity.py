@@ -1,0 +1,100 @@
+"""Records which Orbit database a project uses, and refuses any other until someone confirms the change.
+
+A second database would fire every schedule again, and would not know the tasks that wait in the first.
+"""
+
+import logging
+import threading
+from collections.abc import Callable
+
+from django.db import Error as DatabaseError
+from django.db import connections, router
+from django.db.models import Q, QuerySet
+
+from orbit_sdk.contrib.django.server.models import NodeDatabase
+from orbit_sdk.encoding.names import is_id
+from orbit_sdk.errors import ConfigError
+
+_log = logging.getLogger("orbit_sdk.node")
+
+
+class DatabaseGuard:
+    """Checks the database of one command's node. If a node that has served must stop, `stop` is called once."""
+
+    def __init__(self, alias: str, namespace: str, stop: Callable[[], None]) -> None:
+        self.refusal = ""  # why `stop` was called
+        self._alias = alias
+        self._namespace = namespace
+        self._stop = stop
+        self._admitted_id = ""
+        self._lock = threading.Lock()
+
+    def admit(self, database_id: str) -> None:
+        """Raises ConfigError unless a starting node may serve this database. A project adopts its first one."""
+        if database_id == self._admitted_id:
+            return  # The node was restarted, which must also work while the project's database is down.
+        expected_id = self._record(database_id)
+        if expected_id == database_id:
+            self._admitted_id = database_id
+            return
+        backend = "" if self._alias == "default" else f" --backend {self._alias}"
+        refusal = (
+            f'NODE["DATABASE_URL"] leads to the Orbit database {database_id}, but the tasks of {self._namespace} are '
+            f"in {expected_id}. Check the URL. An SQLite file must be on a persistent volume that every copy shares. "
+            "To use this database and leave the other one's tasks behind, run "
+            f"`manage.py orbit_confirm_database{backend} {database_id}`"
+        )
+        if self._admitted_id:
+            self._refuse(refusal)
+        raise ConfigError(refusal)
+
+    def is_current(self) -> bool:
+        """Whether the project still uses the admitted database. It is assumed to while that cannot be read."""
+        if admitted_id := self._admitted_id:
+            try:
+                successor = _databases().filter(namespace=self._namespace).exclude(database_id=admitted_id).first()
+            except DatabaseError as error:
+                _log.warning("the id of Orbit's database cannot be read from the project's database: %s", error)
+            else:
+                if successor is not None:
+                    self._refuse(f"the project has moved to the Orbit database {successor.database_id}")
+        return not self.refusal
+
+    def _record(self, database_id: str) -> str:
+        """Record the database as adopted or as refused, and return the id of the one in use."""
+        try:
+            row, _ = _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
+            if row.database_id != database_id:
+                _databases().filter(pk=row.pk).update(refused_id=database_id)
+        except DatabaseError as error:
+            raise _not_ready(error) from None
+        finally:
+            connections.close_all()  # The node's thread would otherwise keep a connection of the project's pool.
+        return row.database_id
+
+    def _refuse(self, refusal: str) -> None:
+        with self._lock:
+            if not self.refusal:
+                self.refusal = refusal
+                _log.error("stopping: %s", refusal)
+                self._stop()
+
+
+def confirm_database(namespace: str, database_id: str) -> None:
+    """Switch to the database that was refused last. Raises ConfigError for another id, so that a typo stops nothing."""
+    rows = _databases().filter(Q(refused_id=database_id) | Q(database_id=database_id), namespace=namespace)
+    try:
+        is_confirmed = is_id(database_id) and rows.update(database_id=database_id, refused_id="")
+    except DatabaseError as error:
+        raise _not_ready(error) from None
+    if not is_confirmed:
+        raise ConfigError(f"ID must be that of the database that `manage.py orbit` refused last, not {database_id!r}")
+
+
+def _databases() -> QuerySet[NodeDatabase]:
+    """The table on the primary database, because a replica may lag."""
+    return NodeDatabase.objects.using(router.db_for_write(NodeDatabase))
+
+
+def _not_ready(error: DatabaseError) -> ConfigError:
+    return ConfigError(f"the project's database is not ready ({error}); run `manage.py migrate`")

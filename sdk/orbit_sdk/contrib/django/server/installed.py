@@ -1,0 +1,99 @@
+"""Finds the server in the project's Python environment, and gives it the settings from `OPTIONS["NODE"]`.
+
+The server is a Django project of its own, so it is never imported: it only runs in other processes.
+"""
+
+import importlib.metadata
+import importlib.util
+import ipaddress
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from orbit_sdk.contrib.django.server.environment import inherited_environment
+from orbit_sdk.contrib.django.server.options import NodeOptions
+from orbit_sdk.errors import ConfigError
+
+# With -P, modules in the project's folder cannot shadow the server's dependencies.
+SERVER = (sys.executable, "-P", "-m", "orbit_project.command")
+_VALIDATOR = (sys.executable, "-P", "-m", "orbit_project.config")
+_LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "[::1]")
+_WILDCARD_ADDRESSES = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (each with its loopback address)
+
+
+class ServerNotInstalled(ConfigError):
+    """The project's Python environment does not contain the server."""
+
+
+def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
+    """The environment for the server's commands. Raises ServerNotInstalled."""
+    hosts = [node.host, published_host(node), urlsplit(node.url).hostname]
+    own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
+    return {
+        "ORBIT_LOG_LEVEL": "WARNING",  # INFO logs every request, which would bury the worker's log.
+        **inherited_environment(),
+        **_import_path(),
+        **node.server_settings,
+        "ORBIT_DEBUG": "0",
+        "ORBIT_DATABASE_URL": node.database_url,
+        "ORBIT_SECRET_KEY": node.server_secret_key,
+        "ORBIT_HTTP_ADDR": f"{_bracketed(node.host)}:{port}",
+        "ORBIT_ALLOWED_HOSTS": ",".join(dict.fromkeys([*_LOOPBACK_HOSTS, *own_hosts, *node.allowed_hosts])),
+    }
+
+
+def invalid_settings(node: NodeOptions) -> list[str]:
+    """Let the server validate its settings, and return its messages. Raises ServerNotInstalled."""
+    environ = server_environment(node, node.port)
+    done = subprocess.run(_VALIDATOR, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
+    return done.stderr.splitlines() if done.returncode else []
+
+
+def predates_heartbeats() -> bool:
+    """Whether the installed server stays silent while it migrates."""
+    try:
+        return importlib.metadata.version("orbit-server") == "1.0.0"
+    except importlib.metadata.PackageNotFoundError:  # The server comes from the SDK's checkout.
+        return False
+
+
+def local_url(node: NodeOptions, port: int) -> str:
+    """The URL of a node for processes on its own machine."""
+    return http_url(_WILDCARD_ADDRESSES.get(node.host, node.host), port)
+
+
+def published_host(node: NodeOptions) -> str:
+    """The host that other processes connect to. For a node on every interface, it is the machine's own address."""
+    if node.host not in _WILDCARD_ADDRESSES:
+        return node.host
+    name, family = socket.gethostname(), socket.AF_INET6 if ":" in node.host else socket.AF_INET
+    try:
+        found = [ipaddress.ip_address(one[4][0]) for one in socket.getaddrinfo(name, None, family)]
+    except (socket.gaierror, UnicodeError):  # A container's name can be too long for DNS.
+        return name
+    # Debian maps the host name to a loopback address. Other machines may still be able to resolve the name.
+    return next((str(address) for address in found if not address.is_loopback and not address.is_link_local), name)
+
+
+def http_url(host: str, port: int) -> str:
+    return f"http://{_bracketed(host)}:{port}"
+
+
+def _bracketed(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
+
+
+def _import_path() -> dict[str, str]:
+    """The PYTHONPATH that the server needs: none if it is installed, or else the checkout that owns this Python."""
+    if importlib.util.find_spec("orbit_project") is not None:
+        return {}
+    checkout = Path(sys.prefix).parent
+    if not (checkout / "orbit_project" / "command.py").is_file():
+        raise ServerNotInstalled(
+            "NODE needs the package orbit-server in this Python environment. Install it from the same git URL, wheels "
+            "or checkout as the SDK, with the extra [mysql] for MariaDB or MySQL. It is not on a package index"
+        )
+    return {"PYTHONPATH": os.pathsep.join(filter(None, [str(checkout), inherited_environment().get("PYTHONPATH")]))}

@@ -1,0 +1,205 @@
+"""Reads and validates `OPTIONS["NODE"]`, and derives the node's secrets from the project's secret key."""
+
+import hmac
+import ipaddress
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from django.conf import settings
+from django.utils.encoding import force_bytes
+
+from orbit_sdk.contrib.django.server.secret_settings import hide_secrets
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.redaction import Secret
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.states import Policy
+
+KEYS = ("DATABASE_URL", "BIND", "URL", "ALLOWED_HOSTS", "APPLICATION", "NAMESPACE", "SECRET_KEY", "SETTINGS")
+DEFAULT_PORT = 8470
+DEFAULT_BIND = f"127.0.0.1:{DEFAULT_PORT}"
+SECRET_KEY_LENGTH_MIN = 32
+# Settings that NODE["SETTINGS"] cannot contain, with the reason.
+_RESERVED_SETTINGS = {
+    "ORBIT_DATABASE_URL": 'use NODE["DATABASE_URL"]',
+    "ORBIT_HTTP_ADDR": 'use NODE["BIND"]',
+    "ORBIT_ALLOWED_HOSTS": 'use NODE["ALLOWED_HOSTS"]',
+    "ORBIT_SECRET_KEY": 'use NODE["SECRET_KEY"]',
+    "ORBIT_DEBUG": "a production node never runs in debug mode",
+    "ORBIT_NODE_ID": "each copy needs its own, so set it in the environment",
+}
+_BIND = re.compile(r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]+)\]|(?P<host>[A-Za-z0-9._-]+)):(?P<port>[0-9]{1,5})")
+_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
+
+
+@dataclass(frozen=True)
+class NodeOptions:
+    """The values of `OPTIONS["NODE"]`. Without `database_url`, the nodes run separately, at `url`."""
+
+    database_url: str = field(repr=False)
+    host: str
+    port: int
+    url: str
+    allowed_hosts: tuple[str, ...]
+    application: str
+    namespace: str
+    policy: Policy
+    secret_keys: tuple[bytes, ...] = field(repr=False)  # the current key, then the fallbacks
+    server_settings: Mapping[str, str] = field(repr=False)
+
+    @property
+    def name(self) -> str:
+        return f"{self.application}/{self.namespace}"
+
+    @property
+    def tokens(self) -> list[str]:
+        """The bearer token of each secret key. Stored credentials depend on this derivation, so it cannot change."""
+        return [Secret(f"orbit_{_derive(key, f'token {self.name}')}") for key in self.secret_keys]
+
+    @property
+    def server_secret_key(self) -> str:
+        return Secret(_derive(self.secret_keys[0], "server"))
+
+    @property
+    def has_weak_key(self) -> bool:
+        return _is_weak(self.secret_keys[0])
+
+    @property
+    def is_on_network(self) -> bool:
+        """Whether other machines can reach the node, directly or through a proxy."""
+        return not is_loopback(self.host) or bool(self.url and not is_loopback(urlsplit(self.url).hostname or ""))
+
+    def credentials(self, url: str) -> Credentials:
+        # An outbound proxy must not receive the token that is meant for a node's internal address.
+        return Credentials(url=url, token=self.tokens[0], policy=self.policy, use_proxy=url == self.url)
+
+
+def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
+    """Read NODE from a backend's OPTIONS, or return None if it is not set. Raises ConfigError, without secrets."""
+    hide_secrets(options)
+    node = options.get("NODE")
+    if node is None:
+        return None
+    if not isinstance(node, Mapping):
+        raise ConfigError('NODE must be a dictionary, such as {"DATABASE_URL": "mysql://user:password@host/name"}')
+    if unknown := sorted(map(str, node.keys() - set(KEYS))):
+        raise ConfigError(f"unknown keys in NODE: {', '.join(unknown)}. Valid keys are {', '.join(KEYS)}")
+    if others := [name for name in ("URL", "CREDENTIALS_FILE", "CLIENT") if options.get(name)]:
+        raise ConfigError(f"NODE cannot be combined with {' or '.join(others)} in OPTIONS")
+    if not _text(node, "DATABASE_URL") and ("DATABASE_URL" in node or not _text(node, "URL")):
+        raise ConfigError('NODE["DATABASE_URL"] is required, such as mysql://user:password@host/name')
+    host, port = _bind(_text(node, "BIND") or DEFAULT_BIND)
+    read = NodeOptions(
+        database_url=Secret(_absolute(_text(node, "DATABASE_URL"))),
+        host=host,
+        port=port,
+        url=_url(Secret(_text(node, "URL"))),
+        allowed_hosts=_allowed_hosts(node.get("ALLOWED_HOSTS", ())),
+        application=_name(node, "APPLICATION", "django"),
+        namespace=_name(node, "NAMESPACE", "production"),
+        policy=_policy(options),
+        secret_keys=_secret_keys(_text(node, "SECRET_KEY")),
+        server_settings=_server_settings(node.get("SETTINGS", {})),
+    )
+    if read.has_weak_key and read.is_on_network:
+        raise ConfigError(WEAK_KEY)
+    return read
+
+
+WEAK_KEY = (
+    "NODE derives Orbit's credential from the secret key, which is insecure. Set SECRET_KEY or "
+    f'NODE["SECRET_KEY"] to at least {SECRET_KEY_LENGTH_MIN} random characters, without the prefix django-insecure-'
+)
+
+
+def project_folder() -> Path:
+    return Path(getattr(settings, "BASE_DIR", None) or Path.cwd())
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
+
+
+def _derive(key: bytes, purpose: str) -> str:
+    return hmac.new(key, f"orbit node {purpose}".encode(), "sha256").hexdigest()
+
+
+def _is_weak(key: bytes) -> bool:
+    return len(key) < SECRET_KEY_LENGTH_MIN or key.startswith(b"django-insecure-")
+
+
+def _secret_keys(own_key: str) -> tuple[bytes, ...]:
+    if own_key:
+        return (own_key.encode(),)
+    fallbacks = [force_bytes(key) for key in settings.SECRET_KEY_FALLBACKS]
+    return force_bytes(settings.SECRET_KEY), *(key for key in fallbacks if not _is_weak(key))
+
+
+def _text(node: Mapping[str, Any], key: str) -> str:
+    value = node.get(key)
+    if value is not None and (not isinstance(value, str) or "\0" in value):
+        raise ConfigError(f'NODE["{key}"] must be a string without NUL characters')
+    return (value or "").strip()
+
+
+def _name(node: Mapping[str, Any], key: str, default: str) -> str:
+    name = _text(node, key) or default
+    if not _NAME.fullmatch(name):
+        raise ConfigError(f'NODE["{key}"] must be 1 to 64 letters, digits, dots, hyphens or underscores, not {name!r}')
+    return name
+
+
+def _absolute(database_url: str) -> str:
+    """A relative SQLite path starts at the project's folder, whatever the working directory is."""
+    scheme, _, path = database_url.partition(":///")
+    is_relative_file = scheme.lower() == "sqlite" and path not in ("", ":memory:") and not path.startswith("/")
+    return f"sqlite:///{project_folder().absolute()}/{path}" if is_relative_file else database_url
+
+
+def _bind(text: str) -> tuple[str, int]:
+    match = _BIND.fullmatch(text)
+    if match is None or int(match["port"]) > 65_535:
+        raise ConfigError(f'NODE["BIND"] must be a host and a port, such as 0.0.0.0:8470, not {text!r}')
+    return match["ipv6"] or match["host"], int(match["port"])
+
+
+def _url(text: str) -> str:
+    try:
+        return Credentials(url=text, token="unused").url if text else ""  # noqa: S106
+    except ConfigError:
+        rule = "must be an http or https URL, such as https://orbit.example.com"
+        raise ConfigError(f'NODE["URL"] {rule}. The URL of a database belongs in NODE["DATABASE_URL"]') from None
+
+
+def _allowed_hosts(hosts: object) -> tuple[str, ...]:
+    if not isinstance(hosts, list | tuple) or not all(isinstance(host, str) and host.isprintable() for host in hosts):
+        raise ConfigError('NODE["ALLOWED_HOSTS"] must be a list of host names')
+    return tuple(hosts)
+
+
+def _policy(options: Mapping[str, Any]) -> Policy:
+    try:
+        return Policy(str(options.get("POLICY") or Policy.AGED).strip().upper())
+    except ValueError:
+        raise ConfigError(f"POLICY must be AGED or STRICT, not {options['POLICY']!r}") from None
+
+
+def _server_settings(given: object) -> dict[str, str]:
+    if not isinstance(given, Mapping):
+        raise ConfigError('NODE["SETTINGS"] must be a dictionary, such as {"ORBIT_RETAIN_TASKS": 7}')
+    texts: dict[str, str] = {}
+    for name, value in given.items():
+        if not isinstance(name, str) or not re.fullmatch(r"ORBIT_[A-Z_]+", name):
+            raise ConfigError(f'NODE["SETTINGS"]: {name!r} is not the name of a server setting, such as ORBIT_LEASE_MS')
+        if name in _RESERVED_SETTINGS:
+            raise ConfigError(f'NODE["SETTINGS"] cannot contain {name}: {_RESERVED_SETTINGS[name]}')
+        if not isinstance(value, str | int) or "\0" in str(value):
+            raise ConfigError(f'NODE["SETTINGS"]["{name}"] must be a string, an integer or a boolean')
+        texts[name] = Secret(int(value) if isinstance(value, bool) else value)
+    return texts

@@ -1,0 +1,197 @@
+"""Runs the server's `orbit_embedded` command as a child process, and restarts it if it dies or hangs.
+
+The child's standard input is a socket. It carries the setup to the child and the child's reports back; `orbit_embedded`
+describes the lines. The child stops when that socket is shut down or this process dies.
+
+This process owns the listening socket. The node therefore keeps its port across restarts, no other program can take
+the port meanwhile, and requests that arrive during a restart wait for the new child.
+"""
+
+import errno
+import json
+import logging
+import math
+import os
+import signal
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import IO, Any, Self
+
+from orbit_sdk.contrib.django.server.installed import predates_heartbeats
+from orbit_sdk.errors import ConfigError
+
+_log = logging.getLogger("orbit_sdk.node")
+POLL_SECONDS = 0.2
+RESTART_SECONDS_MIN = 0.5
+RESTART_SECONDS_MAX = 30.0
+STABLE_SECONDS = 60.0  # A node that has run this long is restarted after the shortest delay.
+STOP_SECONDS_MAX = 45.0
+SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next node
+LOAD_SECONDS_MAX = 300.0  # for importing the server on a slow machine; heartbeats begin before it migrates
+
+
+class NodeDidNotStart(ConfigError):
+    """The node exited or hung before it was ready. Its output gives the reason."""
+
+
+class _NodeHangs(Exception):
+    """The node has stopped reporting."""
+
+
+class NodeProcess:
+    """A supervised node. Entering the `with` block waits until it is ready, and raises NodeDidNotStart.
+
+    `server` is the command that runs the server. The node writes to `log`, by default this process's standard error.
+    Before a node serves, `admit` gets the id of its database in another thread, and raises ConfigError to refuse it.
+    """
+
+    def __init__(
+        self,
+        server: Sequence[str],
+        environ: Mapping[str, str],
+        listener: socket.socket,
+        setup: Mapping[str, Any],
+        log: IO[bytes] | None = None,
+        *,
+        admit: Callable[[str], None] = lambda database_id: None,
+    ) -> None:
+        self._command = [*server, "orbit_embedded"]
+        self._environ = environ
+        self._listener = listener
+        self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid(), "reports": True}
+        self._admit = admit
+        self._log = log
+        self._ready = threading.Event()
+        self._stopping = threading.Event()
+        self._has_been_ready = False
+        self._outcome = ""  # how the last child ended
+        # Only this thread touches the child, so a signal in the main thread cannot leave one unaccounted for.
+        self._thread = threading.Thread(target=self._supervise, name="orbit-node", daemon=True)
+
+    @property
+    def is_ready(self) -> bool:
+        return self._ready.is_set()
+
+    def __enter__(self) -> Self:
+        try:
+            self._thread.start()  # A signal can interrupt this call after the thread has started the child.
+            while not self._ready.wait(POLL_SECONDS):
+                if not self._thread.is_alive():
+                    raise NodeDidNotStart(f"the node did not start: it {self._outcome}")
+        except BaseException:  # includes Ctrl-C
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stopping.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _supervise(self) -> None:
+        # Children inherit this thread's mask, which protects them until they have started and ignore the signal.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        delay = 0.0
+        while not self._stopping.wait(delay):
+            started_at = time.monotonic()
+            self._outcome = self._run_child()
+            if self._stopping.is_set() or not self._has_been_ready:
+                return
+            was_stable = time.monotonic() - started_at >= STABLE_SECONDS
+            delay = RESTART_SECONDS_MIN if was_stable else min(max(2 * delay, RESTART_SECONDS_MIN), RESTART_SECONDS_MAX)
+            _log.error("the Orbit node %s; restarting it in %g seconds", self._outcome, delay)
+
+    def _run_child(self) -> str:
+        """Run one child until it exits or must stop, and describe how it ended."""
+        try:
+            ours, theirs = socket.socketpair()
+            with ours:
+                with theirs:
+                    child = subprocess.Popen(  # noqa: S603 (our own command)
+                        self._command,
+                        env=self._environ,
+                        stdin=theirs.fileno(),
+                        stdout=self._log or subprocess.DEVNULL,
+                        stderr=self._log,
+                        pass_fds=[self._listener.fileno()],
+                        start_new_session=True,  # Ctrl-C must not stop the node before the worker has drained.
+                    )
+                try:
+                    self._watch(child, ours)
+                finally:
+                    status = self._stop(child, ours)
+        except _NodeHangs as error:
+            return str(error)
+        except ConfigError as error:
+            return f"was refused: {error}"
+        except OSError as error:
+            return f"could not be run ({error})"
+        except Exception as error:  # Without this thread, the command would keep running with no node.
+            _log.exception("supervising the Orbit node failed")
+            return f"could not be supervised ({error})"
+        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}; see its error above"
+
+    def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
+        with suppress(ConnectionError):  # The child has exited, and its status is reported.
+            channel.sendall(json.dumps(self._setup).encode() + b"\n")
+            for report in self._reports(child, channel):
+                match report.split():
+                    case ["database", database_id]:
+                        self._admit(database_id)
+                        channel.sendall(b"\n")
+                    case ["ready"]:
+                        self._has_been_ready = True
+                        self._ready.set()
+
+    def _reports(self, child: subprocess.Popen[bytes], channel: socket.socket) -> Iterator[str]:
+        """The child's lines, until it exits or must stop. Kills a child that falls silent, and raises _NodeHangs."""
+        channel.settimeout(POLL_SECONDS)
+        unfinished = ""
+        seconds_max = math.inf if predates_heartbeats() else LOAD_SECONDS_MAX
+        silent_polls = 0  # Not a clock, which would also count the time for which the whole container was suspended.
+        while not self._stopping.is_set() and child.poll() is None:
+            try:
+                received = channel.recv(4096)
+            except TimeoutError:
+                silent_polls += 1
+                if silent_polls * POLL_SECONDS >= seconds_max:
+                    child.kill()
+                    raise _NodeHangs(f"did not respond for {seconds_max:g} seconds") from None
+                continue
+            if not received:
+                return
+            *lines, unfinished = (unfinished + received.decode()).split("\n")
+            silent_polls = 0
+            if "alive" in lines:
+                seconds_max = SILENT_SECONDS_MAX
+            yield from lines
+
+    def _stop(self, child: subprocess.Popen[bytes], channel: socket.socket) -> int:
+        # A child that is still starting may be in a long migration, which it finishes first.
+        seconds_max = STOP_SECONDS_MAX if self.is_ready else None
+        self._ready.clear()
+        with suppress(OSError):  # macOS raises it if the child has closed its end.
+            channel.shutdown(socket.SHUT_WR)
+        try:
+            return child.wait(seconds_max)
+        except subprocess.TimeoutExpired:
+            child.kill()
+            return child.wait()
+
+
+def listen(host: str, ports: Iterable[int]) -> socket.socket:
+    """Listen on the first of `ports` that is free. Port 0 means any port. Raises ConfigError."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    taken = []
+    for port in ports:
+        try:
+            return socket.create_server((host, port), family=family)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise ConfigError(f"the node cannot listen on {host}, port {port}: {error.strerror}") from None
+            taken.append(str(port))
+    raise ConfigError(f"the node cannot listen on {host}: these ports are in use: {', '.join(taken)}")

@@ -1,0 +1,67 @@
+"""Runs the production node that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs."""
+
+import json
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.server import discovery, installed
+from orbit_sdk.contrib.django.server.identity import DatabaseGuard
+from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
+from orbit_sdk.contrib.django.server.process import NodeProcess, listen
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.stop_signals import exit_on_stop_signal, request_stop
+
+PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes the next free port.
+
+
+@contextmanager
+def production_node(alias: str, report: Callable[[str], None], *, starts: bool = True) -> Iterator[None]:
+    """Run a node for the duration of the block, if the backend's NODE has a database. Raises ConfigError.
+
+    The node is ready when the block begins. This process and its children then connect to it.
+    """
+    backend = orbit_backends().get(alias)
+    node = node_options(backend.options) if starts and backend is not None else None
+    if node is None or not node.database_url or discovery.known_url(node) != node.url:
+        yield
+        return
+    if sys.platform == "win32":
+        raise ConfigError("a node does not run on Windows; use WSL 2 or a container")
+    discovery.require_table()
+    ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
+    guard = DatabaseGuard(alias, node.name, stop=request_stop)
+    with _reporting_refusal(guard), ExitStack() as stack:
+        stack.enter_context(exit_on_stop_signal())
+        listener = stack.enter_context(listen(node.host, ports))
+        port = listener.getsockname()[1]
+        environ = installed.server_environment(node, port)
+        tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
+        setup = {"tenant": {**tenant, "tokens": node.tokens}}
+        process = stack.enter_context(NodeProcess(installed.SERVER, environ, listener, setup, admit=guard.admit))
+        url = installed.http_url(installed.published_host(node), port)
+        stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
+        stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
+        report(f"node ready on {url}; admin site: {node.url or url}/admin/")
+        yield
+
+
+@contextmanager
+def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
+    os.environ[discovery.OWN_NODE_VARIABLE] = json.dumps({node.name: url})
+    try:
+        yield
+    finally:
+        del os.environ[discovery.OWN_NODE_VARIABLE]
+
+
+@contextmanager
+def _reporting_refusal(guard: DatabaseGuard) -> Iterator[None]:
+    """The guard stops the worker as a deploy does, but the command must then fail with the reason."""
+    try:
+        yield
+    finally:
+        if guard.refusal:
+            raise ConfigError(guard.refusal)

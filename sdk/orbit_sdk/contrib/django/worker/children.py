@@ -1,0 +1,28 @@
+"""Lets a Django task be the child of any task: `context.child(task, args=…)` and `context.publish(task, args=…)`.
+
+A child bypasses the outbox, so the id of its result is Orbit's task id.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from orbit_sdk.contrib.django import compat
+from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining.payloads import Call
+from orbit_sdk.contrib.django.results import building
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.worker.handling.children import submission_of_child
+from orbit_sdk.worker.handling.publishing import ChildPublisher
+
+
+def _submission(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher) -> SubmitTask:
+    """A task with the default priority inherits its parent's."""
+    converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
+    call = Call(converted.args, converted.kwargs, task.priority)
+    submission = submissions.submission_of(task, call, publisher.policy)
+    publisher.create_missing_queues()
+    return submission if task.priority else replace(submission, priority=None)
+
+
+submission_of_child.register(compat.Task, _submission)

@@ -1,0 +1,246 @@
+"""Runs one attempt of a Django task in a worker, and sends Django's signals for it.
+
+`task_finished` is sent once for each attempt. Its result is SUCCESSFUL or FAILED, or still RUNNING if the attempt does
+not decide the task: it raised `Unknown`, or the worker lost its lease. `metadata["will_retry"]` says whether another
+attempt follows a failed one. It is not sent for an attempt that ends because the task waits.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from typing import Any
+
+from asgiref.sync import iscoroutinefunction
+from django.utils import timezone
+from django.utils.module_loading import autodiscover_modules
+
+from orbit_sdk.contrib.django import compat, signals  # noqa: F401 (`children` registers itself)
+from orbit_sdk.contrib.django.compat import TaskResultStatus, task_backends
+from orbit_sdk.contrib.django.defining.context import OrbitTaskContext, open_atomic_blocks
+from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of
+from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, known_task, read_payload
+from orbit_sdk.contrib.django.defining.task import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
+from orbit_sdk.contrib.django.results.building import class_path, running_result
+from orbit_sdk.contrib.django.results.return_values import storable
+from orbit_sdk.contrib.django.worker import children  # noqa: F401 (`children` registers itself)
+from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.states import RetryMode, TaskState
+from orbit_sdk.tasks.execution import (
+    Middleware,
+    attempt,
+    is_simulated_crash,
+    is_suspension,
+    is_unknown,
+    load_middleware,
+    register,
+)
+from orbit_sdk.tasks.hangs import follow_coroutine
+from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
+from orbit_sdk.worker.running.lasting_loop import lasting_loop
+
+_log = logging.getLogger("orbit_sdk.tasks")
+_LEASE_LOST = "LEASE_LOST"
+_TIMED_OUT = "ATTEMPT_TIMEOUT"
+_TIMEOUT_POLL_SECONDS = 0.1
+# What a task becomes when it stops for one of these reasons. It is not retried.
+_STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
+
+
+def register_task(handlers: Handlers, task: Any, alias: str) -> None:
+    """Add a task of the backend `alias` to `handlers`, under its module path and its aliases. Raises ConfigError."""
+    path, options = task.module_path, options_of(task, task_backends[alias])
+    load = partial(_load_handler, path, alias)
+    register(handlers, handler_for(task, alias), name=path, version=VERSION, options=options, load=load)
+
+
+def configuration_errors(backend: Any, tasks: Mapping[str, Any]) -> Iterator[str]:
+    """The errors in a backend's MIDDLEWARE and in the aliases of its `tasks`, which are given by module path."""
+    try:
+        _middleware_of(backend)
+    except ConfigError as error:
+        yield str(error)
+    owners = {path: path for path in tasks}
+    for path, task in tasks.items():
+        try:
+            aliases = options_of(task, backend).aliases or ()
+        except InvalidSetting:
+            return  # The backend's own check reports it.
+        for name in aliases:
+            if name in owners:
+                yield f"{path}: aliases contains {name!r}, which already names the task {owners[name]}"
+            owners.setdefault(name, path)
+
+
+def _middleware_of(backend: Any) -> list[Middleware]:
+    return load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
+
+
+def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
+    autodiscover_modules("tasks")
+    task = known_task(path)
+    if task is None:
+        raise ConfigError(f"there is no task {path}")
+    return handler_for(task, alias)
+
+
+def handler_for(task: Any, alias: str) -> Callable[[Context, Any], Any]:
+    """Return a worker handler that runs `task` for the backend `alias`. Raises ConfigError."""
+    backend = task_backends[alias]  # Django would create another one in the context of each attempt.
+    options, middleware = options_of(task, backend), _middleware_of(backend)
+
+    def run(ctx: Context, payload: Any) -> Any:
+        call = read_payload(payload)
+        if call is None:
+            raise Fail("INVALID_PAYLOAD", EXPECTED)
+        return run_attempt(task, options, backend, running_result(alias, task, ctx, call), ctx, middleware)
+
+    return run
+
+
+def run_attempt(
+    task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Context, middleware: list[Middleware] | None = None
+) -> Any:
+    """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports.
+
+    `middleware` is that of the backend, if the caller has loaded it already.
+    """
+    # Receivers share `result`, so the function's arguments and return value are separate copies.
+    ctx.args, ctx.kwargs = _copy_json(result.args), _copy_json(result.kwargs)
+    _notify("task_started", backend, result)
+    try:
+        value = _call(task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
+    except BaseException as error:
+        if is_suspension(error) or is_simulated_crash(error):
+            raise
+        reported = _exception_to_report(error, ctx)
+        _record_exception(result, ctx, error, reported)
+        _notify("task_finished", backend, result)  # Django's logging receiver reads the current exception.
+        if reported is error:
+            raise
+        raise reported from error
+    _record_success(result, ctx, value)
+    _notify("task_finished", backend, result)
+    return value
+
+
+def _copy_json(value: Any) -> Any:
+    """A deep copy of JSON data, several times faster than `copy.deepcopy`."""
+    if isinstance(value, dict):
+        return {key: _copy_json(item) for key, item in value.items()}
+    return [_copy_json(item) for item in value] if isinstance(value, list) else value
+
+
+def _call(task: Any, options: TaskOptions, middleware: list[Middleware], result: Any, ctx: Context) -> Any:
+    outer_blocks = open_atomic_blocks() if options.steps else 0
+    context = OrbitTaskContext(task_result=result, _context=ctx, _outer_blocks=outer_blocks)
+    if not options.steps:
+        ctx._steps = None  # The in-memory Orbit offers steps to every handler, which would hide a missing option.
+    with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):
+        args = [context, *ctx.args] if task.takes_context else ctx.args
+        if iscoroutinefunction(task.func):
+            value = _call_async(partial(task.func, *args, **ctx.kwargs), ctx)
+        else:
+            value = task.call(*args, **ctx.kwargs)
+            ctx.require_no_wait()
+        return storable(value)
+
+
+def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> object:
+    if ctx._steps is not None:
+        ctx._steps.in_coroutine = True
+    has_timeout = ctx.task.attempt_timeout_ms is not None  # The task's options lack a timeout that `using()` has set.
+
+    async def call() -> object:
+        is_watched = has_timeout or ctx._steps is not None
+        return await ctx._await_handler(_until_timeout(function(), ctx) if is_watched else function())
+
+    return lasting_loop.run_with_django(call, ctx.task)
+
+
+async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
+    """Cancel an async task when its attempt times out. No other request to stop interrupts a Django task."""
+    follow_coroutine(ctx)
+    scope = asyncio.timeout(None)
+
+    async def watch() -> None:
+        while ctx.cancel_reason != _TIMED_OUT:  # noqa: ASYNC110 (another thread sets it)
+            await asyncio.sleep(_TIMEOUT_POLL_SECONDS)
+        scope.reschedule(0)
+
+    try:
+        async with scope:
+            watcher = asyncio.create_task(watch())
+            try:
+                return await call
+            finally:
+                watcher.cancel()
+    except TimeoutError as error:
+        if scope.expired():
+            raise Cancelled(_TIMED_OUT) from error
+        raise
+
+
+def _notify(name: str, backend: Any, result: Any) -> None:
+    try:
+        signals.send(name, type(backend), result)
+    except BaseException:  # Django catches only Exception, and a receiver may raise SystemExit or Unknown.
+        _log.exception("A receiver of %s failed for task %s.", name, result.id)
+
+
+def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
+    """Return the exception that the worker reports. A project's own becomes a Fail that names its class."""
+    error = ctx._failure_of(error)
+    if isinstance(error, HandlerExit) or is_unknown(error):
+        return error
+    report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
+    details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
+    # With steps, a failed child or a timed-out wait is recorded, so a retry would fail in the same way.
+    retryable = ctx._may_retry and (report.retryable or ctx._steps is None)
+    return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
+
+
+def _record_success(result: Any, ctx: Context, value: Any) -> None:
+    if ctx.cancel_reason == _LEASE_LOST:
+        return  # Orbit will refuse this attempt's report.
+    result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
+    result._set(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=_copy_json(value))
+
+
+def _record_exception(result: Any, ctx: Context, error: BaseException, reported: BaseException) -> None:
+    """Give the result the state and the error class that Orbit will store for `reported`."""
+    if ctx.cancel_reason == _LEASE_LOST:
+        return
+    if is_unknown(reported):
+        result.metadata.update(orbit_state=str(TaskState.UNKNOWN))
+        return
+    report = report_of_exception(reported, asked_to_stop=ctx.cancelled, with_traceback=False)
+    will_retry = _will_retry(result, ctx, report)
+    state = TaskState.SCHEDULED if will_retry else TaskState.FAILED
+    kind: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
+    if report.outcome == "CANCELED" and ctx.cancel_reason in _STOPPED:
+        state, kind = _STOPPED[ctx.cancel_reason]
+    result.errors.append(compat.TaskError(exception_class_path=class_path(kind), traceback=truncated_traceback(error)))
+    result.metadata.update(orbit_state=str(state), will_retry=will_retry)
+    result._set(status=TaskResultStatus.FAILED, finished_at=timezone.now())
+
+
+def _will_retry(result: Any, ctx: Context, report: Report) -> bool:
+    is_retryable = report.retryable and ctx._may_retry and ctx.cancel_reason not in _STOPPED
+    return is_retryable and ctx.attempt < _attempts_max(result, ctx)
+
+
+def _attempts_max(result: Any, ctx: Context) -> int:
+    """Only Orbit knows the limit if the policy leaves it out, or if waits have added attempts."""
+    retry = getattr(result.task, "retry", None)
+    if isinstance(retry, int) and ctx._steps is None:
+        return retry
+    try:
+        row = ctx._require_publisher().client.get_task(ctx.task.task_id)
+    except OrbitError as error:
+        _log.warning("will_retry of task %s may be wrong, because reading the task failed: %s", result.id, error)
+        return retry if isinstance(retry, int) else 1
+    return row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else 1

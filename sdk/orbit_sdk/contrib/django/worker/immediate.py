@@ -1,0 +1,208 @@
+"""Runs tasks that use Orbit's context or middleware under Django's ImmediateBackend.
+
+Each `enqueue()` gets an in-memory Orbit of its own, and runs the task and its children before it returns. Sleeps take
+no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()` sends it.
+"""
+
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, NoReturn
+
+from orbit_sdk.app.tasks import AppTask
+from orbit_sdk.client.queue_names import make_missing_queues
+from orbit_sdk.contrib.django import compat, signals
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import VERSION, Call
+from orbit_sdk.contrib.django.results import building
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.contrib.django.worker.execution import run_attempt
+from orbit_sdk.errors import FailedPrecondition
+from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.simulation.orbit import SimulatedOrbit
+from orbit_sdk.simulation.store import TaskRow
+from orbit_sdk.states import ENDS, TaskState
+from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handler, Handlers
+from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.outcomes import Fail, Report, failure
+
+STEPS_MAX = 1000  # as on a server
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImmediateResult(OrbitTaskResult):
+    """A result of the ImmediateBackend. It is always up to date."""
+
+    _orbit: Any = field(default=None, repr=False, compare=False)  # None if Django itself ran the task
+
+    def refresh(self) -> None:
+        """There is nothing to reload."""
+
+    async def arefresh(self) -> None:
+        """There is nothing to reload."""
+
+    def wait(self, timeout: float | None = None) -> Any:
+        """Return this result at once: nothing runs in the background."""
+        return self
+
+    def _control(self) -> Control:
+        return _FinishedControl() if self._orbit is None else _ResumingControl(self)
+
+    def _run(self) -> None:
+        self._orbit.run_until_idle()
+        row = self._orbit.get_task(self.metadata["task_id"])
+        if self.is_finished:
+            return
+        if row.state in ENDS:
+            building.read_state(self, row)
+        else:
+            self.metadata.update(orbit_state=str(row.state))
+            self._set(status=building.STATUS[row.state])
+
+
+class _ResumingControl(DirectControl):
+    """Runs the task after each action, because no worker does."""
+
+    def __init__(self, result: ImmediateResult) -> None:
+        super().__init__(result._orbit, result.metadata["task_id"])
+        self._result = result
+
+    def cancel(self, reason: str | None) -> Task:
+        task = super().cancel(reason)
+        self._result._run()
+        return task
+
+    def signal(self, name: str, payload: Any) -> None:
+        super().signal(name, payload)
+        self._result._run()
+
+
+class _FinishedControl:
+    """For a task without a context, which has ended when `enqueue()` returns."""
+
+    def cancel(self, reason: str | None) -> None:
+        self._refuse()
+
+    def signal(self, name: str, payload: Any) -> None:
+        self._refuse()
+
+    def progress(self) -> None:
+        return None
+
+    def refusals(self) -> list[Refusal]:
+        return []
+
+    def _refuse(self) -> NoReturn:
+        raise FailedPrecondition(code="FAILED_PRECONDITION", status=409, message="the task has already ended")
+
+
+def enqueue(backend: Any, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> ImmediateResult:
+    """Replaces `ImmediateBackend.enqueue`. Django itself runs a task that needs nothing of Orbit."""
+    backend.validate_task(task)
+    result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
+    if not task.takes_context and not backend.options.get("MIDDLEWARE"):
+        backend._execute_task(result)
+        return result
+    orbit = _ImmediateOrbit(backend, result)
+    payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
+    accepted = orbit.submit_task(result.id, SubmitTask(task.queue_name, task.module_path, payload))
+    result.metadata.update(task_id=accepted.task_id)
+    result._set(_orbit=orbit, enqueued_at=_now())
+    signals.send("task_enqueued", type(backend), result)
+    result._run()
+    return result
+
+
+def _new_result(backend: Any, task: Any, result_id: str, args: Any, kwargs: Any) -> ImmediateResult:
+    ready = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
+    names = [member.name for member in fields(compat.TaskResult) if member.init]
+    return ImmediateResult(**{name: getattr(ready, name) for name in names})
+
+
+def _now() -> datetime:
+    return building.project_time(datetime.now(UTC))
+
+
+class _ImmediateOrbit(SimulatedOrbit):
+    """Holds one enqueued task and its descendants."""
+
+    def __init__(self, backend: Any, root: ImmediateResult) -> None:
+        super().__init__()
+        make_missing_queues(self)
+        self._backend = backend
+        self._results = {root.id: root}
+        self._root = root
+        self._handlers = Handlers()
+        self._interrupt: KeyboardInterrupt | None = None
+        self.add(root.task)
+
+    def add(self, task: Any) -> None:
+        """Make a Django task or an App task runnable."""
+        if isinstance(task, AppTask):
+            name, version, function = task.name, task.version, task.handler()
+        else:
+            name, version, function = task.module_path, VERSION, partial(self._run_django_task, task)
+        if self._handlers.get(name, version) is None:
+            self._handlers.add(function, name=name, version=version)
+
+    def run_until_idle(self) -> None:
+        """Run tasks and skip ahead over their sleeps, until each has ended or waits for a signal or for children."""
+        while True:
+            self.run_pending(self._handlers)
+            due = [row.available_at for row in self.store.tasks.values() if _waits_only_for_time(row)]
+            if not due:
+                return
+            self.advance(max(0.0, (min(due) - self.store.now()).total_seconds()))
+
+    def _new_publisher(self) -> ChildPublisher:
+        return _Publisher(self)
+
+    def _run(self, task: TaskRow, handler: Handler) -> None:
+        task.retry = {"mode": "NEVER", "max_attempts": 1}
+        task.deadline_at = None  # Skipped sleeps must not expire it.
+        if len(task.steps) > STEPS_MAX:  # A loop that polls and sleeps would never end.
+            self.store.finish(task, _too_many_steps())
+            return
+        super()._run(task, handler)
+        if self._interrupt is not None:
+            raise self._interrupt
+
+    def _run_django_task(self, task: Any, ctx: Context, payload: Any) -> Any:
+        task_id = ctx.task.task_id
+        if task_id == self._root.metadata["task_id"]:
+            result = self._root
+        else:
+            child = _new_result(self._backend, task, task_id, payload["args"], payload["kwargs"])
+            result = self._results.setdefault(task_id, child)
+        now = _now()
+        ctx._may_retry = False
+        result.worker_ids.append(self._backend.worker_id)
+        result._set(status=compat.TaskResultStatus.RUNNING, started_at=result.started_at or now, last_attempted_at=now)
+        try:
+            return run_attempt(task, options_of(task, self._backend), self._backend, result, ctx)
+        except Fail as error:
+            if isinstance(error.__cause__, KeyboardInterrupt):
+                self._interrupt = error.__cause__
+            raise
+
+
+class _Publisher(ChildPublisher):
+    def __init__(self, orbit: _ImmediateOrbit) -> None:
+        super().__init__(orbit.credentials, client=orbit)
+        self._orbit = orbit
+
+    def expect(self, task: Any) -> None:
+        self._orbit.add(task)
+
+
+def _waits_only_for_time(row: TaskRow) -> bool:
+    wait = row.wait or {}
+    return row.state is TaskState.SCHEDULED and "signals" not in wait and ("until" in wait or "children" not in wait)
+
+
+def _too_many_steps() -> Report:
+    return failure("STEP_LIMIT", f"the task has more than {STEPS_MAX} steps", retryable=False)

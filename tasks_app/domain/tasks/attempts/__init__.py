@@ -1,0 +1,1 @@
+"""Records what a worker does with a reserved task. Start with `attempts.py`."""

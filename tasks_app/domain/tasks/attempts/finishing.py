@@ -1,0 +1,166 @@
+"""Ends an attempt, when its worker reports an outcome or its lease expires.
+
+`rules/endings.py` decides what happens to the task, and this module records it. `attempts.finish` runs the transaction.
+"""
+
+import json
+import random
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any
+
+from django.conf import settings
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import steps, waits
+from tasks_app.instants import US_PER_MS, US_PER_SECOND
+from tasks_app.limits import HORIZON_MS_MAX, STRICT_PRIORITY_MIN
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import Answer, FinishItem, Result, error_json
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
+from tasks_app.states import AttemptState, EventType, RetryPriority, TaskState
+
+_ERROR_MESSAGES = {
+    WORKER_LOST: "the worker was lost and the task has no retries left",
+    ATTEMPT_TIMEOUT: "the attempt took longer than its timeout (attempt_timeout_ms)",
+    STEP_UNKNOWN: "a step was started, but its outcome is unknown",
+}
+_RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
+_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.LEASE_ENDED)
+
+
+def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
+    """Records each report. A repeated report is answered ALREADY, and a late one LOST."""
+    may_retry = any(item.outcome not in (Report.SUCCEEDED, Report.WAITING) for item in items)
+    queue_ids = {row.queue_id for row in tasks.rows.values()}
+    lowering = _queues_lowering_priority(ledger.tx, queue_ids) if may_retry else set()
+    results: list[Result] = []
+    committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
+    for item in items:
+        digest = item.digest()
+        if item.held.task_id in tasks.busy:
+            result = tasks.refusal(item.held)
+        elif (first := committed.get((item.held.attempt_id, digest))) is not None:
+            result = replace(first, answer=Answer.ALREADY)
+        elif (row := tasks.running(item.held)) is None:
+            result = _finish_late(ledger, item, digest, tasks.rows.get(item.held.task_id))
+        else:
+            result = _finish_running(ledger, item, digest, row, lower_priority=row.queue_id in lowering)
+        if result.answer is Answer.COMMITTED:
+            committed[item.held.attempt_id, digest] = result
+        results.append(result)
+    return results
+
+
+def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, *, lower_priority: bool) -> Result:
+    tx, attempt_id = ledger.tx, item.held.attempt_id
+    ending = _decide_ending(tx, row, item.outcome, retryable=item.retryable, retry_after_ms=item.retry_after_ms)
+    if message := _validation_error(tx, item, ending):
+        return Result(attempt_id, Answer.INVALID, message=message)
+    run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
+    tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
+    ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
+    if item.wait is not None and ending.event is EventType.WAITING:
+        waits.suspend(ledger, row, item.wait)
+    else:
+        _apply_ending(ledger, row, ending, item, lower_priority=lower_priority)
+    return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
+
+
+def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
+    """Returns why the report is invalid, or None if it is valid."""
+    if ending.invalid and item.outcome is Report.CANCELED:
+        return "CANCELED is valid only after a cancellation request, the deadline or the attempt timeout"
+    if ending.invalid:
+        return "a step is open: report its outcome first (`step` with DONE or UNDONE)"
+    if item.wait is not None and (item.wait.until or 0) > tx.now_us + HORIZON_MS_MAX * US_PER_MS:
+        return f"wait.until must be at most {HORIZON_MS_MAX} ms ahead"
+    return None
+
+
+def _finish_late(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow | None) -> Result:
+    """Handles a report for an attempt that has already ended. The first late report is stored for operators."""
+    tx, held = ledger.tx, item.held
+    sql = "SELECT fencing_token, report_digest FROM orbit_attempt WHERE attempt_id = %s AND task_id = %s"
+    token, accepted = tx.row(sql, [held.attempt_id, held.task_id]) or (None, None)
+    if row is None or row.namespace_id != held.namespace_id or token != held.fencing_token:
+        return Result(held.attempt_id, Answer.LOST)
+    if accepted is not None and bytes(accepted) == digest:
+        return Result(held.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
+    report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
+    ledger.also(
+        "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s WHERE attempt_id = %s AND late_report IS NULL",
+        [json.dumps(report, ensure_ascii=False), tx.now_us, held.attempt_id],
+    )
+    return Result(held.attempt_id, Answer.LOST)
+
+
+def expire_lease(ledger: Ledger, row: TaskRow) -> None:
+    """Ends the attempt of a locked RUNNING task whose lease has expired."""
+    tx = ledger.tx
+    assert row.attempt_id is not None
+    ledger.end_attempt(row.attempt_id, AttemptState.LOST)
+    ending = _decide_ending(tx, row, Report.LEASE_ENDED)
+    _apply_ending(ledger, row, ending, None, lower_priority=bool(_queues_lowering_priority(tx, [row.queue_id])))
+    tx.after_commit(telemetry.LEASES_LOST.inc)
+
+
+def _decide_ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending:
+    jitter, max_losses = random.random(), settings.ORBIT.max_losses  # noqa: S311 - jitter
+    running = row.as_running()
+    if row.attempts > 1 and report in _MAY_RETRY:  # A first attempt has had no wait, which saves the query.
+        running = replace(running, waits=waits.count(tx, row.task_id))
+    return ending_of(running, report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
+
+
+def _apply_ending(
+    ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None, *, lower_priority: bool
+) -> None:
+    """Moves a RUNNING task to the state in `ending`. `item` is the worker's report, if there is one."""
+    error, error_code = _error_to_store(row, ending, item)
+    changes: dict[str, Any] = {"losses": ending.losses, "error": error, "error_code": error_code}
+    if ending.state is TaskState.SUCCEEDED:
+        result = item.result if item is not None else None
+        changes |= {"result": result or "null", "error": None, "error_code": None}
+    elif ending.retry_at is not None:
+        changes |= {"available_at": ending.retry_at, "cancel_requested_at": None}
+        if lower_priority:
+            changes |= _one_priority_lower(row)
+    data: dict[str, Any] = {"attempt": row.attempts}
+    if error_code is not None:
+        data["error_code"] = error_code
+    ledger.move(row, ending.state, event=ending.event, data=data, changes=changes)
+
+
+def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tuple[str | None, str | None]:
+    """Returns the task's error, as JSON, and its code. If Orbit's own error is used, the worker's becomes its cause."""
+    reported, reported_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
+    own_code = ending.error_code
+    prefer_own = reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
+    if not own_code or not prefer_own:
+        return reported, reported_code
+    details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
+    is_retried_loss = own_code == WORKER_LOST and ending.retry_at is not None
+    message = _RETRIED_LOSS_MESSAGE if is_retried_loss else _ERROR_MESSAGES[own_code]
+    return error_json(own_code, message, details, cause=reported), own_code
+
+
+def _one_priority_lower(row: TaskRow) -> dict[str, int]:
+    """Returns the changes that lower a task's priority by one, or none if it cannot be lowered."""
+    is_ordered_by_priority = row.tier == -row.priority  # the claim index sorts by tier, lowest first
+    if not is_ordered_by_priority or row.priority <= STRICT_PRIORITY_MIN:
+        return {}
+    priority = row.priority - 1
+    return {"priority": priority, "tier": -priority}
+
+
+def _queues_lowering_priority(tx: Tx, queue_ids: Collection[str]) -> set[str]:
+    """Returns the queues in which a retry lowers the priority. Only STRICT namespaces have such queues."""
+    if not queue_ids:
+        return set()
+    marks = dialect.placeholders(queue_ids)
+    sql = f"SELECT queue_id FROM orbit_queue WHERE queue_id IN ({marks}) AND retry_priority = %s"
+    return {queue_id for (queue_id,) in tx.rows(sql, [*sorted(queue_ids), RetryPriority.LOWER.value])}

@@ -1,0 +1,54 @@
+"""Returns a task that a worker has not run to its queue. `attempts.release` runs the transaction."""
+
+from typing import Any
+
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import waits
+from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
+from tasks_app.states import EventType, Lane, RetryMode, Steps, TaskState
+
+_RELEASES_BEFORE_BACKOFF = 20  # some releases are normal: drains and lowered limits cause them
+
+
+def release_one(ledger: Ledger, tasks: LockedTasks, item: AttemptRef) -> Result:
+    """Releases a reserved task, or a task that was started by its claim but has not run."""
+    row = tasks.rows.get(item.task_id)
+    expected_state = TaskState.RUNNING if item.unsent else TaskState.RESERVED
+    if row is None or not row.is_held_by(item, expected_state):
+        return tasks.refusal(item)
+    if item.unsent and (row.retry_mode != RetryMode.SAFE or row.steps == Steps.OPEN):
+        return tasks.refusal(item)  # A claim never starts such a task, so it may have run and is unsafe to repeat.
+    if item.unsent:
+        _undo_start(ledger, row, item.attempt_id)
+    else:
+        ledger.move(row, TaskState.READY, changes=_release_backoff(ledger.tx, row))
+    return Result(item.attempt_id, Answer.RELEASED)
+
+
+def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
+    """Deletes an attempt that no worker ran. The task is requeued, or canceled if that was requested."""
+    ledger.also("DELETE FROM orbit_attempt WHERE attempt_id = %s", [attempt_id])
+    canceled = row.cancel_requested_at is not None
+    backoff = {} if canceled else _release_backoff(ledger.tx, row)
+    ledger.move(
+        row,
+        TaskState.CANCELED if canceled else TaskState.READY,
+        event=EventType.CANCELED if canceled else EventType.RETRY_SCHEDULED,
+        data={"attempt": row.attempts, "reason": "NOT_DELIVERED"},
+        changes={"attempts": row.attempts - 1, **backoff},
+    )
+
+
+def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
+    """Returns the changes that delay a task that is claimed and released repeatedly. It keeps its position."""
+    # Every claim takes a new token, so the tokens that led to neither an attempt nor a yield count the other claims.
+    unstarted_claims = row.fencing_token - row.attempts - row.yields
+    excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
+    # The delay grows like that of idle restarts, which begins after `IDLE_RESTARTS_FREE` of them.
+    delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
+    if not delay_us:
+        return {}
+    # Claims do not see the YIELDED lane. The task returns to its own lane at `visible_at`.
+    return {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + delay_us}

@@ -1,0 +1,266 @@
+"""Decides whether a reserved task may start, and moves it to RUNNING. `attempts.start` runs the transaction."""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx
+from tasks_app.domain.limits import key_gates
+from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
+from tasks_app.domain.limits.key_gates import KeyGate
+from tasks_app.domain.limits.quotas import spend_statement
+from tasks_app.domain.tasks.attempts.renewing import lease_end
+from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import steps
+from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
+from tasks_app.errors import Unauthenticated
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.observability import tallies, telemetry
+from tasks_app.rules.attempt_items import Answer, Result, Starter, StartItem
+from tasks_app.states import Action, EventType, TaskState
+
+
+class BudgetConflict(Exception):
+    """Another transaction spent the start budget after this one had read it."""
+
+
+@dataclass(slots=True)
+class _StartLimits:
+    """The limits of a fairness key, a queue or an application, as the starts of one transaction use them up."""
+
+    over_limit: int  # reserved and running tasks beyond a lowered `max_running`
+    budget: int | None  # starts left; None without a start rate
+    paused: bool
+    spent: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class StartBatch:
+    """The locked tasks of one transaction, with the credentials and limits that decide whether they may start."""
+
+    tasks: LockedTasks
+    consumers: Mapping[Starter, Principal | None]  # None if the starter may not consume tasks
+    queues: Mapping[str, _StartLimits]
+    applications: Mapping[str, _StartLimits]
+    keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
+
+    def limits_of(self, row: TaskRow) -> list[_StartLimits]:
+        """Returns the limits of a reserved task."""
+        of_key = self.limits_of_key(row)
+        return [*([of_key] if of_key else []), self.applications[row.application_id], self.queues[row.queue_id]]
+
+    def limits_of_key(self, row: TaskRow) -> _StartLimits | None:
+        return None if row.fairness_key is None else self.keys.get((row.queue_id, row.fairness_key))
+
+    def treat_budgets_as_spent(self) -> None:
+        """Treats every start budget as used up, so that only tasks without a rate limit start."""
+        for limits in (*self.queues.values(), *self.applications.values(), *self.keys.values()):
+            if limits.budget is not None:
+                limits.budget = 0
+
+    def free_finished_slots(self, ledger: Ledger) -> None:
+        """Updates the limits for the attempts that this transaction has ended. Call it once, before any start."""
+        for identity, limits in (*self.queues.items(), *self.applications.items()):
+            limits.over_limit += ledger.running_change(identity)
+        for (queue_id, key), limits in self.keys.items():
+            limits.over_limit += ledger.keys.running_change(queue_id, key)
+
+
+def lock_and_authorize(
+    tx: Tx, items: Sequence[StartItem], *, wait: bool, also_lock: Collection[str] = ()
+) -> StartBatch:
+    """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
+
+    If fairness keys have limits, those take another one.
+    """
+    task_ids = sorted({item.held.task_id for item in items})
+    starters = sorted({item.starter for item in items}, key=lambda starter: starter.session_id)
+    credentials = [principal_query(tx, starter.credential_id) for starter in starters]
+    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, also=[_limits_query(tx, task_ids), *credentials])
+    limit_rows, *principals = tasks.also_read
+    consumers = {starter: authorized_consumer(tx, rows) for starter, rows in zip(starters, principals, strict=True)}
+    queues: dict[str, _StartLimits] = {}
+    applications: dict[str, _StartLimits] = {}
+    with_key_limits: set[str] = set()
+    for queue_id, application_id, paused, has_key_limits, *gate_columns in limit_rows:
+        if has_key_limits:
+            with_key_limits.add(queue_id)
+        queue, application = gates_from(gate_columns)
+        queues[queue_id] = _start_limits(tx, queue, paused=paused)
+        applications[application_id] = _start_limits(tx, application)
+    rows = [row for row in map(tasks.rows.get, task_ids) if row is not None and row.queue_id in with_key_limits]
+    return StartBatch(tasks, consumers, queues, applications, _key_limits(tx, rows))
+
+
+def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
+    keys_by_queue: dict[str, set[str]] = defaultdict(set)
+    for row in rows:
+        if row.fairness_key is not None:
+            keys_by_queue[row.queue_id].add(row.fairness_key)
+    return {
+        (queue_id, key): _start_limits(tx, gate, paused=gate.paused)
+        for queue_id, keys in keys_by_queue.items()
+        for key, gate in key_gates.read(tx, queue_id, keys).items()
+    }
+
+
+def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _StartLimits:
+    starts_left = None if gate.budget is None else gate.budget.left(tx.now_us)
+    return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
+
+
+def _limits_query(tx: Tx, task_ids: Sequence[str]) -> Query:
+    """Selects the gates of the queues and applications of these tasks."""
+    sql = (
+        f"SELECT DISTINCT q.queue_id, a.application_id, q.paused, {key_gates.HAS_KEY_LIMITS_SQL}, {GATE_COLUMNS}"
+        f" FROM orbit_task{dialect.force_primary_key(tx.connection)}"
+        " JOIN orbit_queue q ON q.queue_id = orbit_task.queue_id"
+        " JOIN orbit_application a ON a.application_id = q.application_id"
+        f" WHERE orbit_task.task_id IN ({dialect.placeholders(task_ids)})"
+    )
+    return sql, task_ids
+
+
+def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | None:
+    """Returns the principal in the rows of `principal_query`, if its credential is valid and may consume."""
+    try:
+        principal = principal_of(tx, rows)
+    except Unauthenticated:
+        return None
+    return principal if principal.may(Action.WORKERS_CONSUME) else None
+
+
+def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
+    """Starts the attempts that may start. A STARTED result includes the steps that earlier attempts recorded."""
+    tx = ledger.tx
+    with_steps = _tasks_with_steps(batch.tasks, items)
+    too_large = steps.exceeding_frame_limit(tx, with_steps) if with_steps else set()
+    results = [_start_one(ledger, batch, item, steps_fit=item.held.task_id not in too_large) for item in items]
+
+    fitting = with_steps.keys() - too_large
+    if not fitting:
+        return results
+    recorded = steps.for_workers(tx, fitting)
+    return [
+        replace(result, steps=recorded.get(item.held.task_id, ())) if result.answer is Answer.STARTED else result
+        for item, result in zip(items, results, strict=True)
+    ]
+
+
+def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
+    """Starts an attempt in the transaction that has freed its slot. Returns None if it needs a separate `start`.
+
+    A start must not hold up the finishes. So it is left out if its task is locked, if it must spend a start budget,
+    which can fail, or if recorded steps must be read for it.
+    """
+    if _needs_separate_start(batch, item):
+        return None
+    return _start_one(ledger, batch, item, steps_fit=True)
+
+
+def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
+    row = batch.tasks.rows.get(item.held.task_id)
+    if row is None:
+        return item.held.task_id in batch.tasks.busy
+    return bool(row.steps) or any(limits.budget is not None for limits in batch.limits_of(row))
+
+
+def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[str, str]:
+    """Maps each task that has recorded steps to the session that starts it, if that session supports steps."""
+    sessions: dict[str, str] = {}
+    for item in items:
+        row = tasks.rows.get(item.held.task_id)
+        if row is not None and row.steps and item.starter.supports_steps:
+            sessions[row.task_id] = item.starter.session_id
+    return sessions
+
+
+def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit: bool) -> Result:
+    held = item.held
+    row = batch.tasks.rows.get(held.task_id)
+    if row is None or row.namespace_id != held.namespace_id or row.fencing_token != held.fencing_token:
+        return Result(held.attempt_id, Answer.LOCKED if held.task_id in batch.tasks.busy else Answer.LEASE_LOST)
+    if row.attempt_id != held.attempt_id:
+        # The token matches but the reservation is gone: it ended before the task started.
+        ended = {TaskState.CANCELED: Answer.CANCELED, TaskState.EXPIRED: Answer.EXPIRED}
+        return Result(held.attempt_id, ended.get(row.state, Answer.LEASE_LOST))
+    if row.state is TaskState.RUNNING:  # a repeated start
+        if not steps_fit:
+            return Result(held.attempt_id, Answer.LIMITED)
+        answer = Answer.STARTED if row.has_lease(ledger.tx.now_us) else Answer.LEASE_LOST
+        return Result(held.attempt_id, answer, lease_until=row.lease_until)
+    answer = _admit(ledger.tx, batch, row, item.starter, steps_fit=steps_fit)
+    if answer is Answer.STARTED:
+        key_limits = batch.limits_of_key(row)
+        if row.fairness_key is not None and key_limits is not None and key_limits.budget is not None:
+            ledger.keys.of(row.queue_id, row.fairness_key).starts += 1
+        return Result(held.attempt_id, answer, lease_until=move_to_running(ledger, row, item.starter))
+    if answer is Answer.EXPIRED:
+        ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
+    else:
+        ledger.move(row, TaskState.READY)
+    return Result(held.attempt_id, answer)
+
+
+def _admit(tx: Tx, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_fit: bool) -> Answer:
+    """Counts the start of a reserved task against the budgets and returns STARTED, or returns why it cannot."""
+    if not row.has_lease(tx.now_us):
+        return Answer.LEASE_LOST
+    consumer = batch.consumers[starter]
+    if consumer is None or consumer.namespace_id != row.namespace_id or not consumer.in_scope(row.queue_id):
+        return Answer.LEASE_LOST
+    if row.is_past_deadline(tx.now_us):
+        return Answer.EXPIRED
+    if batch.queues[row.queue_id].paused:
+        return Answer.QUEUE_PAUSED
+    all_limits = batch.limits_of(row)
+    for limits in all_limits:
+        if limits.over_limit > 0:
+            limits.over_limit -= 1
+            return Answer.LIMITED
+    if any(limits.paused or limits.spent == limits.budget for limits in all_limits) or not steps_fit:
+        return Answer.LIMITED
+    for limits in all_limits:
+        limits.spent += 1
+    return Answer.STARTED
+
+
+def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
+    """Moves a locked task to RUNNING, with further column `changes`, and returns the end of its lease."""
+    now_us, number = ledger.tx.now_us, row.attempts + 1
+    row.started_at = now_us  # the attempt timeout counts from here, and bounds the lease
+    lease_until = lease_end(row, now_us)
+    ledger.move(
+        row,
+        TaskState.RUNNING,
+        event=EventType.STARTED,
+        data={"attempt": number, "worker_name": starter.worker_name},
+        changes={**(changes or {}), "attempts": number, "started_at": now_us, "lease_until": lease_until},
+    )
+    ledger.begin_attempt(row, starter)
+    waited = max(0, now_us - row.available_at)
+
+    def record_metrics() -> None:
+        telemetry.STARTED.inc()
+        telemetry.WAIT_SECONDS.observe(waited / US_PER_SECOND)
+        tallies.count(EventType.STARTED, row.queue_id, row.handler_ref, waited_us=waited)
+
+    ledger.tx.after_commit(record_metrics)
+    return lease_until
+
+
+def spend_budgets(tx: Tx, batch: StartBatch) -> None:
+    """Subtracts the starts from the budgets of their queues and applications. Raises `BudgetConflict`."""
+    _spend(tx, "orbit_queue", "queue_id", batch.queues)
+    _spend(tx, "orbit_application", "application_id", batch.applications)
+
+
+def _spend(tx: Tx, table: str, key: str, limits_by_id: Mapping[str, _StartLimits]) -> None:
+    for identity, limits in sorted(limits_by_id.items()):
+        if limits.budget is not None and limits.spent:
+            statement = spend_statement(table, key, identity, amount=limits.spent, now_us=tx.now_us)
+            if tx.execute(*statement) != 1:
+                raise BudgetConflict

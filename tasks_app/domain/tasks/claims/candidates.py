@@ -1,0 +1,128 @@
+"""Finds the tasks that a claim could take. Nothing here locks or changes a row."""
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
+from tasks_app.domain.tasks.claims import capacity as claim_capacity
+from tasks_app.domain.tasks.claims import key_candidates, ready_index
+from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_urgent
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.states import Lane, TaskState
+
+
+def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity, list[Candidate]]:
+    """Returns the capacity of a claim and its first candidates.
+
+    To save a round trip, the index is read together with the limits, before it is known which queues are open.
+    """
+    tx = ledger.tx
+    gates_query = claim_capacity.gates_query(tx, request)
+    ranges = ready_index.ranges_of(request.claimant, request.queue_ids)
+    if ready_index.has_few_seeks(ranges):
+        seeks = ready_index.all_seeks(ranges)
+        rows_query = ready_index.rows_query(tx, seeks, request.limit, request.max_urgent, tried=0)
+        gate_rows, index_rows = tx.queries(gates_query, rows_query)
+        capacity = claim_capacity.from_gates(ledger, request, gate_rows)
+        found = _eligible(index_rows, capacity, tried=())
+        # In a queue with fairness keys, these rows only show that there is work.
+        with_keys = capacity.queues_with_keys.intersection(candidate.queue_id for candidate in found)
+        plain = [candidate for candidate in found if candidate.queue_id not in with_keys]
+        return capacity, sorted(plain + _by_key(ledger, with_keys, seeks, capacity, tried=()))
+
+    gate_rows, *bounds = tx.queries(gates_query, *ready_index.bounds_queries(tx, ranges))
+    capacity = claim_capacity.from_gates(ledger, request, gate_rows)
+    seeks = ready_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
+    return capacity, _read_seeks(ledger, seeks, capacity, tried=())
+
+
+def read(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Returns the first candidates of every open queue, except the tasks that the claim has already `tried`."""
+    tx = ledger.tx
+    ranges = ready_index.ranges_of(request.claimant, capacity.open_queues)
+    if not ranges:
+        return []
+    if ready_index.has_few_seeks(ranges):
+        seeks = ready_index.all_seeks(ranges)
+    else:
+        bounds = tx.queries(*ready_index.bounds_queries(tx, ranges))
+        seeks = ready_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
+    return _read_seeks(ledger, seeks, capacity, tried)
+
+
+def _read_seeks(
+    ledger: Ledger, seeks: Sequence[ready_index.Seek], capacity: Capacity, tried: Collection[str]
+) -> list[Candidate]:
+    tx = ledger.tx
+    found = _by_key(ledger, capacity.queues_with_keys, seeks, capacity, tried)
+    if plain := [seek for seek in seeks if seek.queue_id not in capacity.queues_with_keys]:
+        index_rows = tx.rows(
+            *ready_index.rows_query(tx, plain, capacity.remaining, capacity.urgent_left, tried=len(tried))
+        )
+        found += _eligible(index_rows, capacity, tried)
+    return sorted(found)
+
+
+def _by_key(
+    ledger: Ledger,
+    queue_ids: Collection[str],
+    seeks: Sequence[ready_index.Seek],
+    capacity: Capacity,
+    tried: Collection[str],
+) -> list[Candidate]:
+    """Returns the candidates of these queues, which have fairness keys. Records the keys' limits in `capacity`."""
+    found: list[Candidate] = []
+    for queue_id in sorted(queue_ids):
+        if own_seeks := [seek for seek in seeks if seek.queue_id == queue_id]:
+            found += key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried)
+    return found
+
+
+def _eligible(index_rows: Sequence[tuple[Any, ...]], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Returns the untried tasks of open queues in claim order. Urgent and normal tasks are capped per queue."""
+    eligible: list[Candidate] = []
+    counts: Counter[tuple[str, bool]] = Counter()
+    for candidate in map(Candidate._make, sorted(index_rows)):
+        if candidate.task_id in tried or not capacity.is_open(candidate.queue_id):
+            continue
+        group = (candidate.queue_id, candidate.is_urgent)
+        cap = min(capacity.remaining, capacity.urgent_left) if candidate.is_urgent else capacity.remaining
+        if counts[group] < cap:
+            counts[group] += 1
+            eligible.append(candidate)
+    return eligible
+
+
+def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str, int]]:
+    """Returns what `request` could claim now, in claim order, and the capacity of each queue."""
+    gate_rows = tx.rows(*claim_capacity.gates_query(tx, request))
+    ledger = Ledger(tx)
+    capacity = claim_capacity.from_gates(ledger, request, gate_rows)
+    if capacity.remaining < 1:
+        return [], {}
+    candidates = read(ledger, request, capacity, tried=())
+    return cap_urgent(candidates, capacity.urgent_left), capacity.by_queue
+
+
+def queues_with_work(queue_ids: Collection[str]) -> list[str]:
+    """Returns the queues that are neither paused nor full and have a task that some worker could claim."""
+    wanted = sorted(queue_ids)
+    if not wanted:
+        return []
+    with reading() as tx:
+        index = dialect.force_index(tx.connection, "task_to_claim")
+        # A scalar subquery: as an EXISTS it may be turned into a join that reads the whole queue.
+        has_work = " OR ".join(
+            f"(SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = %s AND lane = %s LIMIT 1) = 1"
+            for _ in (Lane.OPEN, Lane.KEYED)
+        )
+        rows = tx.rows(
+            "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
+            f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND {HAS_FREE_PERMIT_SQL} AND ({has_work})",
+            [*wanted, TaskState.READY.value, Lane.OPEN.value, TaskState.READY.value, Lane.KEYED.value],
+        )
+    return [queue_id for (queue_id,) in rows]

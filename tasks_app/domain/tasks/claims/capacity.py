@@ -1,0 +1,189 @@
+"""Works out how many tasks a claim may take, from the limits of its queues and their application.
+
+The limits are read without locks. If they are out of date, the guarded counter updates at the end of the transaction
+raise `RunningLimit`, and the claim is rolled back.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx
+from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
+from tasks_app.domain.limits.key_gates import KeyGate
+from tasks_app.domain.limits.quotas import StartBudget
+from tasks_app.domain.tasks.claims.values import ClaimRequest, EmptyReason
+from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.states import Policy
+
+# Permits are scarce if a claim could leave fewer than this: the next claim of another worker might be cut short.
+_SPARE_PERMITS = 32
+
+
+@dataclass(slots=True)
+class Capacity:
+    """How many more tasks a claim may take. A queue is "open" while it has capacity."""
+
+    remaining: int = 0
+    urgent_left: int = 0  # how many of the tasks may have a priority above 0
+    by_queue: dict[str, int] = field(default_factory=dict)
+    weights: dict[str, int] = field(default_factory=dict)
+    reason: EmptyReason | None = None  # why the first closed queue is closed
+    retry_at: int | None = None  # when a start rate allows the next start
+    has_start_rate: bool = False  # on the application or on any of the queues
+    has_max_running: bool = False  # on the application or on any of the queues
+    is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
+    has_tiers: bool = False  # the namespace is STRICT
+    queues_with_keys: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
+    free_slots: int = 0  # as in `ClaimRequest`
+    slow_keys: frozenset[tuple[str, str | None]] = frozenset()
+    # What `key_candidates.py` has found in those queues:
+    scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
+    has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
+    needs_free_slot: bool = False  # as in `ClaimOutcome`
+    may_have_more: bool = False  # it stopped before it had seen all keys that might have a task
+
+    @property
+    def open_queues(self) -> list[str]:
+        return [queue_id for queue_id in self.by_queue if self.is_open(queue_id)]
+
+    @property
+    def has_fairness_limits(self) -> bool:
+        """Whether a fairness key with waiting tasks is paused, or is at or near one of its limits."""
+        return self.has_blocked_keys or bool(self.scarce_keys)
+
+    @property
+    def has_any_limit(self) -> bool:
+        return self.has_max_running or self.has_start_rate or self.has_fairness_limits
+
+    def is_open(self, queue_id: str) -> bool:
+        return self.by_queue.get(queue_id, 0) > 0
+
+    def is_limited(self, task: TaskRow) -> bool:
+        """Whether the task would hold a scarce permit."""
+        return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
+
+    def retry_by(self, start_at: int | None) -> None:
+        """Records when a start rate allows the next start. The earliest time is kept."""
+        self.retry_at = min((at for at in (self.retry_at, start_at) if at is not None), default=None)
+
+    def subtract(self, task: TaskRow) -> None:
+        """Accounts for a task that the claim has taken."""
+        self.remaining -= 1
+        self.free_slots = max(0, self.free_slots - 1)
+        self.by_queue[task.queue_id] -= 1
+        if task.priority > 0:
+            self.urgent_left -= 1
+
+
+class _QueueRow(NamedTuple):
+    """A row of `gates_query`. Its gates include this transaction's unwritten changes."""
+
+    queue_id: str
+    weight: int
+    paused: bool
+    has_fairness_keys: bool
+    queue: Gate
+    application: Gate
+    now_us: int
+
+
+def gates_query(tx: Tx, request: ClaimRequest) -> Query:
+    """Selects the limits of the requested queues and of their application, and the database clock."""
+    sql = (
+        f"SELECT q.queue_id, q.weight, q.paused, q.has_fairness_keys, {GATE_COLUMNS}, {tx.now_sql}"
+        " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
+        f" WHERE q.queue_id IN ({dialect.placeholders(request.queue_ids)}) AND q.namespace_id = %s"
+    )
+    return sql, [*request.queue_ids, request.claimant.namespace_id]
+
+
+def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequence[Any]]) -> Capacity:
+    """Returns the capacity for the rows of `gates_query`, including this transaction's unwritten changes."""
+    tx = ledger.tx
+    rows = [_queue_row(ledger, request, row) for row in gate_rows]
+    if not rows:
+        return Capacity()
+    tx.set_now(rows[0].now_us)
+    application = rows[0].application  # All the queues belong to one application.
+    gates = [application, *(row.queue for row in rows)]
+    capacity = Capacity(
+        urgent_left=request.max_urgent,
+        free_slots=request.free_slots,
+        slow_keys=request.slow_keys,
+        has_tiers=request.claimant.policy is Policy.STRICT,
+        has_start_rate=any(gate.budget is not None for gate in gates),
+        has_max_running=any(gate.max_running is not None for gate in gates),
+        is_scarce=any(is_scarce(gate, request.limit) for gate in gates),
+    )
+    reservations = _count_reservations(tx, request) if capacity.has_start_rate else {}
+
+    # If several reasons apply, a pause is reported before a concurrency limit, and that before a start rate.
+    unpaused = [row for row in rows if not row.paused]
+    limit = request.limit
+    if application.free_permits is not None:
+        limit = min(limit, application.free_permits)
+        if limit < 1 and unpaused:
+            return Capacity(reason=EmptyReason.APPLICATION_LIMIT)
+    if application.budget is not None:
+        reserved = sum(reservations.values())
+        limit = min(limit, application.budget.left(tx.now_us) - reserved)
+        if limit < 1 and not all(row.queue.is_full for row in unpaused):
+            return Capacity(reason=EmptyReason.START_RATE, retry_at=_next_start_at(tx, application.budget, reserved))
+
+    for row in rows:
+        why_closed = _add_queue(tx, capacity, row, wanted=request.limit, reserved=reservations.get(row.queue_id, 0))
+        capacity.reason = capacity.reason or why_closed
+    capacity.remaining = limit if capacity.by_queue else 0
+    return capacity
+
+
+def _queue_row(ledger: Ledger, request: ClaimRequest, row: Sequence[Any]) -> _QueueRow:
+    queue_id, weight, paused, has_fairness_keys, *gate_columns, now_us = row
+    queue, application = gates_from(gate_columns)
+    queue = queue.after(ledger.running_change(queue_id))
+    application = application.after(ledger.running_change(request.claimant.application_id))
+    return _QueueRow(queue_id, weight, paused, has_fairness_keys, queue, application, now_us)
+
+
+def _add_queue(tx: Tx, capacity: Capacity, row: _QueueRow, *, wanted: int, reserved: int) -> EmptyReason | None:
+    """Adds an open queue to `capacity`, or returns why the queue is closed."""
+    queue = row.queue
+    if row.paused:
+        return EmptyReason.QUEUE_PAUSED
+    if queue.is_full:
+        return EmptyReason.QUEUE_LIMIT
+    free = wanted if queue.free_permits is None else queue.free_permits
+    if queue.budget is not None:
+        free = min(free, queue.budget.left(tx.now_us) - reserved)
+        if free < 1:
+            capacity.retry_by(_next_start_at(tx, queue.budget, reserved))
+            return EmptyReason.START_RATE
+    capacity.by_queue[row.queue_id] = free
+    capacity.weights[row.queue_id] = row.weight
+    if row.has_fairness_keys:
+        capacity.queues_with_keys.add(row.queue_id)
+    return None
+
+
+def is_scarce(gate: Gate | KeyGate, wanted: int) -> bool:
+    """Whether a start rate applies, or a claim of `wanted` tasks could leave few permits."""
+    is_nearly_full = gate.max_running is not None and gate.max_running - gate.running < wanted + _SPARE_PERMITS
+    return is_nearly_full or gate.budget is not None
+
+
+def _next_start_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:
+    """Returns when the budget allows one start more than is reserved, or None if the whole bucket is reserved."""
+    return budget.next_at(tx.now_us, reserved + 1) if reserved < budget.starts else None
+
+
+def _count_reservations(tx: Tx, request: ClaimRequest) -> dict[str, int]:
+    """Counts the reserved tasks in each queue of the application. Each will use one start of the budget."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
+    sql = (
+        f"SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t{index} ON t.queue_id = q.queue_id"
+        " WHERE q.application_id = %s AND t.state = 'RESERVED' GROUP BY t.queue_id"
+    )
+    return dict(tx.rows(sql, [request.claimant.application_id]))

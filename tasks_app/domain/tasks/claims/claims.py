@@ -1,0 +1,134 @@
+"""Claims tasks: gives the next ones in a queue to a connected worker.
+
+A claim reads candidates without locking them, chooses among them, locks the chosen tasks with SKIP LOCKED, and assigns
+them to the worker. If it loses some to another worker, it repeats these steps a limited number of times. One SELECT ...
+FOR UPDATE would be simpler, but could not share a claim fairly among queues and customers.
+
+The worker receives each claimed task as an `Offer`. The task is RESERVED until the worker asks to start it, or already
+RUNNING if it is safe to retry and the worker will run it without asking.
+"""
+
+from collections.abc import Sequence
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, run_transaction, run_verified_transaction
+from tasks_app.domain.limits.quotas import RunningLimit
+from tasks_app.domain.tasks.claims import candidates as claim_candidates
+from tasks_app.domain.tasks.claims import reservation
+from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.reservation import ResourcePermits
+from tasks_app.domain.tasks.claims.suspects import Suspects
+from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest, EmptyReason, Offer
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.models import Task
+from tasks_app.observability import telemetry
+
+__all__ = [
+    "ClaimOutcome",
+    "ClaimRequest",
+    "EmptyReason",
+    "Offer",
+    "claim",
+    "claim_in",
+    "confirm_offers",
+    "record_metrics",
+]
+
+_ROUNDS_MAX = 64  # how often one transaction may choose among candidates
+_TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last place under a concurrency limit
+
+
+def claim(request: ClaimRequest) -> ClaimOutcome:
+    """Claims up to `request.limit` tasks in a new transaction, or says why it found none."""
+    with telemetry.CLAIM_SECONDS.time():
+        outcome = _claim_with_retries(request)
+    record_metrics(outcome)
+    crash_points.point("claim.committed")
+    return outcome
+
+
+def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: bool = True) -> ClaimOutcome:
+    """Claims in the caller's transaction. The `ledger` collects the state changes, and the caller writes them.
+
+    A resource key limits how many tasks use one resource at once. If another transaction has locked a task's key, the
+    claim waits for it, or skips the task if `wait_for_resource_keys` is False.
+    """
+    capacity, candidates = claim_candidates.read_with_capacity(ledger, request)
+    if capacity.remaining < 1:  # The queues are paused, or at a concurrency or rate limit.
+        return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
+
+    permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
+    suspects = Suspects(ledger, request.claimant)
+    offers: list[Offer] = []
+    tried: set[str] = set()
+    for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
+        if round_number > 0:
+            candidates = claim_candidates.read(ledger, request, capacity, tried)
+        # By default, this takes the first candidates. With strict priorities, it shares them among queues by weight.
+        chosen = request.allocate(candidates, capacity.remaining, capacity.weights, capacity.urgent_left)
+        if not chosen:
+            break
+        tried.update(candidate.task_id for candidate in chosen)
+
+        locked = reservation.lock_tasks(ledger.tx, request, chosen)
+        offers += reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Uses capacity.
+
+        is_full = capacity.remaining < 1
+        chose_all = len(chosen) == len(candidates)
+        lost_any = len(offers) < len(tried)
+        # The read asked for enough tasks to fill the claim. If we got all that it found, the queues are empty.
+        if is_full or (chose_all and not lost_any):
+            break
+    return _outcome(offers, capacity, permits, suspects)
+
+
+def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: ResourcePermits, suspects: Suspects) -> ClaimOutcome:
+    """Returns the offers, with what the scheduler needs in order to decide when to claim again."""
+    reason_if_empty = EmptyReason.KEY_LIMIT if capacity.has_fairness_limits else EmptyReason.NO_WORK
+    return ClaimOutcome(
+        offers=tuple(offers),
+        reason=None if offers else reason_if_empty,
+        retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
+        may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or suspects.postponed_any,
+        needs_free_slot=capacity.needs_free_slot,
+        is_unlimited=not capacity.has_any_limit and not permits.has_resource_keys,
+    )
+
+
+def _claim_with_retries(request: ClaimRequest) -> ClaimOutcome:
+    if request.is_empty:
+        return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)
+
+    def run(tx: Tx) -> ClaimOutcome:
+        ledger = Ledger(tx)
+        outcome = claim_in(ledger, request)
+        ledger.flush()
+        crash_points.point("claim.before_commit")
+        return outcome
+
+    for _ in range(_TRANSACTIONS_MAX):
+        try:
+            return run_verified_transaction(run, on_unknown_commit=confirm_offers)
+        except RunningLimit:
+            continue  # Another node reached a concurrency limit between our read and the flush.
+    return ClaimOutcome(offers=(), reason=EmptyReason.QUEUE_LIMIT)
+
+
+def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:
+    """After a claim's COMMIT got no reply, returns only the offers that the database has.
+
+    If this lookup fails too, the tasks are recovered when their leases expire.
+    """
+    # The locking read waits for the lost transaction to end.
+    tasks = with_ids(Task, [offer.task.task_id for offer in unconfirmed.offers]).select_for_update()
+    present = run_transaction(lambda tx: set(tasks.values_list("attempt_id", flat=True)))
+    offers = tuple(offer for offer in unconfirmed.offers if offer.task.attempt_id in present)
+    # The lost claim's view of the queues is out of date, so the scheduler should claim again.
+    return ClaimOutcome(offers, reason=None if offers else EmptyReason.NO_WORK, may_have_more=True)
+
+
+def record_metrics(outcome: ClaimOutcome) -> None:
+    result = "claimed" if outcome.offers else (outcome.reason or EmptyReason.NO_WORK).value
+    telemetry.CLAIMS.labels(result=result).inc()
+    telemetry.CLAIMED.inc(len(outcome.offers))

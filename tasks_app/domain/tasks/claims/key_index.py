@@ -1,0 +1,186 @@
+"""Reads the first fairness keys of a queue from `orbit_key_backlog`, without locks, for `key_candidates.py`."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx
+from tasks_app.domain.fairness import backlogs
+from tasks_app.domain.fairness.changes import Group, KeyChange
+from tasks_app.domain.limits import key_gates
+from tasks_app.domain.limits.key_gates import Defaults, KeyGate, KeyRow
+from tasks_app.domain.tasks.claims import ready_index
+from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.ready_index import Seek
+from tasks_app.domain.tasks.claims.values import Candidate
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.rules import key_choice
+from tasks_app.rules.key_choice import Contender
+from tasks_app.states import Lane
+
+_DUE_KEYS_MAX = 64  # keys that one read reopens because their start rate allows a start again
+
+
+class Backlog(NamedTuple):
+    """A row of `orbit_key_backlog`, with its key's gate as it is after this transaction's changes."""
+
+    backlog_ref: int | None  # None if this transaction has yet to write the row
+    key: str
+    group: Group
+    turn: int
+    turn_at: int
+    opens_at: int
+    gate: KeyGate
+
+
+class FirstKeys(NamedTuple):
+    """The keys that rank first in a queue, and the tasks without a key."""
+
+    clock: int
+    next_opens_at: int | None  # of the held key that opens first; None if no key is held
+    backlogs: list[Backlog]
+    keyless: Contender
+    keyless_tasks: list[Candidate]
+
+
+class _BacklogRow(NamedTuple):
+    """A row of `_backlogs_query`."""
+
+    backlog_ref: int
+    key: str
+    group: Group
+    share: int
+    turn: int
+    turn_at: int
+    opens_at: int
+    key_columns: Sequence[Any]
+
+
+def read_first_keys(
+    ledger: Ledger,
+    queue_id: str,
+    seeks: Sequence[Seek],
+    capacity: Capacity,
+    tried: Collection[str],
+    skipped: Collection[tuple[str, Group]],
+    extra_rows: int,
+) -> FirstKeys:
+    """Returns the keys that could get one of the claim's slots, except the `skipped` rows."""
+    tx, changes = ledger.tx, ledger.keys.for_queue(queue_id)
+    # The rows of the keys that this claim has served still have their old rank.
+    extra_rows += len(skipped) + sum(change.claimed > 0 for change in changes.values())
+    (queue_row,), backlog_rows, keyless_rows = tx.queries(
+        _queue_query(tx, queue_id),
+        _backlogs_query(tx, queue_id, seeks, capacity, changes.keys(), extra_rows),
+        ready_index.rows_query(tx, seeks, capacity.remaining, capacity.urgent_left, tried=len(tried), keyless=True),
+    )
+    clock, keyless_turn, next_opens_at, keyless_running, *default_columns = queue_row
+    rows = [_backlog_row(row) for row in backlog_rows]
+    stored = _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes)
+    found = {(one.key, one.group): one for one in stored}
+    found |= {(one.key, one.group): one for one in _unwritten_backlogs(tx, queue_id, changes, found, clock)}
+
+    due = {backlog.key for backlog in found.values() if backlogs.OPEN < backlog.opens_at <= tx.now_us}
+    for key in due:
+        ledger.keys.of(queue_id, key)
+    capacity.may_have_more |= len(due) >= _DUE_KEYS_MAX
+
+    served = {(seek.lane, seek.handler_ref) for seek in seeks}
+    unskipped = [backlog for name, backlog in found.items() if name not in skipped]
+    keyless_running += ledger.keyless_running_change(queue_id)
+    return FirstKeys(
+        clock=clock,
+        next_opens_at=next_opens_at,
+        backlogs=[backlog for backlog in unskipped if (backlog.group.lane, backlog.group.handler_ref) in served],
+        keyless=Contender(None, weight=1, running=keyless_running, turn=keyless_turn, turn_at=0),
+        keyless_tasks=[task for task in map(Candidate._make, sorted(keyless_rows)) if task.task_id not in tried],
+    )
+
+
+def _queue_query(tx: Tx, queue_id: str) -> Query:
+    """Selects the queue's round robin, when the next held key opens, the slots held without a key, and the defaults."""
+    keyless_in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
+        f"(SELECT COUNT(*) FROM orbit_task{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
+        " WHERE queue_id = %s AND state = %s AND fairness_key IS NULL)"
+    )
+    sql = (
+        "SELECT q.key_clock, q.keyless_turn,"
+        f" (SELECT opens_at FROM orbit_key_backlog{dialect.force_index(tx.connection, 'key_backlog_in_order')}"
+        " WHERE queue_id = %s AND opens_at > %s ORDER BY opens_at LIMIT 1),"
+        f" {keyless_in_state} + {keyless_in_state},"
+        f" {key_gates.DEFAULT_COLUMNS} FROM orbit_queue q WHERE q.queue_id = %s"
+    )
+    return sql, [queue_id, tx.now_us, queue_id, "RESERVED", queue_id, "RUNNING", queue_id]
+
+
+def _backlogs_query(
+    tx: Tx, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, changed: Collection[str], extra_rows: int
+) -> Query:
+    """Selects the first open keys of each seek, the keys that are due, and those that this transaction has changed."""
+    select = (
+        "SELECT backlog_ref, b.fairness_key, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
+        f" {key_gates.KEY_COLUMNS} FROM orbit_key_backlog b{{}} LEFT JOIN orbit_fairness_key k"
+        " ON k.queue_id = b.queue_id AND k.fairness_key = b.fairness_key WHERE b.queue_id = %s"
+    )
+    in_order = select.format(dialect.force_index(tx.connection, "key_backlog_in_order"))
+    arms = [f"{in_order} AND opens_at BETWEEN %s AND %s ORDER BY opens_at LIMIT %s"]
+    params: list[Any] = [queue_id, backlogs.OPEN + 1, tx.now_us, _DUE_KEYS_MAX]
+    for _, lane, handler_ref in seeks:
+        for urgency, wanted in ready_index.urgency_limits(capacity.remaining, capacity.urgent_left):
+            arms.append(
+                f"{in_order} AND opens_at = %s AND lane = %s AND handler_ref = %s{urgency}"
+                " ORDER BY tier, share, turn, turn_at LIMIT %s"
+            )
+            # A key that is served in one tier ranks lower in the next, so each task can make one more row necessary.
+            rows = 2 * capacity.remaining if capacity.has_tiers else wanted
+            params += [queue_id, backlogs.OPEN, lane, handler_ref, rows + extra_rows]
+    if changed:
+        by_key = select.format(backlogs.by_key_index(tx))
+        arms.append(f"{by_key} AND b.fairness_key IN ({dialect.placeholders(changed)})")
+        params += [queue_id, *changed]
+    return dialect.union_all(tx.connection, arms), params
+
+
+def _backlog_row(row: Sequence[Any]) -> _BacklogRow:
+    backlog_ref, key, lane, handler_ref, tier, share, turn, turn_at, opens_at, *key_columns = row
+    return _BacklogRow(backlog_ref, key, Group(lane, handler_ref, tier), share, turn, turn_at, opens_at, key_columns)
+
+
+def _backlogs_from(
+    tx: Tx, queue_id: str, rows: Sequence[_BacklogRow], defaults: Defaults, changes: Mapping[str, KeyChange]
+) -> list[Backlog]:
+    """Returns the rows of `_backlogs_query` with their gates. Keys with limits take another round trip."""
+    gates: dict[str, KeyGate] = {}
+    limited: dict[str, KeyGate] = {}
+    for row in rows:
+        if row.key not in gates:
+            gate = key_gates.idle_gate(defaults, KeyRow._make(row.key_columns))
+            gates[row.key] = gate.after(running=key_choice.running_of(row.share, gate.weight), reserved=0)
+            if gate.has_limits:
+                limited[row.key] = gate
+    # The stored share is enough to rank a key. A limit needs a count: with a stale share, claims would keep failing.
+    if limited:
+        gates |= key_gates.with_counts(limited, tx.rows(*key_gates.counts_query(tx, queue_id, limited)))
+    gates = {key: _after(gate, changes.get(key)) for key, gate in gates.items()}
+    return [
+        Backlog(row.backlog_ref, row.key, row.group, row.turn, row.turn_at, row.opens_at, gates[row.key])
+        for row in rows
+    ]
+
+
+def _unwritten_backlogs(
+    tx: Tx, queue_id: str, changes: Mapping[str, KeyChange], found: Mapping[tuple[str, Group], Backlog], clock: int
+) -> list[Backlog]:
+    """Returns the rows that the last flush will add for tasks to which this transaction has passed a resource key."""
+    opened = [(key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED]
+    if not (missing := [name for name in opened if name not in found]):
+        return []
+    known = {backlog.key: backlog for backlog in found.values()}
+    for key, gate in key_gates.read(tx, queue_id, {key for key, _ in missing} - known.keys()).items():
+        turn, change = key_choice.next_turn(clock, gate.weight), changes[key]
+        known[key] = Backlog(None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after(gate, change))
+    return [known[key]._replace(backlog_ref=None, group=group) for key, group in missing]
+
+
+def _after(gate: KeyGate, change: KeyChange | None) -> KeyGate:
+    return gate if change is None else gate.after(running=change.unwritten_slots, reserved=change.claimed)

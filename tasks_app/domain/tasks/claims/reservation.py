@@ -1,0 +1,158 @@
+"""Locks the tasks that a claim has chosen, and assigns them to the worker session."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from django.conf import settings
+
+from tasks_app import ids
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.tasks.attempts.starting import authorized_consumer, move_to_running
+from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.suspects import Suspects, can_survive_loss
+from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, Offer
+from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tenants.credentials import Principal, principal_query
+from tasks_app.instants import US_PER_MS
+from tasks_app.rules.attempt_items import Starter
+from tasks_app.states import EventType, Lane, RetryMode, TaskState
+
+
+class LockedCandidates(NamedTuple):
+    unassigned: list[Offer]  # in the order in which the tasks were chosen
+    consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
+
+
+def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> LockedCandidates:
+    """Locks the chosen tasks that are still claimable, skipping those that others have locked.
+
+    The starter's credential is read in the same round trip, after the locks are granted.
+    """
+    position = {candidate.task_id: number for number, candidate in enumerate(chosen)}
+    sql = (
+        f"SELECT {TASK_COLUMNS}, payload, payload_version,"
+        " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
+        " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
+        f" FROM orbit_task{dialect.force_primary_key(tx.connection)} WHERE task_id IN ({dialect.placeholders(chosen)})"
+        f" AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value}) ORDER BY task_id"
+        f"{dialect.for_update(tx.connection, skip_locked=True)}"
+    )
+    credential_queries = [] if request.starter is None else [principal_query(tx, request.starter.credential_id)]
+    # Read the clock again: since the gates were read, an attempt may have ended or a deadline may have passed.
+    rows, now, *credentials = tx.queries((sql, sorted(position)), tx.now_query(), *credential_queries)
+    tx.set_now(now[0][0], again=True)
+    offers = sorted(map(_offer_from, rows), key=lambda offer: position[offer.task.task_id])
+    consumer = authorized_consumer(tx, credentials[0]) if credentials else None
+    return LockedCandidates(offers, consumer)
+
+
+def _offer_from(row: Sequence[Any]) -> Offer:
+    *task_columns, payload, payload_version, resource_key, traceparent, parent_queue_id = row
+    return Offer(from_columns(task_columns), payload, payload_version, resource_key, traceparent, parent_queue_id)
+
+
+class ResourcePermits:
+    """The free permits of the resource keys that one claim has locked.
+
+    With `wait=False`, a key that another transaction has locked is skipped, and so are its tasks.
+    """
+
+    def __init__(self, tx: Tx, *, wait: bool) -> None:
+        self._tx = tx
+        self._wait = wait
+        self._free: dict[int, int | None] = {}  # by resource key; None if another transaction has locked the key
+
+    @property
+    def has_resource_keys(self) -> bool:
+        return bool(self._free)
+
+    @property
+    def skipped_a_resource_key(self) -> bool:
+        return None in self._free.values()
+
+    def lock(self, offers: Sequence[Offer]) -> None:
+        """Locks the resource keys of these tasks, in id order.
+
+        A later round may need a key that sorts before one that is already locked. Waiting for it could deadlock, so it
+        is skipped if it is locked. The transaction that holds a key's lock updates the tasks that wait for the key.
+        """
+        refs = {offer.task.resource_ref for offer in offers if offer.task.resource_ref is not None}
+        highest_locked = max((ref for ref, free in self._free.items() if free is not None), default=0)
+        for ref in sorted(refs - self._free.keys()):
+            skip_locked = not self._wait or ref < highest_locked
+            self._free[ref] = resource_keys.free_permits(self._tx, ref, skip_locked=skip_locked)
+
+    def acquire(self, task: TaskRow) -> bool:
+        """Takes a permit of the task's resource key, if it has one. If none is free, hides the task from claims."""
+        if task.resource_ref is None:
+            return True
+        free = self._free[task.resource_ref]
+        if free is None:
+            return False
+        if free == 0:
+            resource_keys.hold_back(self._tx, task.task_id)
+            return False
+        self._free[task.resource_ref] = free - 1
+        return True
+
+
+def assign_tasks(
+    ledger: Ledger,
+    request: ClaimRequest,
+    locked: LockedCandidates,
+    capacity: Capacity,
+    permits: ResourcePermits,
+    suspects: Suspects,
+) -> list[Offer]:
+    """Assigns the locked tasks to the session and subtracts them from `capacity`. Skips expired and blocked ones."""
+    permits.lock(locked.unassigned)
+    assigned: list[Offer] = []
+    for offer in locked.unassigned:
+        task = offer.task
+        if task.is_past_deadline(ledger.tx.now_us):
+            ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
+            continue
+        if not capacity.is_open(task.queue_id) or not suspects.admit(task) or not permits.acquire(task):
+            continue
+        starter = request.starter if _may_start(task, request, locked.consumer, capacity) else None
+        _assign(ledger, task, request.claimant.session_id, starter)
+        capacity.subtract(task)
+        suspects.note_assigned(task)
+        if task.fairness_key is None and task.queue_id in capacity.queues_with_keys:
+            ledger.keys.note_claim(task.queue_id, None)  # Tasks without a key take turns like a key.
+        assigned.append(replace(offer, is_limited=True) if capacity.is_limited(task) else offer)
+    return assigned
+
+
+def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None, capacity: Capacity) -> bool:
+    """Whether the claim may start the task, instead of only reserving it."""
+    if task.retry_mode != RetryMode.SAFE:
+        return False  # If the offer were lost, the task would become UNKNOWN.
+    if consumer is None or not consumer.in_scope(task.queue_id):
+        return False
+    if capacity.has_start_rate or task.steps:
+        return False  # Only a separate `start` counts against rate limits and sends recorded steps.
+    if request.starts_ahead:
+        return _may_start_ahead(task) and not capacity.is_limited(task)
+    return True
+
+
+def _may_start_ahead(task: TaskRow) -> bool:
+    """Whether the task can wait for a slot after its start, and still be retried if the worker is lost meanwhile."""
+    has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
+    return can_survive_loss(task) and not has_time_limit and task.resource_ref is None
+
+
+def _assign(ledger: Ledger, task: TaskRow, session_id: str, starter: Starter | None) -> None:
+    """Assigns the task to the session: RUNNING if there is a starter, otherwise RESERVED."""
+    now_us, token = ledger.tx.now_us, task.fencing_token + 1
+    changes = {"attempt_id": ids.new_id(now_us), "session_id": session_id, "fencing_token": token}
+    if starter is not None:
+        move_to_running(ledger, task, starter, changes)
+    else:
+        changes["lease_until"] = now_us + settings.ORBIT.reservation_ms * US_PER_MS
+        ledger.move(task, TaskState.RESERVED, changes=changes)

@@ -1,0 +1,109 @@
+"""The input and the result of a claim. `claims.py` is the operation."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import NamedTuple
+
+from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.rules.attempt_items import Claimant, Starter
+
+
+class EmptyReason(Enum):
+    """Why a claim found nothing: the first condition that was not met."""
+
+    NO_WORK = "no_work"
+    QUEUE_PAUSED = "queue_paused"
+    APPLICATION_LIMIT = "application_limit"
+    QUEUE_LIMIT = "queue_limit"
+    START_RATE = "start_rate"
+    KEY_LIMIT = "key_limit"  # a fairness key is paused, or is at or near one of its limits
+
+
+class Candidate(NamedTuple):
+    """A claimable task as the index shows it. Candidates sort in the order in which they are claimed."""
+
+    tier: int  # the negated priority in a STRICT namespace; always 0 in an AGED one
+    position: int  # `dispatch_at`; in a queue with fairness keys, the place that `key_candidates.py` gave the task
+    available_at: int
+    task_id: str
+    queue_id: str
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the task has a priority above 0 in a STRICT namespace."""
+        return self.tier < 0
+
+
+# A policy that chooses which candidates a claim takes, and so decides what is fair.
+# Its arguments are the candidates, the limit, the weights by queue, and how many of the chosen may be urgent.
+Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
+
+
+def in_order(
+    candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
+) -> list[Candidate]:
+    """The default allocation: index order. STRICT namespaces use one that shares a tier among queues by weight."""
+    return cap_urgent(sorted(candidates), urgent_limit)[:limit]
+
+
+def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candidate]:
+    """Keeps only the first `urgent_limit` urgent candidates, and all others. The candidates must be sorted."""
+    urgent = [candidate for candidate in candidates if candidate.is_urgent]
+    excess = {candidate.task_id for candidate in urgent[urgent_limit:]}
+    return [candidate for candidate in candidates if candidate.task_id not in excess]
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimRequest:
+    """A session's request for up to `limit` tasks.
+
+    `queue_ids` is one queue in an AGED namespace, and all of the session's queues in a STRICT one.
+    `urgent_limit` is how many of the tasks may have a priority above 0 (see `normal_reserved_slots`); None means all.
+    `starter` is set if the session runs its offers immediately. Tasks that are safe to retry are then started in the
+    transaction that claims them. With `starts_ahead`, they may have to wait for a slot, so fewer of them qualify.
+    `slow_keys` are (queue, fairness key) pairs. If such a key holds a slot, its tasks must be among the first
+    `free_slots`. The later tasks of a claim wait in the worker's reserve.
+    """
+
+    claimant: Claimant
+    queue_ids: tuple[str, ...]
+    limit: int
+    urgent_limit: int | None = None
+    allocate: Allocate = in_order
+    starter: Starter | None = None
+    starts_ahead: bool = False
+    free_slots: int = 0
+    slow_keys: frozenset[tuple[str, str | None]] = frozenset()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no task could match, so that no query is needed."""
+        return not self.claimant.handler_refs or not self.queue_ids or self.limit < 1
+
+    @property
+    def max_urgent(self) -> int:
+        return self.limit if self.urgent_limit is None else self.urgent_limit
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """A committed reservation or started attempt (see `ClaimRequest.starter`), with what the worker needs to run it."""
+
+    task: TaskRow
+    payload: str
+    payload_version: str
+    resource_key: str | None
+    traceparent: str | None
+    parent_queue_id: str | None = None  # None without a parent, or if the parent was deleted
+    is_limited: bool = False  # it holds a scarce permit, which another worker may be waiting for
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimOutcome:
+    offers: tuple[Offer, ...]
+    reason: EmptyReason | None = None  # why nothing was claimed; ignore it if there are offers
+    retry_at: int | None = None  # when a start rate that cut the claim short allows another start, if known
+    may_have_more: bool = False  # more tasks may be claimable right now
+    needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
+    is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other

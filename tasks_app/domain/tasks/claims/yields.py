@@ -1,0 +1,115 @@
+"""Revokes a worker's unstarted reservations so that more urgent tasks can run.
+
+Started tasks are never affected: the row lock serializes a yield with a concurrent `start`. A yielded task keeps its
+place in the queue and is claimable again after a short delay. A yield does not count as an attempt.
+"""
+
+import random
+from collections.abc import Sequence
+
+from django.conf import settings
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.tasks.claims.candidates import claimable
+from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest
+from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.instants import US_PER_MS
+from tasks_app.limits import YIELD_JITTER_RATIO
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import AttemptRef
+from tasks_app.states import EventType, Lane, TaskState
+
+
+def yield_reservations(
+    request: ClaimRequest, reservations: Sequence[AttemptRef], *, free_urgent_slots: int | None
+) -> list[AttemptRef]:
+    """Releases and returns the reservations that yield to more urgent tasks which the session could otherwise claim.
+
+    `reservations` are in claim order. At most `request.limit` urgent tasks are considered.
+    """
+    if not reservations:
+        return []
+    yielded = run_transaction(lambda tx: _yield_in(tx, request, reservations, free_urgent_slots))
+    crash_points.point("yield.committed")
+    return yielded
+
+
+def _yield_in(
+    tx: Tx, request: ClaimRequest, reservations: Sequence[AttemptRef], free_urgent_slots: int | None
+) -> list[AttemptRef]:
+    candidates, room = claimable(tx, request)
+    if not candidates:
+        return []
+    # No SKIP LOCKED: the lowest priority must go first, and could be the row that is skipped.
+    rows = lock(tx, [held.task_id for held in reservations])
+    unstarted = {
+        held.task_id: held
+        for held in reservations
+        if held.task_id in rows and rows[held.task_id].is_held_by(held, TaskState.RESERVED)
+    }
+    present = [rows[task_id] for task_id in unstarted]
+    for row in present:
+        # A released reservation frees a permit of its queue, which another task of that queue can use.
+        if row.queue_id in room:
+            room[row.queue_id] += 1
+    urgent = _claimable_together(candidates, room)
+    chosen = choose(present, urgent, min_delta=settings.ORBIT.yield_min_delta, free_urgent_slots=free_urgent_slots)
+    ledger = Ledger(tx)
+    for row in chosen:
+        delay_ms = settings.ORBIT.yield_delay_ms * random.uniform(1 - YIELD_JITTER_RATIO, 1 + YIELD_JITTER_RATIO)  # noqa: S311
+        changes = {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + round(delay_ms * US_PER_MS)}
+        changes |= {"yields": row.yields + 1, "yieldable": row.yields + 1 < settings.ORBIT.max_yields}
+        ledger.move(row, TaskState.READY, event=EventType.YIELDED, data={"yields": changes["yields"]}, changes=changes)
+    ledger.flush()
+    tx.after_commit(lambda: telemetry.YIELDS.inc(len(chosen)))
+    crash_points.point("yield.before_commit")
+    return [unstarted[row.task_id] for row in chosen]
+
+
+def choose(
+    reserved: Sequence[TaskRow], priorities: Sequence[int], *, min_delta: int, free_urgent_slots: int | None
+) -> list[TaskRow]:
+    """Chooses which of `reserved` (in claim order) yield to waiting tasks with these `priorities`.
+
+    One reservation yields for each task whose priority is at least `min_delta` higher. The most urgent task replaces
+    the lowest priority, and among equals the newest claim. A task that has yielded too often is exempt.
+
+    `free_urgent_slots` is the number of slots that `normal_reserved_slots` leaves for priorities above 0 (None if
+    unlimited). If none is left, a task above 0 can only replace another task above 0.
+    """
+    # Sorted so that the next one to go is at the end.
+    candidates = sorted((row for row in reserved if row.yieldable), key=lambda row: -row.priority)
+    normal = [row for row in candidates if row.priority <= 0]
+    urgent = [row for row in candidates if row.priority > 0]
+    chosen: list[TaskRow] = []
+    for priority in sorted(priorities, reverse=True):
+        may_take_normal = priority <= 0 or free_urgent_slots is None or free_urgent_slots > 0
+        pool = normal if may_take_normal and normal else urgent
+        if not pool or priority - pool[-1].priority < min_delta:
+            continue
+        if pool is normal and priority > 0 and free_urgent_slots is not None:
+            free_urgent_slots -= 1
+        chosen.append(pool.pop())
+    return chosen
+
+
+def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -> list[int]:
+    """Returns the priorities of the candidates that could all be reserved together.
+
+    For example, five tasks of a queue or resource key with one free permit cause one yield, not five.
+    """
+    permits = resource_keys.wanted_permits([candidate.task_id for candidate in candidates])
+    free = dict(permits.values())
+    priorities: list[int] = []
+    for candidate in candidates:
+        resource_ref, _ = permits.get(candidate.task_id, (None, 0))
+        if room[candidate.queue_id] < 1 or (resource_ref is not None and free[resource_ref] < 1):
+            continue
+        room[candidate.queue_id] -= 1
+        if resource_ref is not None:
+            free[resource_ref] -= 1
+        priorities.append(-candidate.tier)
+    return priorities

@@ -1,0 +1,1 @@
+"""Accepts or refuses submitted tasks. Start with `submission.py`."""

@@ -1,0 +1,322 @@
+"""Decides whether each submission is a duplicate, a new task or refused.
+
+`to_candidates` validates the requests before the transaction. `read_snapshot` reads the rows that the decision needs,
+and `admit` applies the rules to them. To add a rule, add a step to `_decide`. If the rule needs more rows, add a query
+to `read_snapshot`, so that it costs no extra round trip.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from tasks_app import errors, ids
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx
+from tasks_app.domain.tasks import standing_cancels
+from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.standing_cancels import Order
+from tasks_app.domain.tasks.submission import duplicates
+from tasks_app.domain.tasks.submission.bursts import Bursts, lock_bursts
+from tasks_app.domain.tasks.submission.values import (
+    Accepted,
+    Candidate,
+    KeyTaken,
+    NewTask,
+    Outcome,
+    Receipt,
+    Submission,
+)
+from tasks_app.domain.tasks.workflows.children import is_flow
+from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
+from tasks_app.errors import OrbitError
+from tasks_app.rules.debounce import OpenBurst
+from tasks_app.rules.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault
+from tasks_app.states import Policy, TaskState
+
+
+class QueueRow(NamedTuple):
+    """A queue's default priority, and its quota and that of its application."""
+
+    default_priority: int | None
+    max_unfinished: int | None
+    unfinished: int
+    application_max_unfinished: int | None
+    application_unfinished: int
+
+    def quota_error(self, added_to_queue: int = 0, added_to_application: int = 0) -> OrbitError | None:
+        """Returns the error if no further task fits. This only avoids writes: the guarded counter updates decide."""
+        if self.max_unfinished is not None and self.unfinished + added_to_queue >= self.max_unfinished:
+            return errors.QueueFull()
+        limit = self.application_max_unfinished
+        if limit is not None and self.application_unfinished + added_to_application >= limit:
+            return errors.ApplicationFull()
+        return None
+
+
+class Snapshot(NamedTuple):
+    """The rows that a transaction has read in order to check its submissions."""
+
+    principal: Principal
+    records: Mapping[str, duplicates.Record]  # by idempotency key
+    queues: Mapping[str, QueueRow]
+    resource_refs: Mapping[str, int]  # by resource key
+    parents: Mapping[str, TaskRow]  # locked
+    bursts: Bursts  # locked; `admit` adds the new tasks to them
+    cancels: Sequence[Order]
+
+
+def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
+    """Pairs each submission with its validation error, if it has one."""
+    return [Candidate(submission, semantic_fault(submission.request, principal.policy)) for submission in submissions]
+
+
+def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[list[Outcome], list[NewTask]]:
+    """Returns the outcomes of the first candidates, and the tasks to insert for them. Raises KeyTaken.
+
+    It stops at a candidate whose outcome depends on whether an earlier one commits: one that repeats an earlier key, or
+    that no longer fits a quota because of the earlier ones.
+    """
+    outcomes: list[Outcome] = []
+    new_by_key: dict[str, NewTask] = {}
+    refused_with_unused_key: list[Submission] = []
+    added_by_queue: Counter[str] = Counter()
+    for candidate in candidates:
+        submission = candidate.submission
+        if submission.key in new_by_key:
+            break
+        try:
+            accepted = _decide(tx, snapshot, candidate)
+        except OrbitError as refusal:
+            outcomes.append(refusal)
+            if submission.key not in snapshot.records:
+                refused_with_unused_key.append(submission)
+            continue
+        if accepted.task is not None and accepted.canceled_by is not None:
+            new_by_key[submission.key] = NewTask(submission, accepted.task, accepted.canceled_by)
+        elif accepted.task is not None:
+            queue_id = accepted.task.queue_id
+            if snapshot.bursts.open_for(submission.request) is None:
+                if snapshot.queues[queue_id].quota_error(added_by_queue[queue_id], added_by_queue.total()) is not None:
+                    break
+                added_by_queue[queue_id] += 1
+            new_by_key[submission.key] = NewTask(submission, accepted.task)
+            snapshot.bursts.add(new_by_key[submission.key])
+        outcomes.append(accepted)
+
+    # Reading an absent key locks nothing, so a concurrent request may have committed the same key since. A submission
+    # that was refused, for example because that request filled the queue, is then a duplicate instead.
+    if duplicates.any_committed(tx, snapshot.principal.namespace_id, refused_with_unused_key):
+        raise KeyTaken
+    return outcomes, list(new_by_key.values())
+
+
+def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
+    """Returns the earlier receipt for a duplicate, or the task to insert. Raises the error that refuses the submission.
+
+    The order of the steps determines which error a client gets if several apply.
+    """
+    submission = candidate.submission
+    request = submission.request
+    snapshot.principal.require(submission.action)
+
+    receipt = _earlier_receipt(snapshot, submission)
+    if receipt is not None:
+        return Accepted(receipt, task=None)
+
+    _raise_if_error(candidate.validation_error)
+    queue = _require_queue(snapshot, request)
+    _require_unused_key(snapshot, submission)
+    burst = snapshot.bursts.open_for(request)
+    _raise_if_error(time_fault(request, tx.now_us, burst))
+    _require_parent_in_scope(snapshot, request)
+    parent = _require_running_parent(tx, snapshot, request)
+
+    task = _build_task(tx, submission, _priority(snapshot, request, parent), _fairness_key(request, parent), burst)
+    if submission.before_insert is not None:
+        submission.before_insert(tx, task)
+    canceled_by = _covering_cancel(snapshot, submission, task)
+    if burst is None and canceled_by is None:  # Otherwise the number of unfinished tasks stays the same.
+        _raise_if_error(queue.quota_error())
+    return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
+
+
+def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:
+    if submission.enqueued_at is None:
+        return None
+    return next((order for order in snapshot.cancels if order.covers(task, submission.enqueued_at)), None)
+
+
+def _raise_if_error(error: OrbitError | None) -> None:
+    if error is not None:
+        raise error
+
+
+def _earlier_receipt(snapshot: Snapshot, submission: Submission) -> Receipt | None:
+    record = snapshot.records.get(submission.key)
+    if record is None:
+        return None
+    return duplicates.receipt_of(snapshot.principal, record, submission.digest)
+
+
+def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> QueueRow:
+    """Returns the queue. Raises NotFound, or PermissionDenied if it is outside the credential's scope."""
+    queue = snapshot.queues.get(request.queue_id)
+    if queue is None:
+        raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
+    snapshot.principal.require_queue(request.queue_id)
+    return queue
+
+
+def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:
+    """Raises IdempotencyConflict. The error names the existing task only if the credential may see it."""
+    record = snapshot.records.get(submission.key)
+    if record is not None:
+        details = {"task_id": record.task_id} if snapshot.principal.in_scope(record.queue_id) else {}
+        raise errors.IdempotencyConflict.about("idempotency_key", "was already used with different content", **details)
+
+
+def _require_parent_in_scope(snapshot: Snapshot, request: SubmitRequest) -> None:
+    """A parent waits for its children, so adding one is a change to the parent. Raises PermissionDenied."""
+    parent, principal = snapshot.parents.get(request.parent_task_id or ""), snapshot.principal
+    if parent is not None and parent.namespace_id == principal.namespace_id and not principal.in_scope(parent.queue_id):
+        message = "the parent's queue is outside the credential's scope"
+        raise errors.PermissionDenied.about("parent_task_id", "outside the credential's scope", message)
+
+
+def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) -> TaskRow | None:
+    """Returns the parent task, or None if the request names none.
+
+    Raises FailedPrecondition if the parent is not running under the given fencing token, or is a flow being canceled.
+    """
+    if request.parent_task_id is None:
+        return None
+    parent = snapshot.parents.get(request.parent_task_id)
+    if (
+        parent is None
+        or parent.namespace_id != snapshot.principal.namespace_id
+        or parent.state is not TaskState.RUNNING
+        or str(parent.fencing_token) != request.parent_fencing_token
+        or not parent.has_lease(tx.now_us)
+    ):
+        reason = "is not the current token of a running parent"
+        message = "the parent is not running under this fencing token"
+        raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
+    if parent.cancel_requested_at is not None and is_flow(parent.namespace_id, parent.task_id):
+        message = "the parent is a flow that is being canceled"
+        raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
+    return parent
+
+
+def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None) -> int:
+    """Returns the requested priority, or else that of the parent, the queue or the namespace."""
+    if request.priority is not None:
+        return request.priority
+    if parent is not None:
+        return parent.priority
+    if snapshot.principal.policy is Policy.AGED:
+        return 0
+    queue_default = snapshot.queues[request.queue_id].default_priority
+    return snapshot.principal.default_priority if queue_default is None else queue_default
+
+
+def _fairness_key(request: SubmitRequest, parent: TaskRow | None) -> str | None:
+    """Returns the requested key, or else that of the parent."""
+    return parent.fairness_key if parent is not None and request.fairness_key is None else request.fairness_key
+
+
+def _build_task(
+    tx: Tx, submission: Submission, priority: int, fairness_key: str | None, burst: OpenBurst | None
+) -> TaskView:
+    request = submission.request
+    available_at, deadline_at = resolve_times(request, tx.now_us, burst)
+    return TaskView(
+        task_id=ids.new_id(tx.now_us),
+        queue_id=request.queue_id,
+        handler=request.handler,
+        handler_version=request.handler_version,
+        payload_version=request.payload_version,
+        payload=request.payload,
+        priority=priority,
+        state=TaskState.READY if available_at <= tx.now_us else TaskState.SCHEDULED,
+        available_at=available_at,
+        deadline_at=deadline_at,
+        attempt_timeout_ms=request.attempt_timeout_ms,
+        resource_key=request.resource_key,
+        plan_id=submission.plan_id,
+        parent_task_id=request.parent_task_id,
+        created_at=tx.now_us,
+        updated_at=tx.now_us,
+        retry=request.retry,
+        fairness_key=fairness_key,
+    )
+
+
+def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
+    """Reads in one round trip, and then locks the bursts and parent tasks, if there are any. Raises Unauthenticated."""
+    namespace_id = principal.namespace_id
+    submissions = [candidate.submission for candidate in candidates]
+    keys = [submission.key for submission in submissions]
+    requests = [submission.request for submission in submissions]
+    resource_keys = {request.resource_key for request in requests if request.resource_key is not None}
+    queries = [
+        current_query(tx, principal),
+        duplicates.records_query(tx, namespace_id, submissions[0].operation, keys),
+        _queues_query(namespace_id, {request.queue_id for request in requests}),
+    ]
+    if resource_keys:
+        queries.append(_resource_refs_query(tx, namespace_id, resource_keys))
+    enqueue_times = [submission.enqueued_at for submission in submissions if submission.enqueued_at is not None]
+    if enqueue_times:
+        queries.append(standing_cancels.query(namespace_id, min(enqueue_times)))
+    credential_rows, record_rows, queue_rows, *optional_results = tx.queries(*queries)
+    records = {record.key: record for record in map(duplicates.Record._make, record_rows)}
+    current = principal_of(tx, credential_rows)
+    queues = {queue_id: QueueRow(*columns) for queue_id, *columns in queue_rows}
+    may_be_new = [
+        submission.request
+        for submission, validation_error in candidates
+        if validation_error is None and submission.key not in records
+    ]
+    parents, bursts = _lock_related(tx, may_be_new, {queue_id for queue_id in queues if current.in_scope(queue_id)})
+    return Snapshot(
+        principal=current,
+        records=records,
+        queues=queues,
+        resource_refs=dict(optional_results[0]) if resource_keys else {},
+        parents=parents,
+        bursts=bursts,
+        cancels=[Order.from_row(*row) for row in optional_results[-1]] if enqueue_times else [],
+    )
+
+
+def _queues_query(namespace_id: str, queue_ids: Collection[str]) -> Query:
+    return (
+        "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished"
+        " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
+        f" WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s",
+        [*queue_ids, namespace_id],
+    )
+
+
+def _resource_refs_query(tx: Tx, namespace_id: str, resource_keys: Collection[str]) -> Query:
+    index = dialect.force_unique_index(tx.connection, "resource_key_unique")
+    return (
+        f"SELECT resource_key, resource_ref FROM orbit_resource_key{index}"
+        f" WHERE namespace_id = %s AND resource_key IN ({dialect.placeholders(resource_keys)})",
+        [namespace_id, *resource_keys],
+    )
+
+
+def _lock_related(
+    tx: Tx, requests: Sequence[SubmitRequest], allowed_queues: Collection[str]
+) -> tuple[Mapping[str, TaskRow], Bursts]:
+    """Locks the bursts of the requests, and then their parents and the bursts' tasks together, in the order of ids."""
+    bursts = lock_bursts(tx, [request for request in requests if request.queue_id in allowed_queues])
+    parent_ids = {request.parent_task_id for request in requests if request.parent_task_id is not None}
+    tasks = lock(tx, parent_ids | {burst.task_id for burst in bursts})
+    if bursts:
+        # The submit that held the burst may have read the clock later, and a task must not end before it was created.
+        ((now_us,),) = tx.rows(*tx.now_query())
+        tx.set_now(now_us, again=True)
+    return {task_id: row for task_id, row in tasks.items() if task_id in parent_ids}, Bursts(bursts, tasks)

@@ -1,0 +1,65 @@
+"""Recognizes a repeated submission by its idempotency key."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx, run_transaction
+from tasks_app.domain.tasks.submission.values import Receipt, Submission
+from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.models import IdempotencyRecord, Operation
+from tasks_app.states import Action
+
+
+class Record(NamedTuple):
+    """An idempotency record: the content that a key was first used with, and the task that it created."""
+
+    key: str
+    digest: bytes
+    task_id: str
+    queue_id: str
+    created_at: int
+
+
+def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt | None:
+    """Returns the record's receipt if the content matches. Raises PermissionDenied for a queue out of scope."""
+    if bytes(record.digest) != digest:
+        return None
+    principal.require_queue(record.queue_id)
+    return Receipt(record.task_id, record.queue_id, record.created_at, deduplicated=True)
+
+
+def find_receipt(
+    principal: Principal, *, operation: Operation, action: Action, key: str, digest: bytes
+) -> Receipt | None:
+    """Returns the receipt for this key and content, if any. Use it when the request cannot be rebuilt."""
+
+    def run(tx: Tx) -> Receipt | None:
+        caller = authorize(tx, principal, action)
+        row = tx.row(*records_query(tx, caller.namespace_id, operation, [key]))
+        return None if row is None else receipt_of(caller, Record._make(row), digest)
+
+    return run_transaction(run)
+
+
+def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
+    """Selects idempotency records with a lock, and so waits for a transaction that is writing one of the keys."""
+    # Through any other index it would wait for unrelated keys.
+    index = dialect.force_unique_index(tx.connection, "idempotency_key_unique")
+    return (
+        f"SELECT idempotency_key, digest, task_id, queue_id, created_at FROM orbit_idempotency_record{index}"
+        f" WHERE namespace_id = %s AND operation = %s AND idempotency_key IN ({dialect.placeholders(keys)})"
+        f"{dialect.for_update(tx.connection)}",
+        [namespace_id, operation.value, *keys],
+    )
+
+
+def any_committed(tx: Tx, namespace_id: str, submissions: Sequence[Submission]) -> bool:
+    """Returns whether another request has committed one of these keys since `records_query` found them absent.
+
+    This can happen because a locking read of an absent key locks nothing.
+    """
+    if not submissions or not tx.is_mysql:  # SQLite has one writer at a time.
+        return False
+    records = IdempotencyRecord.objects.filter(namespace_id=namespace_id, operation=submissions[0].operation)
+    return records.filter(idempotency_key__in=[submission.key for submission in submissions]).exists()

@@ -1,0 +1,116 @@
+"""Accepts submitted tasks.
+
+Every task is created here, whether it comes from a submit, a batch, a replay or a plan (a recurring schedule). Each
+submission has an idempotency key, and one of these outcomes:
+
+- New: the task is inserted. The caller gets its receipt only after the commit.
+- Duplicate: the key is known, with the same content. The caller gets the receipt of the earlier task.
+- Refused: the submission breaks one of the rules in `admission.py`. Nothing is written for it.
+- Unavailable: the database connection was lost during the commit, so the task may or may not exist.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, CommitOutcomeUnknown, Tx, run_insert_transaction
+from tasks_app.domain.tasks.submission import admission, inserts, registry
+from tasks_app.domain.tasks.submission.values import Accepted, Candidate, KeyTaken, Outcome, Receipt, Submission
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import OrbitError, PermissionDenied, Unauthenticated, Unavailable
+from tasks_app.limits import PAYLOAD_BYTES_MAX
+from tasks_app.observability import telemetry
+
+__all__ = ["Accepted", "Outcome", "Receipt", "Submission", "accept", "accept_some"]
+
+
+def accept(principal: Principal, submission: Submission) -> Accepted:
+    """Accepts one task for an authenticated caller (the `principal`). Raises the error if it is not accepted."""
+    (outcome,) = accept_some(principal, [submission])
+    if isinstance(outcome, OrbitError):
+        raise outcome
+    return outcome
+
+
+def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list[Outcome]:
+    """Handles as many submissions as fit into one transaction, and returns `Accepted` or an error for each of those.
+
+    It handles at least the first, but large payloads, a repeated key or a nearly full queue can make it stop early.
+    Call it again with the rest. A database error is raised, because it says nothing about any single submission.
+    """
+    candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
+    try:
+        outcomes = _accept_with_retries(principal, candidates)
+    except CommitOutcomeUnknown:
+        outcomes = _resolve_unknown_commit(principal, candidates)
+    if _any_accepted(outcomes):
+        crash_points.point("accept.committed")
+    _record_metrics(outcomes)
+    return outcomes
+
+
+def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
+    """The transaction: reads the idempotency keys and quotas, decides on each candidate, and inserts the new tasks."""
+    snapshot = admission.read_snapshot(tx, principal, candidates)
+    outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
+    if new_tasks:
+        inserts.write_tasks(tx, snapshot, new_tasks)
+        crash_points.point("accept.before_commit")
+    if not _any_accepted(outcomes):
+        tx.set_rollback()  # `admit` lets a replay or plan write rows of its own, which a refusal must undo.
+    return outcomes
+
+
+def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
+    """Repeats the transaction until at least the first candidate has an outcome. Each error below rolls it back."""
+    while True:
+        transaction = partial(_accept_in, principal=principal, candidates=candidates)
+        try:
+            # If a concurrent request commits the same key first, our insert fails. A retry then finds its row.
+            return run_insert_transaction(transaction, unique="idempotency_key_unique")
+        except KeyTaken:  # Such a race was noticed before the insert.
+            continue
+        except registry.Unregistered as missing:  # This is the first use of a handler or resource key.
+            registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
+        except OrbitError as refusal:  # The credential is invalid, or a concurrent request has used up a quota.
+            if len(candidates) == 1:
+                return [refusal]
+            candidates = candidates[:1]  # The first may still fit.
+
+
+def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
+    """Submits all candidates again after a COMMIT got no reply. If that commit took effect, they are now duplicates.
+
+    The read of their idempotency keys waits for the lost transaction to end.
+    """
+    outcomes: list[Outcome] = []
+    while remaining := candidates[len(outcomes) :]:
+        try:
+            outcomes += _accept_with_retries(principal, remaining)
+        except UNAVAILABLE_ERRORS:
+            outcomes += [Unavailable() for _ in remaining]
+    # If the caller has lost access meanwhile, its task may exist, so a refusal would be wrong.
+    lost_access = (Unauthenticated, PermissionDenied)
+    return [Unavailable() if isinstance(outcome, lost_access) else outcome for outcome in outcomes]
+
+
+def _any_accepted(outcomes: Sequence[Outcome]) -> bool:
+    return any(isinstance(outcome, Accepted) for outcome in outcomes)
+
+
+def _prefix_that_fits(submissions: Sequence[Submission]) -> Sequence[Submission]:
+    """Returns the first submissions whose payloads fit into one database packet. The first one always does."""
+    size = 0
+    for count, submission in enumerate(submissions):
+        size += len(submission.request.payload.encode("utf-8"))
+        if count > 0 and size > PAYLOAD_BYTES_MAX:
+            return submissions[:count]
+    return submissions
+
+
+def _record_metrics(outcomes: Sequence[Outcome]) -> None:
+    for outcome in outcomes:
+        if isinstance(outcome, Accepted):
+            telemetry.ACCEPTED.labels(deduplicated=str(outcome.receipt.deduplicated).lower()).inc()
+        elif not isinstance(outcome, Unavailable):  # That task may exist, so it does not count as rejected.
+            telemetry.REJECTED.labels(code=outcome.code).inc()

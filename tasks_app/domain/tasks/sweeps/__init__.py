@@ -1,0 +1,1 @@
+"""Applies the changes that time causes. Start with `sweeps.py`."""

@@ -1,0 +1,83 @@
+"""Applies time-based state changes: scheduled tasks that are due, passed deadlines and expired leases.
+
+Every node sweeps periodically. A sweep selects a batch of due tasks without locks. In one transaction, it then locks
+them with SKIP LOCKED and checks each again, so a stale read changes nothing.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.tasks.attempts.finishing import expire_lease
+from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
+from tasks_app.domain.tasks.sweeps.selection import BatchSelector, DueTask
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.runtime.hints import HintKind
+from tasks_app.runtime.overload import UNLOADED, Load
+from tasks_app.states import NOT_STARTED, EventType, TaskState
+
+_selector = BatchSelector()  # remembers which tenant is next, and which tasks to skip for now
+
+
+@dataclass(frozen=True, slots=True)
+class Swept:
+    """How many rows were due, and how many of them changed. If `more` is set, sweep again immediately."""
+
+    seen: int
+    changed: int
+    more: bool = field(default=False, compare=False)
+
+
+def sweep_due(load: Load = UNLOADED) -> Swept:
+    """Processes one batch of tasks whose `wake_at` has passed: the time at which their next transition is due."""
+    due, more = _selector.next_batch(load)
+    if due:
+        crash_points.point("sweep.read")
+    changed = run_isolating_failures(_sweep_batch, due, _selector)  # A task that fails does not hold up the others.
+    if not more:
+        _selector.stop_skipping_busy_tasks()  # Nothing else is due, so the next sweep can return to them.
+    return Swept(len(due), changed, more)
+
+
+def _sweep_batch(due: Sequence[DueTask]) -> int:
+    """Applies the due transitions in one transaction, and returns how many tasks changed."""
+
+    def run(tx: Tx) -> tuple[int, list[DueTask]]:
+        rows = lock(tx, [task.task_id for task in due], skip_locked=True)
+        busy = [task for task in due if task.task_id not in rows]  # Another transaction has locked these.
+
+        ledger = Ledger(tx)  # Collects the state changes, and writes them all in `flush`.
+        changed = 0
+        for row in rows.values():
+            if _apply_due_transition(ledger, row):
+                changed += 1
+        ledger.flush()
+        crash_points.point("sweep.before_commit")
+        return changed, busy
+
+    changed, busy = run_transaction(run)
+    _selector.skip_busy_tasks(busy)
+    return changed
+
+
+def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
+    """Applies what is due to one locked task; False if nothing is due any more."""
+    now = ledger.tx.now_us
+    if row.state in NOT_STARTED and row.is_past_deadline(now):
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
+        ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
+    elif row.state is TaskState.SCHEDULED and row.available_at <= now:
+        ledger.move(row, TaskState.READY)
+    elif row.yield_has_ended(now):  # A READY task that was hidden for a while, to let higher priorities run.
+        ledger.requeue_yielded(row)
+    elif row.state is TaskState.RESERVED and not row.has_lease(now):
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
+        ledger.move(row, TaskState.READY)
+    elif row.state is TaskState.RUNNING and not row.has_lease(now):
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
+        expire_lease(ledger, row)  # The task is retried, fails or becomes UNKNOWN.
+    else:
+        return False
+    return True

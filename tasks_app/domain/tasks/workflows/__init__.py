@@ -1,0 +1,1 @@
+"""The steps, waits, signals and children of a task."""

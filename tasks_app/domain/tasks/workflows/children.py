@@ -1,0 +1,161 @@
+"""Wakes parents whose children have all ended, and cancels a task together with its descendants.
+
+The children's states are read while the parent is locked, instead of being counted, so the parent is woken even if its
+last two children end concurrently. Ending a child adds no work to its own transaction: a hint after the commit wakes
+the parent quickly, and a sweep over all waiting parents covers lost hints.
+"""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, reading, run_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks import reads
+from tasks_app.domain.tasks.cancellation import CANCELABLE, cancel, cancel_locked
+from tasks_app.domain.tasks.rows import lock
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import waits
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.models import Task
+from tasks_app.runtime.hints import Hint, HintKind, subscribe
+
+SWEEP_ROWS = 20_000  # parents checked per sweep; the next sweep continues after them
+HINT_BATCH_SECONDS = 0.05  # hints that arrive within this time are checked together
+CANCEL_BATCH = 200
+FLOW_HANDLER = "orbit.flow"  # the SDK's handler for a chain, a group or a chord
+_HINTS_MAX = 10_000  # further ones are left to the sweep
+
+
+class ParentWaker:
+    """Wakes waiting parents. A maintenance loop calls `step` every second, and whenever `wakeup` is set."""
+
+    def __init__(self) -> None:
+        self.wakeup = threading.Event()
+        self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
+        self._is_listening = False
+        self._after = ""  # the child after which the sweep continues
+
+    def step(self) -> None:
+        if not self._is_listening:
+            self._is_listening = True
+            subscribe(self._on_hint)
+        failure: Exception | None = None
+        for parent_id in [*self._from_hints(), *self._overdue()]:
+            try:
+                run_transaction(partial(_wake, parent_id=parent_id))
+                crash_points.point("children.committed")
+            except Exception as error:  # one failure must not block the other parents; the sweep retries it
+                failure = error
+        if failure is not None:
+            raise failure
+
+    def _on_hint(self, hint: Hint) -> None:
+        if hint.kind is HintKind.CHILD_ENDED:
+            self._hinted.append(hint.task_id)
+            self.wakeup.set()
+
+    def _from_hints(self) -> list[str]:
+        """The hinted parents whose watched child has ended."""
+        if not self._hinted:
+            return []
+        time.sleep(HINT_BATCH_SECONDS)
+        hinted = sorted({self._hinted.popleft() for _ in range(len(self._hinted))})
+        rows = _watched(f"child_id IS NOT NULL AND task_id IN ({dialect.placeholders(hinted)})", hinted)
+        return [parent_id for parent_id, _, has_ended in rows if has_ended]
+
+    def _overdue(self) -> list[str]:
+        """Returns the next batch of parents whose watched child has ended."""
+        rows = _watched(f"child_id > %s ORDER BY child_id LIMIT {SWEEP_ROWS}", [self._after])
+        self._after = max(child_id for _, child_id, _ in rows) if len(rows) == SWEEP_ROWS else ""
+        return [parent_id for parent_id, _, has_ended in rows if has_ended]
+
+
+def _watched(condition: str, params: Sequence[str]) -> Sequence[tuple[str, str, bool]]:
+    """Returns (parent, watched child, whether it ended or was pruned). Locks would block a busy parent."""
+    with reading() as tx:
+        return tx.rows(
+            "SELECT w.task_id, w.child_id, c.finished_at IS NOT NULL OR c.task_id IS NULL"
+            f" FROM (SELECT task_id, child_id FROM orbit_wait WHERE {condition}) w"
+            " LEFT JOIN orbit_task c ON c.task_id = w.child_id",
+            params,
+        )
+
+
+def _wake(tx: Tx, *, parent_id: str) -> None:
+    """Ends the wait of a parent if no child is left; otherwise notes which child to watch next."""
+    row = lock(tx, [parent_id]).get(parent_id)
+    if row is None:
+        return
+    ledger = Ledger(tx)
+    wait = waits.current(row)
+    left = None
+    if wait is not None and wait.child_id is not None:
+        left = waits.last_unfinished_child(tx, parent_id, wait.child_id)
+        if left is None:
+            waits.wake(ledger, row)
+    ledger.also("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s", [left, parent_id])
+    ledger.flush()
+    crash_points.point("children.before_commit")
+
+
+def is_flow(namespace_id: str, task_id: str) -> bool:
+    """Whether the task is a flow. Its children are its parts, so canceling it always cancels them."""
+    return Task.objects.filter(task_id=task_id, namespace_id=namespace_id, handler__handler=FLOW_HANDLER).exists()
+
+
+def cancel_family(principal: Principal, task_id: str, *, revision: int, reason: str | None, actor: Actor) -> int:
+    """Cancels a task and its unfinished descendants, except UNKNOWN ones. Returns the number of descendants.
+
+    Raises as `cancel` does; PermissionDenied, before any change, if a descendant's queue is out of scope. The task
+    itself is canceled first, so that it gets no further children. A descendant that is submitted to a queue out of
+    scope after the check is left alone.
+    """
+    for _, queue_id in unfinished_descendants(principal, task_id):
+        principal.require_queue(queue_id)
+    cancel(principal, task_id, revision=revision, reason=reason, actor=actor)
+    return cancel_descendants(principal, task_id, reason=reason, actor=actor)
+
+
+def cancel_descendants(
+    principal: Principal, task_id: str, *, reason: str | None, actor: Actor, handled: Collection[str] = ()
+) -> int:
+    """Cancels the unfinished descendants that are in scope and not yet `handled`, and returns their number."""
+    canceled = set(handled)
+
+    def remaining() -> list[str]:
+        descendants = unfinished_descendants(principal, task_id)
+        return [child for child, queue_id in descendants if child not in canceled and principal.in_scope(queue_id)]
+
+    while left := remaining():
+        for first in range(0, len(left), CANCEL_BATCH):
+            batch = left[first : first + CANCEL_BATCH]
+            run_transaction(partial(_cancel_in, task_ids=batch, reason=reason, actor=actor))
+            canceled.update(batch)
+    return len(canceled) - len(handled)
+
+
+def _cancel_in(tx: Tx, *, task_ids: Sequence[str], reason: str | None, actor: Actor) -> None:
+    for row in lock(tx, task_ids).values():
+        if row.state in CANCELABLE:
+            cancel_locked(tx, row, revision=row.revision, reason=reason, actor=actor)
+
+
+def unfinished_descendants(principal: Principal, task_id: str) -> list[tuple[str, str]]:
+    """(task_id, queue_id) of the descendants that can be canceled, each after its parent, even below an ended one."""
+    found: list[tuple[str, str]] = []
+    parents = [task_id]
+    with reading() as tx:
+        while parents:
+            batch, parents = parents[:CANCEL_BATCH], parents[CANCEL_BATCH:]
+            rows = tx.rows(
+                f"SELECT t.task_id, t.queue_id, t.state FROM {reads.children_sql(tx)}"
+                f" WHERE c.parent_id IN ({dialect.placeholders(batch)}) AND t.namespace_id = %s",
+                [*batch, principal.namespace_id],
+            )
+            parents += [child_id for child_id, *_ in rows]
+            found += [(child_id, queue_id) for child_id, queue_id, state in rows if state in CANCELABLE]
+    return found

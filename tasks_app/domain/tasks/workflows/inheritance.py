@@ -1,0 +1,143 @@
+"""Decides which recorded steps and signals a replay inherits, and copies them.
+
+The original task's records never change, so they still show what went wrong. No edit here removes a once-only step or
+the record of submitted children: only a replay with `steps=False` repeats those.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from tasks_app import errors, ids
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.workflows import step_records, steps
+from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
+from tasks_app.instants import to_datetime
+from tasks_app.limits import SIGNAL_PREFIX
+from tasks_app.models import Step, Task
+from tasks_app.states import Steps, StepState
+
+
+@dataclass(frozen=True, slots=True)
+class SignalCorrection:
+    """Replaces a signal, or the timeout of a wait for it. `payload` is JSON text. With None, the replay waits again."""
+
+    name: str
+    payload: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Edits:
+    """How a replay differs from its original. `payload` is JSON text.
+
+    `rerun_repeatable` discards the results of repeatable steps. With `signal`, it applies only to the steps that were
+    recorded after that signal, because the others cannot depend on it.
+    """
+
+    payload: str | None = None
+    signal: SignalCorrection | None = None
+    rerun_repeatable: bool = False
+
+    def for_audit(self) -> dict[str, Any]:
+        """Describes the edits without their content, because reading the audit log does not need `read_payload`."""
+        described: dict[str, Any] = {}
+        if self.payload is not None:
+            described["payload_edited"] = True
+        if self.signal is not None:
+            described["signal_removed" if self.signal.payload is None else "signal_replaced"] = self.signal.name
+        if self.rerun_repeatable:
+            described["steps_discarded"] = "repeatable"
+        return described
+
+
+NO_EDITS: Final = Edits()
+
+
+class Records:
+    """The completed steps and the signals of a task, in the order in which they were first recorded."""
+
+    def __init__(self, task_id: str) -> None:
+        self.all = list(Step.objects.filter(task_id=task_id, state__in=steps.FINISHED).order_by("number"))
+        self._entries = step_records.decode(self.all)
+
+    def inherited(self, edits: Edits) -> list[Step]:
+        """The records that a replay keeps unchanged. Raises FailedPrecondition if the task has no such signal."""
+        signal = None if edits.signal is None else edits.signal.name
+        discarded = self.repeatable(after_signal=signal) if edits.rerun_repeatable else []
+        if signal is not None:
+            # A replay that kept the deadline or the timeout of the wait would not wait.
+            discarded += [step for wait in self._ended_waits(signal) for step in (wait.first, wait.last) if step]
+        names = {step.name for step in discarded if step.begun_at is None}
+        return [step for step in self.all if step.name not in names]
+
+    def signals(self) -> dict[str, str | None]:
+        """The payload of each received signal by name, and None for each wait for a signal that timed out."""
+        found: dict[str, str | None] = {}
+        for name, ending in sorted(self._signal_endings(), key=lambda pair: pair[1].number):
+            if ending.state == StepState.SIGNAL:
+                found.setdefault(name, ending.result or "null")
+            else:
+                found[name] = None
+        return found
+
+    def once_only(self) -> list[Step]:
+        return [step for step in self.all if step.begun_at is not None]
+
+    def repeatable(self, *, after_signal: str | None = None) -> list[Step]:
+        """The steps that the handler allows to run twice. Waits and gathers are not among them."""
+        first = 0 if after_signal is None else self.number_of_signal(after_signal)
+        own = [entry.first for entry in self._entries if entry.kind is Kind.STEP]
+        return [step for step in own if step.begun_at is None and step.number > first]
+
+    def has_children(self) -> bool:
+        has_parts = any(step_records.is_gather_part(step.name) for step in self.all)
+        return has_parts or any(entry.kind is Kind.GATHER for entry in self._entries)
+
+    def number_of_signal(self, name: str) -> int:
+        """The position of the signal among the records, or of the timeout of the wait for it if that came first."""
+        return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
+
+    def _signal_endings(self) -> list[tuple[str, Step]]:
+        """The name and the record of each signal and of each timeout."""
+        return [(entry.name, entry.last) for entry in self._entries if entry.kind is Kind.SIGNAL and entry.last]
+
+    def _ended_waits(self, name: str) -> list[Entry]:
+        """One entry, or two if the signal arrived after the wait had timed out."""
+        found = [entry for entry in self._entries if entry.kind is Kind.SIGNAL and entry.name == name and entry.last]
+        if not found:
+            message = "the task has not received this signal"
+            raise errors.FailedPrecondition.about("signal", "was not received", message)
+        return found
+
+
+def replay_steps_status(source_id: str, edits: Edits) -> Steps:
+    """Returns the `steps` column of the replay."""
+    if edits.signal is None and not edits.rerun_repeatable:
+        return steps.inherited_status(source_id)
+    states = {step.state for step in Records(source_id).inherited(edits)}
+    if edits.signal is not None and edits.signal.payload is not None:
+        states.add(StepState.SIGNAL)
+    return steps.status_of(states)
+
+
+def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: Edits, actor: Actor) -> None:
+    """Stores the inherited records and the corrected signal. Raises FailedPrecondition if they exceed the limit."""
+    records = Records(source_id)
+    copies = records.inherited(edits)
+    if edits.signal is not None and edits.signal.payload is not None:
+        name, payload = SIGNAL_PREFIX + edits.signal.name, edits.signal.payload
+        number = records.number_of_signal(edits.signal.name)
+        corrected = Step(name=name, number=number, state=StepState.SIGNAL, result=payload, decided_by=actor.name)
+        corrected.size, corrected.done_at = steps.result_bytes(payload), to_datetime(tx.now_us)
+        copies = sorted([*copies, corrected], key=lambda step: step.number)
+        _require_room_in_frame(copies)
+    for step in copies:
+        step.step_id, step.task_id, step.attempt = ids.new_id(tx.now_us), task_id, 0
+    Step.objects.bulk_create(copies)
+    Task.objects.filter(task_id=task_id).update(steps=status)
+
+
+def _require_room_in_frame(records: Sequence[Step]) -> None:
+    if sum(steps.entry_bytes(step.name, step.size) for step in records) > steps.STEPS_BYTES_MAX:
+        raise errors.FailedPrecondition.about("payload", steps.FRAME_FULL, steps.FRAME_FULL)

@@ -1,0 +1,100 @@
+"""Sends a named message to one task. It is recorded like a finished step, and ends a wait for it."""
+
+import hashlib
+import json
+
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.rows import TaskRow, lock_own, wrong_state
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import steps, waits
+from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict, limit_reached
+from tasks_app.limits import SIGNAL_PREFIX, SIGNALS_BYTES_MAX, SIGNALS_MAX
+from tasks_app.models import IdempotencyRecord, Operation
+from tasks_app.observability import telemetry
+from tasks_app.states import FINAL_STATES, Action, EventType, StepState
+from tasks_app.wire.strict_json import canonical, parse_document
+
+
+def signal(
+    principal: Principal, task_id: str, name: str, payload: str, *, key: str, actor: Actor, reason: str | None = None
+) -> None:
+    """Records a signal. Repeating the idempotency key has no effect. `payload` is JSON text.
+
+    Raises NotFound, PermissionDenied, IdempotencyConflict, AlreadyExists (the name was sent with another key) and
+    FailedPrecondition (the task has ended, or has reached a limit on signals).
+    """
+    content = hashlib.sha256(canonical(parse_document(payload))).hexdigest()
+    digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
+    identity = {"namespace_id": principal.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
+    records = IdempotencyRecord.objects.filter(**identity)
+    has_recorded = False  # `after_commit` would miss a commit that got no reply
+
+    def run(tx: Tx) -> None:
+        nonlocal has_recorded
+        caller = authorize(tx, principal, Action.TASKS_SIGNAL)
+        if _is_repeat(caller, records.select_for_update().first(), digest):
+            return
+        row, ledger = lock_own(tx, caller, task_id), Ledger(tx)
+        # A locking read of an absent key locks nothing: a call with the same key may have held the task until now.
+        if _is_repeat(caller, records.first(), digest):
+            return
+        _deliver(ledger, row, name, payload)
+        receipt = {"task_id": task_id, "queue_id": row.queue_id, "created_at": tx.now_us}
+        IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), digest=digest, **identity, **receipt)
+        ledger.write_audit(actor, "task.signal", row, reason=reason, data={"signal": name})
+        ledger.flush()
+        has_recorded = True
+        crash_points.point("signal.before_commit")
+
+    run_insert_transaction(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
+    crash_points.point("signal.committed")
+    if has_recorded:
+        telemetry.SIGNALS.inc()
+
+
+def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: bytes) -> bool:
+    """Whether the key was used for this signal before. Raises PermissionDenied, IdempotencyConflict."""
+    if record is None:
+        return False
+    caller.require_queue(record.queue_id or "")
+    if bytes(record.digest) != digest:
+        raise IdempotencyConflict.about("idempotency_key", "was already used with different content")
+    return True
+
+
+def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
+    if row.state in FINAL_STATES:
+        raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
+    step = SIGNAL_PREFIX + name
+    task_steps = steps.load(ledger.tx, [row], [step])[row.task_id]
+    if step in task_steps.steps:
+        raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
+    wait = waits.current(row)
+    is_awaited = wait is not None and name in json.loads(wait.signals)
+    if not is_awaited:
+        _require_room_for_early_signal(task_steps, steps.entry_bytes(step, len(payload.encode())))
+    try:
+        task_steps.put(step, StepState.SIGNAL, payload)
+    except steps.StepRefused as refused:
+        raise FailedPrecondition.about("name", refused.message, refused.message) from None
+    changes = steps.write(ledger, [task_steps])[row.task_id]
+    ledger.note(row, event=EventType.SIGNALED, data={"signal": name}, changes=changes)
+    if is_awaited:
+        waits.wake(ledger, row)
+
+
+def _require_room_for_early_signal(task_steps: steps.TaskSteps, added_bytes: int) -> None:
+    """Steps and signals reach a worker in one frame. This limit keeps room in it for steps and awaited signals."""
+    advice = "send this signal again when the task waits for it"
+    count = task_steps.counts[StepState.SIGNAL]
+    if count >= SIGNALS_MAX:
+        message = f"the task has {count} signals and the limit is {SIGNALS_MAX}; {advice}"
+        raise limit_reached("signals", message, maximum=SIGNALS_MAX, current=count)
+    taken = steps.bytes_of_signals(task_steps.tx, task_steps.row.task_id) if count else 0
+    if taken + added_bytes > SIGNALS_BYTES_MAX:
+        message = f"the task's signals would exceed the limit of {SIGNALS_BYTES_MAX} bytes; {advice}"
+        raise limit_reached("signal_bytes", message, maximum=SIGNALS_BYTES_MAX, current=taken)

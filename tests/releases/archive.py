@@ -5,7 +5,6 @@ and source archives have no git history.
 """
 
 import argparse
-import functools
 import hashlib
 import io
 import lzma
@@ -23,8 +22,6 @@ RECORDED = HERE / "recorded"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in RECORDED.glob("*.tar.xz"))
 CODE = ("manage.py", "orbit_project", "tasks_app", "workers_app", "lifecycle_app", "sdk/orbit_sdk")
 LEFT_OUT = (":!*/templates/*", ":!*/locale/*", ":!*/static/*")
-# The files that determine a release's tables, including the outbox's.
-SCHEMA_FILES = ("*/migrations/*.py", "tasks_app/fields.py", "tasks_app/databases/*/base.py")
 
 
 def record(commit: str) -> None:
@@ -50,24 +47,11 @@ def version_of(release: str) -> str:
     return version
 
 
-def first_of_each_schema() -> list[str]:
-    """The releases that changed the tables, oldest first."""
-    first: dict[str, str] = {}
-    for release in sorted(RELEASES, key=_committed_at):
-        first.setdefault(schema_digest(release), release)
-    return list(first.values())
-
-
-@functools.cache
 def schema_digest(release: str) -> str:
-    """Is equal for releases that create the same tables."""
-    digest = hashlib.sha256()
+    """Is equal for releases with the same migrations. Their names suffice, because a schema change needs a new one."""
     with tarfile.open(RECORDED / f"{release}.tar.xz") as archive:
-        for member in archive:
-            is_schema = any(PurePosixPath(member.name).match(pattern) for pattern in SCHEMA_FILES)
-            if is_schema and (file := archive.extractfile(member)):
-                digest.update(file.read())
-    return digest.hexdigest()
+        names = sorted(name for name in archive.getnames() if PurePosixPath(name).match("migrations/[0-9]*.py"))
+    return hashlib.sha256("\n".join(names).encode()).hexdigest()
 
 
 def _committed_at(release: str) -> float:

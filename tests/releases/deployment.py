@@ -8,12 +8,10 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, first_of_each_schema, latest, schema_digest, unpack
+from tests.releases.archive import HERE, RECORDED, ROOT, schema_digest, unpack
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
 
-# Each release costs several node starts. The releases in between are tested with ORBIT_TEST_LONG=1.
-TESTED = RELEASES if "ORBIT_TEST_LONG" in os.environ else sorted({*first_of_each_schema(), latest()})
 SECONDS_MAX = 240.0
 # A short lease, so that the tasks of a killed worker are noticed soon.
 NODE_SETTINGS = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "4000"}
@@ -93,7 +91,7 @@ def _manage_release(checkout: Path, database_url: str, *arguments: str) -> None:
 
 
 def _create_tables(release: str, checkout: Path, database_url: str) -> None:
-    """Runs the release's `migrate`. It is slow, so later tests with the same schema files copy its result."""
+    """Runs the release's `migrate`. It is slow, so later tests with the same schema copy its result."""
     has_migrated = False
 
     def migrate() -> Copy:

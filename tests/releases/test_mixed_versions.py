@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.archive import ROOT, unpack
-from tests.releases.deployment import TESTED, Programs, deployed, features
+from tests.releases.archive import RELEASES, ROOT, unpack
+from tests.releases.deployment import Programs, deployed, features
 from tests.support.fixtures import RunningOrbit
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", TESTED)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
 
 
 def run_everyday_program(programs: Programs, release: str) -> None:

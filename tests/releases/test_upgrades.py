@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from orbit_project.config.database_urls import parse_database_url
-from tests.releases.deployment import TESTED, deployed, features
+from tests.releases.archive import RELEASES
+from tests.releases.deployment import deployed, features
 from tests.support.databases import private_database
 from tests.support.server import manage
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", TESTED)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
 
 # Options of the TASKS backend that a release documents, and that change how tasks are enqueued.
 BACKEND_OPTIONS = {"ec88f9b": {"SUBMIT_SECONDS": 30}}

@@ -10,13 +10,14 @@ export PATH := /usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help demo run test test-fast test-django check format doctor env pins docs settings-page schemas \
+.PHONY: help demo run test test-all test-fast test-django check format doctor env pins docs settings-page schemas \
 	dist ranges deploy-test torture compare
 
 help:
 	@echo "make demo         install Orbit, run example tasks and stop, in about a minute"
 	@echo "make run          run a node with the admin site until Ctrl-C"
-	@echo "make test         run all tests on SQLite and MariaDB (ARGS='-k name' is passed to pytest; DJANGO=6.1 selects Django)"
+	@echo "make test         test every feature on SQLite and MariaDB (ARGS='-k name' is passed to pytest; DJANGO=6.1 selects Django)"
+	@echo "make test-all     run the full suite, with the slow tests (ARGS=--rest runs only what make test leaves out)"
 	@echo "make test-fast    run the unit tests and the main workflow on SQLite, in about 30 seconds"
 	@echo "make test-django  test Django projects and the server on Django 5.2, 6.0 and 6.1 (needs PostgreSQL and Python 3.12)"
 	@echo "make torture      inject crashes, freezes and network faults under load, then audit (ARGS='--minutes 10 --seed 1')"
@@ -35,6 +36,9 @@ run:
 
 test:
 	@$(PYTHON) -m tools.suite $(if $(DJANGO),--django $(DJANGO)) $(ARGS)
+
+test-all:
+	@$(PYTHON) -m tools.suite --all $(if $(DJANGO),--django $(DJANGO)) $(ARGS)
 
 test-fast:
 	@$(PYTHON) -m tools.suite --fast $(if $(DJANGO),--django $(DJANGO)) $(ARGS)

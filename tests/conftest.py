@@ -8,7 +8,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from tests.support import engine
+from tests.support import engine, selection
 
 # A machine that is busy with other tests makes no property false.
 hypothesis.settings.register_profile("orbit", deadline=None)
@@ -69,6 +69,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 raise pytest.UsageError(f"{item.nodeid}: @pytest.mark.{marker} needs its reason")
             if engine.chosen_engine() != wanted:
                 item.add_marker(pytest.mark.skip(reason=f"{marker.replace('_', ' ')}: {found.args[0]}"))
+    selection.mark_extended(items, engine.chosen_engine())
 
 
 def pytest_collection_finish() -> None:

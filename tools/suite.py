@@ -1,4 +1,4 @@
-"""`make test`: runs the test suite on SQLite and on a MariaDB that it installs and starts if needed.
+"""`make test` and `make test-all`: runs the tests on SQLite and on a MariaDB that it installs and starts if needed.
 
 It first prints which engines will run, and fails if one is unavailable. The server that it starts uses a temporary
 directory. On a server given by ORBIT_TEST_MYSQL_URL, it uses only databases that it creates.
@@ -40,13 +40,16 @@ class Part:
     django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
     python: Path = PYTHON  # used if `django` is empty
 
+    def narrowed(self, markers: str) -> "Part":
+        return replace(self, selection=f"({self.selection}) and {markers}")
+
 
 # Tests without a database run once, with SQLite. Tests of layers above the domain (pages, commands, requests, most
-# tests that start a node) are marked `one_engine` and run on MariaDB. There are more processes than cores because tests
-# with nodes spend much of their time waiting for leases and timeouts.
+# tests that start a node) are marked `one_engine` and run on MariaDB. Every process collects all tests, so only that
+# part, whose tests often wait for nodes, has more processes than cores.
 WHOLE = (
-    Part("parallel", "not serial and not browser and (not one_engine or sqlite_only)", "sqlite", 4),
-    Part("parallel", "not serial and not browser and (database or processes or mariadb_only)", "mysql", 5),
+    Part("parallel", "not serial and not browser and (not one_engine or sqlite_only)", "sqlite", 2),
+    Part("parallel", "not serial and not browser and (database or processes or mariadb_only)", "mysql", 4),
     Part("fault runs", "serial", "mysql", 2, ("tests/faults",)),
 )
 # Run separately because Playwright's event loop stays in the thread, and on one engine because pages look the same on
@@ -82,6 +85,19 @@ def python_with(django: str) -> Path:
 def chromium() -> str | None:
     """The browser for the tests of pages, if there is one: only `.ci/run` installs it. The headless shell is faster."""
     return shutil.which("chromium-headless-shell") or shutil.which("chromium")
+
+
+def names_paths(arguments: list[str]) -> bool:
+    return any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
+
+
+def select(parts: list[Part], arguments: list[str], *, everything: bool, rest: bool) -> list[Part]:
+    """The marker `extended` divides each part between `make test` and `--rest`. Tests that are named always run."""
+    if rest:
+        return [part.narrowed("extended") for part in parts]
+    if everything or names_paths(arguments) or any(argument.startswith(("-k", "--lf")) for argument in arguments):
+        return parts
+    return [part.narrowed("not extended") for part in parts]
 
 
 def run(parts: list[Part], arguments: list[str]) -> int:
@@ -126,11 +142,9 @@ def _set_up(engine: str, stack: ExitStack) -> dict[str, str]:
 
 def _pytest(part: Part, environ: dict[str, str], arguments: list[str]) -> int:
     print(f"\n== {part.engine}, {part.name}: pytest -m '{part.selection}'", flush=True)
-    # If tests are named, only those are run.
-    is_named = any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
     options = ("-q", "-m", part.selection, "-n", str(part.processes), "--dist", *part.dist)
     python = python_with(part.django) if part.django else part.python
-    command = [str(python), "-m", "pytest", *options, *(() if is_named else part.paths), *arguments]
+    command = [str(python), "-m", "pytest", *options, *(() if names_paths(arguments) else part.paths), *arguments]
     environ = {**environ, "ORBIT_TEST_DJANGO": part.django}
     return subprocess.run(command, env=environ, cwd=ROOT, stdin=subprocess.DEVNULL, check=False).returncode
 
@@ -138,6 +152,8 @@ def _pytest(part: Part, environ: dict[str, str], arguments: list[str]) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run the tests on both engines; other arguments go to pytest.")
     parser.add_argument("--fast", action="store_true", help="run only the unit tests and the main workflow, on SQLite")
+    parser.add_argument("--all", action="store_true", help="run the full suite")
+    parser.add_argument("--rest", action="store_true", help="run only the tests that `make test` leaves out")
     parser.add_argument("--prepare", action="store_true", help="install the test dependencies and exit")
     parser.add_argument("--engine", choices=("sqlite", "mysql"), help="run the tests on one database engine only")
     parser.add_argument("--django", choices=project_environments.django_versions(), help="use this version of Django")
@@ -158,7 +174,8 @@ def main() -> int:
             "skipped: the browser tests, because Chromium is not installed   (apt-get install chromium-headless-shell)"
         )
     parts = WHOLE if chromium() is None else (*WHOLE, IN_A_BROWSER)
-    return run([replace(part, django=django) for part in parts if options.engine in (None, part.engine)], arguments)
+    chosen = [replace(part, django=django) for part in parts if options.engine in (None, part.engine)]
+    return run(select(chosen, arguments, everything=options.all, rest=options.rest), arguments)
 
 
 if __name__ == "__main__":

@@ -97,7 +97,7 @@ def select(parts: list[Part], arguments: list[str], *, everything: bool, rest: b
         return [part.narrowed("extended") for part in parts]
     if everything or names_paths(arguments) or any(argument.startswith(("-k", "--lf")) for argument in arguments):
         return parts
-    return [part.narrowed("not extended") for part in parts]
+    return [part.narrowed("not extended") for part in parts if part.selection != "serial"]  # always extended
 
 
 def run(parts: list[Part], arguments: list[str]) -> int:

@@ -13,7 +13,7 @@ def mark_extended(items: list[pytest.Item], engine: str) -> None:
     seen: set[tuple[str, bool]] = set()
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
-        if "slow" in markers and "smoke" not in markers:
+        if "serial" in markers or ("slow" in markers and "smoke" not in markers):
             is_extended = True
         elif engine == SQLITE:
             is_extended = "processes" in markers and "sqlite_only" not in markers

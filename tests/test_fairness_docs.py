@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.sdk.shell import ORBIT, Shell
+from tests.support.doc_examples import blocks
 from tests.support.fixtures import RunningOrbit
-from tests.test_sdk_docs import blocks
 
 PROJECT = """
 import os, sys, django

@@ -4,15 +4,10 @@ import re
 from pathlib import Path
 
 from tests.sdk.shell import Shell
+from tests.support.doc_examples import MANAGE
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT
 
-MANAGE = """
-import os, sys
-from django.core.management import execute_from_command_line
-sys.path.insert(0, os.getcwd())  # Shell runs scripts with runpy, which does not add their directory.
-execute_from_command_line()
-"""
 BASE_SETTINGS = """
 SECRET_KEY = "test"
 INSTALLED_APPS = ["shop"]

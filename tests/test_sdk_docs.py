@@ -10,14 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.sdk.shell import ORBIT, Shell
+from tests.support.doc_examples import blocks
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT
-
-DOCS = ROOT / "docs"
-
-
-def blocks(page: str, language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
 
 
 @pytest.fixture

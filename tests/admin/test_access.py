@@ -13,8 +13,8 @@ from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import PermissionDenied
 from tasks_app.models import Attempt, AuditEntry, Event
 from tasks_app.rules.endings import Report
-from tests.admin.test_tenants import tied
 from tests.admin.world import BOSS, World, address, detail, form_of, pages, send, task, text, url
+from tests.support.admin.operators import tied
 from tests.tasks_app.factories import finish, renew, set_quotas, step
 
 SECRET = "card-4111"

@@ -1,25 +1,23 @@
 """Every action of the operators' site, walked: rights, POST only, what was seen, the reason, the audit, one effect."""
 
 import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth.models import AnonymousUser, Group, User
-from django.test import RequestFactory
+from django.contrib.auth.models import Group, User
 
 from tasks_app.admin.actions import ReasonForm
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.domain.operators import bulk, rights
+from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, PermissionDenied, RevisionConflict
-from tasks_app.ids import new_id
-from tasks_app.models import BulkVerb, Credential, Task
+from tasks_app.models import Credential, Task
 from tests.admin.world import BOSS, CASES, GROUPS, World, actions, address, detail, form_of, send, task, text
+from tests.support.admin.actions import ORDERS, everything
 from tests.support.in_turn import in_turn
-from tests.tasks_app.factories import make_tenant, reconcile, rows_of, snapshot
+from tests.tasks_app.factories import make_tenant, reconcile, rows_of
 from workers_app.operators import drain_session
 
 OUTSIDE = {"auth", "orbit_outbox"}  # Django's own users and groups; a page for projects that use Orbit
@@ -27,10 +25,6 @@ OUTSIDE = {"auth", "orbit_outbox"}  # Django's own users and groups; a page for 
 
 def audited(action: str) -> list[Any]:
     return rows_of("orbit_audit_entry", "action = %s AND actor_kind = 'USER'", [action])
-
-
-def everything() -> dict[str, list[Any]]:
-    return snapshot() | {"plans": rows_of("orbit_plan"), "credentials": rows_of("orbit_credential")}
 
 
 class TestTheWalk:
@@ -180,35 +174,6 @@ class TestDrain:
         assert [drain(seen.connection_id), drain(seen.connection_id)] == [True, False]
         seen.refresh_from_db()
         assert seen.drain_requested_at is not None and len(audited("worker.drain")) == 1
-
-
-def order_of(name: str) -> Callable[[Operator, World], Any]:
-    """What the page of an action has the domain do, without the checks of the page."""
-
-    def order(who: Operator, world: World) -> Any:
-        target, (page, action) = CASES[name].make(world), actions()[name]
-        request = RequestFactory().get("/")
-        request.user = AnonymousUser()
-        blank = page.build_form(request, action, target=target)
-        prefilled = {one.name: one.value() for one in blank if one.field.required and one.value()}
-        data = {**prefilled, "seen": action.seen(target), "key": new_id(1), **CASES[name].entered}
-        form = page.build_form(request, action, data=data, target=target)
-        assert form.is_valid(), form.errors
-        return action.run(who, target, form.cleaned_data)
-
-    return order
-
-
-def confirm_bulk(who: Operator, world: World, action: BulkVerb = BulkVerb.REPLAY) -> str:
-    return bulk.confirm(who, action, {world.failed().task_id: 1}, key=new_id(1), reason="r")
-
-
-ORDERS = {name: order_of(name) for name in CASES} | {
-    "confirm bulk replay": confirm_bulk,
-    "confirm bulk dismissal": lambda who, world: confirm_bulk(who, world, BulkVerb.DISMISS),
-    "confirm bulk cancellation": lambda who, world: confirm_bulk(who, world, BulkVerb.CANCEL),
-    "run bulk": lambda who, world: bulk.run(who, confirm_bulk(BOSS, world), is_over=lambda: False),
-}
 
 
 @in_turn("order", sorted(ORDERS))

@@ -13,31 +13,13 @@ from tasks_app.domain.tasks import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
 from tests.admin.world import BOSS, TASKS, World, task, text, url
+from tests.support.admin.bulk import confirm, confirmation, drawn, kept
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import change_queue, rows_of, snapshot
 
 
-def confirm(action: BulkVerb, *seen: Task) -> str:
-    return bulk.confirm(BOSS, action, {one.task_id: one.revision for one in seen}, key="k", reason="r")
-
-
 def run(bulk_id: str) -> bulk.Progress:
     return bulk.run(BOSS, bulk_id, is_over=lambda: False)
-
-
-def confirmation(action: str = "replay", query: str = "?attention=DEAD") -> str:
-    return url("bulk", action) + query
-
-
-def drawn(client: Client, address: str) -> dict[str, Any]:
-    """What the form of the confirmation page would send."""
-    return {"drawn": client.get(address).context["form"].initial["drawn"], "reason": "mended", "priority": ""}
-
-
-def kept(client: Client, address: str, **form: Any) -> str:
-    response = client.post(address, {**drawn(client, address), **form})
-    assert response.status_code == 302, response.content
-    return response["Location"]
 
 
 class TestTheConfirmation:

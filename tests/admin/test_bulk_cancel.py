@@ -9,8 +9,8 @@ from tasks_app.domain.operators import bulk
 from tasks_app.errors import NotFound
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, ResourceKey, Task
 from tasks_app.rules.endings import Report
-from tests.admin.test_bulk import confirm, confirmation, drawn, kept
 from tests.admin.world import BOSS, TASKS, World, detail, task, text, url
+from tests.support.admin.bulk import confirm, confirmation, drawn, kept
 from tests.tasks_app import factories as f
 
 EVERYTHING = "/admin/tasks_app/task/bulk/cancel/"

@@ -3,7 +3,6 @@
 import html
 import json
 import re
-from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -21,8 +20,8 @@ from tasks_app.domain.upkeep.checks import record_run
 from tasks_app.instants import from_datetime
 from tasks_app.models import OperatorTenant, Task
 from tasks_app.observability import tallies
-from tasks_app.states import EventType
 from tests.admin.world import START, World, detail, text, url
+from tests.support.admin.statistics import record
 from tests.tasks_app import factories
 from tests.tasks_app.factories import make_tenant, now, set_columns
 
@@ -38,17 +37,6 @@ def store_a_minute_ago() -> None:
     """The dashboard shows completed minutes only."""
     throughput.store()
     run_transaction(lambda tx: tx.execute("UPDATE orbit_throughput SET began_at = began_at - %s", [tallies.MINUTE_US]))
-
-
-def record(world: World, *, minutes_ago: int, waits_ms: Sequence[int] = (), **counts: int) -> None:
-    """Stores statistics without running the tasks: `record(world, minutes_ago=5, failed=2)`."""
-    key, at, counted = (world.tenant.queue_id, world.ready().handler_id), now() - minutes_ago * tallies.MINUTE_US, {}
-    for event, number in counts.items():
-        for _ in range(number):
-            tallies.count_in(counted, at, EventType(event.upper()), *key)
-    for wait in waits_ms:
-        tallies.count_in(counted, at, EventType.STARTED, *key, waited_us=wait * 1000)
-    run_transaction(lambda tx: throughput.add(tx, counted))
 
 
 def overview(client: Client, query: str = "") -> dict[str, Any]:

@@ -4,8 +4,8 @@ from django.contrib.auth.models import Permission
 
 from tasks_app.ids import new_id
 from tasks_app.models import AuditEntry, Handler
-from tests.admin.test_tenants import tied
 from tests.admin.world import TASKS, World, text, url
+from tests.support.admin.operators import tied
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, nothing_changes, now
 

@@ -3,29 +3,16 @@
 import csv
 import io
 import json
-from typing import Any
 
 import pytest
-from django.test import Client
 
 from tasks_app.admin import paging
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.models import AuditEntry
 from tests.admin.world import TASKS, World, text
+from tests.support.admin.lists import EXPORT, csv_rows, download
 from tests.tasks_app.factories import make_tenant, submit
-
-EXPORT = f"{TASKS}export/"
-
-
-def download(client: Client, query: str = "", **options: Any) -> str:
-    response: Any = client.post(EXPORT + query, options)
-    assert response.status_code == 200 and "attachment" in response["Content-Disposition"]
-    return b"".join(response.streaming_content).decode()
-
-
-def csv_rows(client: Client, query: str = "", **options: Any) -> list[dict[str, str]]:
-    return list(csv.DictReader(io.StringIO(download(client, query, format="csv", **options).removeprefix("\ufeff"))))
 
 
 def test_the_file_has_every_match_beyond_the_limits_of_a_page(world: World, operator, monkeypatch):

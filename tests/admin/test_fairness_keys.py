@@ -11,13 +11,13 @@ from tasks_app.admin import key_links, paging, search
 from tasks_app.admin.tenants import key_summary
 from tasks_app.domain.reports import statistics
 from tasks_app.models import FairnessKey, Plan, Queue, Task
-from tests.admin.test_bulk import kept
-from tests.admin.test_export import csv_rows
-from tests.admin.test_plans import active, add, as_rendered, edit
-from tests.admin.test_submit import PAGE as SUBMIT
-from tests.admin.test_submit import filled
-from tests.admin.test_tenants import tied
 from tests.admin.world import TASKS, World, address, detail, form_of, send, task, text, url
+from tests.support.admin.bulk import kept
+from tests.support.admin.lists import csv_rows
+from tests.support.admin.operators import tied
+from tests.support.admin.plan_forms import active, add, as_rendered, edit
+from tests.support.admin.submit_form import PAGE as SUBMIT
+from tests.support.admin.submit_form import filled
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 

@@ -7,9 +7,9 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.credentials import revoke_credential
 from tasks_app.models import Credential, EventHead
-from tests.admin.test_setup import add, owners
-from tests.admin.test_tenants import tied
 from tests.admin.world import START, World, detail, text
+from tests.support.admin.operators import tied
+from tests.support.admin.setup_forms import add, owners
 from tests.tasks_app.factories import make_tenant
 
 

@@ -6,7 +6,6 @@ from urllib.parse import quote
 
 import pytest
 from django.db import connection
-from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.admin import paging
@@ -15,6 +14,7 @@ from tasks_app.ids import new_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, IdempotencyRecord, Namespace, Node, NodeState, Task
 from tests.admin.world import TASKS, World, text, url
+from tests.support.admin.lists import found, ids_of, listed
 from tests.tasks_app.factories import (
     accept,
     change_queue,
@@ -25,20 +25,6 @@ from tests.tasks_app.factories import (
     set_columns,
     submit,
 )
-
-
-def listed(client: Client, query: str = "", model: str = "task") -> Any:
-    response = client.get(url(f"{model}_changelist") + query)
-    assert response.status_code == 200, response.content
-    return response.context["cl"]
-
-
-def ids_of(changelist: Any) -> list[str]:
-    return [row.pk for row in changelist.result_list]
-
-
-def found(client: Client, query: str = "", model: str = "task") -> list[str]:
-    return ids_of(listed(client, query, model))
 
 
 class TestPages:

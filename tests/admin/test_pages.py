@@ -24,10 +24,10 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.models import Credential, ResourceKey, Step, Webhook
 from tasks_app.rules.attempt_items import StepEvent
 from tests.admin.world import START, TASKS, World, address, detail, form_of, pages, send, task, text, url
+from tests.support.domain.plans import come_due, make, tasks_of
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.factories import SAFE_AT_ONCE, now, reconcile, rows_of, set_columns, snapshot, step
-from tests.tasks_app.test_plans import come_due, make, tasks_of
 
 PAYLOAD = '{"amount": 12345678901234567890.10, "text": "a\\u0000b<script>"}'
 

@@ -1,7 +1,6 @@
 """Adding and editing plans on the admin site, the preview of their next times, and their pages."""
 
 import json
-from typing import Any
 
 import pytest
 
@@ -12,32 +11,11 @@ from tasks_app.domain.plans.firing import trigger
 from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.models import AuditEntry, OperatorTenant, Plan, PlanFiring, Task
 from tests.admin.world import World, address, detail, text, url
+from tests.support.admin.plan_forms import ADD, PREVIEW, active, add, as_rendered, edit
 from tests.tasks_app.api.callers import plan_definition
 from tests.tasks_app.factories import make_tenant, now
 
-ADD, PREVIEW = "/admin/tasks_app/plan/do/add/", "/admin/tasks_app/plan/preview/"
 EXACT_PAYLOAD = '{"amount": 12345678901234567890.10,\n "note": "发票 </textarea>"}'
-
-
-def as_rendered(client: Any, page: str) -> dict[str, Any]:
-    """What a browser sends if the operator changes nothing."""
-    values = {field.name: field.value() for field in client.get(page).context["form"]}
-    return {name: "" if value is None else str(value).replace("\n", "\r\n") for name, value in values.items()}
-
-
-def add(client: Any, world: World, **entered: str) -> Any:
-    usual = {"name": "nightly", "queue": world.tenant.queue_id, "handler": "report", "cron": "0 3 * * *"}
-    return client.post(ADD, as_rendered(client, ADD) | usual | entered)
-
-
-def edit(client: Any, plan: Plan, **entered: str) -> Any:
-    page = address("plan.edit", plan)
-    return client.post(page, as_rendered(client, page) | entered)
-
-
-def active(plan: Plan) -> Any:
-    plan.refresh_from_db()
-    return plans.active_definition(plan)
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from tasks_app.ids import id_floor
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import IdempotencyRecord, Task
 from tasks_app.rules.endings import Report
-from tests.admin.test_lists import found, ids_of, listed
 from tests.admin.world import TASKS, World, text, url
+from tests.support.admin.lists import found, ids_of, listed
 from tests.tasks_app.factories import finish, make_tenant, now, run_one, submit
 
 DAY_US = 86_400_000_000

@@ -5,7 +5,6 @@ import re
 from typing import Any
 
 import pytest
-from django.test import Client
 
 from tasks_app.admin import pages
 from tasks_app.admin.tenants import applications, credential_presets, namespaces
@@ -20,32 +19,16 @@ from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import NotFound, PermissionDenied
 from tasks_app.models import Application, AuditEntry, Credential, Namespace, Queue, ResourceKey
 from tasks_app.states import Action, Policy
-from tests.admin.test_tenants import tied
 from tests.admin.world import BOSS, World, address, detail, send, text, url
+from tests.support.admin.operators import tied
+from tests.support.admin.setup_forms import add, add_page, owners, untouched_form
 from tests.tasks_app.factories import make_tenant
 
 MODELS = {"application": Application, "namespace": Namespace, "queue": Queue, "credential": Credential}
 
 
-def add_page(model: str) -> str:
-    return url(f"{model}_create", "add")
-
-
-def untouched_form(client: Client, page: str) -> dict[str, Any]:
-    """What a browser submits if the user changes nothing."""
-    return {field.html_name: field.value() for field in client.get(page).context["form"] if field.value() is not None}
-
-
-def add(client: Client, model: str, **entered: Any) -> Any:
-    return client.post(add_page(model), untouched_form(client, add_page(model)) | entered)
-
-
 def errors_of(response: Any) -> dict[str, str]:
     return {name: " ".join(errors) for name, errors in response.context["form"].errors.items()}
-
-
-def owners(world: World) -> dict[str, str]:
-    return {"application": world.tenant.application_id, "namespace": world.tenant.namespace_id}
 
 
 @pytest.mark.parametrize("model", sorted(MODELS))

@@ -1,7 +1,6 @@
 """Submitting a task by hand on the admin site."""
 
 from datetime import timedelta
-from typing import Any
 
 from django.test import Client
 
@@ -10,15 +9,9 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.models import AuditEntry, Task
 from tests.admin.world import TASKS, World, detail, text, url
+from tests.support.admin.submit_form import PAGE, filled
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
-
-PAGE = f"{TASKS}do/submit/"
-
-
-def filled(client: Client, world: World, **entered: str) -> dict[str, Any]:
-    key = client.get(PAGE).context["form"]["key"].value()
-    return {"key": key, "queue": world.tenant.queue_id, "handler": "mail.send", "retry": "NEVER", **entered}
 
 
 def test_a_form_that_is_sent_twice_submits_one_task_in_the_operators_name(world: World, operator: Client):

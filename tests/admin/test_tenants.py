@@ -1,9 +1,6 @@
 """An operator who is tied to applications sees and touches nothing of the others; what is rare is found."""
 
-from typing import Any
-
 import pytest
-from django.core.cache import cache
 
 from tasks_app.admin.tenant_scope import NO_TENANT
 from tasks_app.domain.audit import SYSTEM
@@ -12,8 +9,9 @@ from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import NotFound
 from tasks_app.ids import new_id
 from tasks_app.models import OperatorTenant
-from tests.admin.test_actions import ORDERS, everything
 from tests.admin.world import BOSS, CASES, START, TASKS, World, actions, address, detail, pages, send, url
+from tests.support.admin.actions import ORDERS, everything
+from tests.support.admin.operators import tied
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, now, rows_of
 
@@ -22,14 +20,6 @@ from tests.tasks_app.factories import make_tenant, now, rows_of
 def other(world: World) -> World:
     """Another tenant, to whom an operator of `tied` does not belong."""
     return World(make_tenant())
-
-
-def tied(client: Any, world: World) -> Any:
-    rights.restrict_to_applications(
-        client.user.pk, client.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM
-    )
-    cache.clear()
-    return client
 
 
 def test_only_the_rows_of_orbit_itself_belong_to_no_tenant():

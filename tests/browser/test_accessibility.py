@@ -11,6 +11,7 @@ from django.urls import reverse
 
 from tests.admin.world import CASES, START, TASKS, World, address, detail, pages, url
 from tests.browser.conftest import WIDTHS, overflow
+from tests.support.admin.accessibility import MENU, faults
 from tests.tasks_app.factories import make_tenant, step
 
 pytestmark = pytest.mark.slow
@@ -22,10 +23,6 @@ LOOKS = (
     if LONG
     else [("en", "desktop", False), ("zh-hans", "phone", True)]
 )
-SERIOUS_FAULTS = """async exclude => (await axe.run({exclude}, {resultTypes: ["violations"]})).violations
-    .filter(fault => ["serious", "critical"].includes(fault.impact))
-    .map(fault => `${fault.id}: ${fault.help} (${fault.nodes.length}): ${fault.nodes[0].html.slice(0, 200)}`)"""
-MENU = "#nav-sidebar-apps"  # the same on every page
 
 
 def places(world: World) -> dict[str, str]:
@@ -76,12 +73,6 @@ def kinds_of_elements(html: str) -> set[tuple[Any, ...]]:
         )
         for tag, attributes, end in re.findall(r'<(\w+)((?:"[^"]*"|[^">])*)>(\s*</)?', html)
     }
-
-
-def faults(page: Any, *excluded: str) -> list[str]:
-    """What axe-core calls serious or critical, each with the first element that shows it."""
-    page.evaluate(pytest.importorskip("axe_playwright_python.base", reason="needs the extra `browser`").AXE_SCRIPT)
-    return page.evaluate(SERIOUS_FAULTS, list(excluded))
 
 
 @pytest.mark.parametrize(("language", "width", "dark"), LOOKS)

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from tests.admin.test_dashboard import record
 from tests.admin.world import World
+from tests.support.admin.statistics import record
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ import pytest
 from tests.admin import workflows
 from tests.admin.world import World, detail, task
 from tests.browser.conftest import overflow
-from tests.browser.test_accessibility import MENU, faults
+from tests.support.admin.accessibility import MENU, faults
 
 pytestmark = pytest.mark.slow
 

@@ -200,8 +200,8 @@ def _frames_in(data: bytes) -> list[Any]:
 
 def try_steps(count: int, dice: random.Random) -> tuple[Counter[str], list[str]]:
     """State machines of the pure core, which have clocks of their own, against their models."""
-    from tests.workers_app.test_scheduler_model import SchedulerAgainstModel
-    from tests.workers_app.test_strict_model import PureMachine
+    from tests.support.workers.scheduler_model import SchedulerAgainstModel
+    from tests.support.workers.strict_model import PureMachine
 
     seen, broken = Counter[str](), []
     for machine in (SchedulerAgainstModel, PureMachine):

@@ -4,8 +4,6 @@ One load runs on through all deaths: whoever brings the node back arms the next 
 the worker comes back with its session, and the auditor joins what both were told with the rows.
 """
 
-import signal
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,46 +12,16 @@ from tests.faults.auditor import Database, History, audit, slots_were_free, star
 from tests.faults.parties import StubbornWorker, submit_batch_until_known, submit_until_known, task
 from tests.support.api import Api
 from tests.support.fixtures import Site
-from tests.support.server import ServerProcess
+from tests.support.serving.crashing_node import RETRY, Mortal
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.each_engine, pytest.mark.slow, pytest.mark.timeout(600)]
 
-SETTINGS = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_LEASE_MS": "3000", "ORBIT_FINISH_GRACE_MS": "1000"}
-SETTINGS["ORBIT_MAX_LOSSES"] = "20"  # on a busy machine every restart may cost a lease
-RETRY = {"mode": "SAFE", "max_attempts": 20, "initial_backoff_ms": 0}
 KEYS: list[dict[str, str]] = [{"fairness_key": "a"}, {"fairness_key": "b"}, {}]
 
 
 def around_the_commits_of(*verbs: str) -> list[str]:
     return [f"{verb}.{boundary}" for verb in verbs for boundary in ("before_commit", "committed")]
-
-
-class Mortal:
-    """A node that dies at the next of its crash points whenever it lives. `name:kill:2` is the second time there."""
-
-    def __init__(self, site: Site, points: list[str], **settings: str) -> None:
-        self._site = site
-        self._settings = SETTINGS | settings
-        self._points: Iterator[str] = iter(points)
-        self.armed: str | None = None
-        self.server = ServerProcess(site.database_url)
-        self._start()
-
-    def _start(self) -> None:
-        self.armed = next(self._points, None)
-        when = "" if ":" in (self.armed or "") else ":kill:1"
-        fault = {} if self.armed is None else {"ORBIT_TEST_FAULT_POINT": f"{self.armed}{when}"}
-        self.server = ServerProcess(self._site.database_url, port=self.server.port, **self._settings, **fault)
-        self.server.start()
-
-    def revive(self) -> None:
-        process = self.server.process
-        assert process is not None
-        if process.poll() is None:
-            return
-        assert process.returncode == -signal.SIGKILL, self.server.log_tail()
-        self._start()
 
 
 @pytest.mark.parametrize(

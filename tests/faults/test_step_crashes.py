@@ -14,9 +14,9 @@ import pytest
 
 from orbit_sdk import Context, RetryPolicy, Worker
 from tests.faults.auditor import Database, audit
-from tests.faults.test_crash_points import RETRY, Mortal
 from tests.support.api import Answer, Api
 from tests.support.fixtures import Site, make_site
+from tests.support.serving.crashing_node import RETRY, Mortal
 
 pytestmark = [pytest.mark.each_engine, pytest.mark.processes, pytest.mark.slow]
 

@@ -18,6 +18,7 @@ from lifecycle_app.node_protocol.frames import (
     check_whole,
     encode_frame,
 )
+from tests.support.lifecycle.frames import cut
 
 frames = st.builds(Frame, st.sampled_from(list(FrameType)), st.binary(max_size=200))
 
@@ -38,11 +39,6 @@ def fault_of(data: bytes, lengths_max=LENGTHS_MAX) -> type[FrameRefused]:
         decoder.next_frame(lengths_max)
     assert decoder.buffered == len(data)  # nothing was allocated for the body
     return refused.type
-
-
-def cut(data: bytes, places: list[int]) -> list[bytes]:
-    bounds = [0, *sorted(place % (len(data) + 1) for place in places), len(data)]
-    return [data[start:end] for start, end in zip(bounds, bounds[1:], strict=False)]
 
 
 @given(st.lists(frames, max_size=8), st.lists(st.integers(0, 5000), max_size=12))

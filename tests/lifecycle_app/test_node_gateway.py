@@ -12,7 +12,6 @@ import struct
 import threading
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
 import pytest
 from channels.testing import WebsocketCommunicator
@@ -20,65 +19,22 @@ from django.db.models import F
 
 from lifecycle_app import limits
 from lifecycle_app.consumers import storage_node_socket
-from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import FRAME_BYTES_MAX
 from lifecycle_app.models import RecoveryRun, StorageNode
 from lifecycle_app.node_gateway import tcp
 from lifecycle_app.node_gateway.gateway import POOL_THREADS, NodeGateway
 from lifecycle_app.node_gateway.tcp import TcpNodeServer, TcpTransport
-from lifecycle_app.node_part import LifecyclePart
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrder, StartOrderViolation
 from lifecycle_app.states import Decision
 from tasks_app.runtime import readiness
-from tests.lifecycle_app.peers import Peer, greeting, padded_report
-from tests.lifecycle_app.site import GID, Site, database_fails, new_id
+from tests.lifecycle_app.peers import greeting, padded_report
+from tests.lifecycle_app.site import GID, Site, database_fails
+from tests.support.lifecycle.gateway import RunningPart, protocol_of, read_to_the_end
 from tests.support.waiting import eventually
 from tests.tasks_app.concurrency import await_lock_wait, connect_outside, together
 from tests.tasks_app.factories import make_tenant, revoke, rows_of
 from tools.lifecycle_fakes.storage_node import frame
-
-
-class RunningPart(LifecyclePart):
-    """The lifecycle's part of the site's Orbit node, restarted in this process on an event loop of its own."""
-
-    gateway: NodeGateway
-
-    def __init__(self, site: Site) -> None:
-        site.owner = Owner(site.owner.node_id, new_id())
-        super().__init__(owner=site.owner, roles=("nodes", "maintenance"), node_address=("127.0.0.1", 0))
-        self._token = site.tenant.token
-        self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
-        self._loop = self._runner.get_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-
-    def __enter__(self) -> RunningPart:
-        self._thread.start()
-        asyncio.run_coroutine_threadsafe(self.start(), self._loop).result(30)
-        return self
-
-    def __exit__(self, *unused: object) -> None:
-        asyncio.run_coroutine_threadsafe(self.stop(), self._loop).result(30)
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(10)
-        self._runner.close()
-
-    def stranger(self) -> socket.socket:
-        return socket.create_connection(self.address, timeout=10)
-
-    def node(self, name: str = "node-1", **more: Any) -> Peer:
-        """A storage node that has not connected yet."""
-        return Peer(name=name, port=self.address[1], **{"token": self._token, **more})
-
-    def negotiated(self, name: str = "node-1", **more: Any) -> Peer:
-        node = self.node(name, **more).join()
-        eventually(lambda: protocol_of(name) == ("V2" if node.speaks_v2 else "LEGACY"))
-        return node
-
-
-def protocol_of(name: str) -> str | None:
-    """Of a storage node that is connected."""
-    return StorageNode.objects.filter(name=name).exclude(connection_id=None).values_list("protocol", flat=True).first()
 
 
 @pytest.fixture
@@ -425,12 +381,6 @@ class TestRoomOverBothTransports:
             await asyncio.to_thread(read_to_the_end, stranger)
         await newer.disconnect()
         await asyncio.to_thread(eventually, lambda: not running.gateway._open)
-
-
-def read_to_the_end(peer: socket.socket) -> None:
-    with contextlib.suppress(ConnectionResetError):
-        while peer.recv(4096):
-            continue
 
 
 class TestSlowReader:

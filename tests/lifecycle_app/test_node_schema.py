@@ -11,8 +11,8 @@ from jsonschema import Draft202012Validator
 from lifecycle_app.node_protocol.frames import FrameRefused, FrameType
 from lifecycle_app.node_protocol.schema import CHANNEL_ADDRESS, FROM_NODE, FROM_SITE, node_asyncapi
 from lifecycle_app.node_protocol.session import ALLOWED, RESERVED_TYPES, CloseReason
-from tests.lifecycle_app.test_messages import BUILT, OPERATION_ID, opened, parsed, report
-from tests.orbit_project.test_protocol_documents import resolve
+from tests.support.json_documents import resolve
+from tests.support.lifecycle.frames import BUILT, OPERATION_ID, opened, parsed, report
 
 DOCUMENT = node_asyncapi()
 

@@ -13,7 +13,7 @@ from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
 from lifecycle_app.node_protocol.session import Closed, CloseReason, NodeSession, SessionState
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 from tests.lifecycle_app.peers import HELLO
-from tests.lifecycle_app.test_frames import cut
+from tests.support.lifecycle.frames import cut
 from tools.lifecycle_fakes.storage_node import frame
 
 T0 = 1000.0

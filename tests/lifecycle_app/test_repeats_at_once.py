@@ -11,7 +11,7 @@ from lifecycle_app.states import AckResult, IntentState
 from tasks_app.errors import AlreadyExists, FailedPrecondition
 from tests.lifecycle_app.peers import greeting
 from tests.lifecycle_app.site import GID, Site, new_id, progress
-from tests.lifecycle_app.test_node_gateway import RunningPart, read_to_the_end
+from tests.support.lifecycle.gateway import RunningPart, read_to_the_end
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 
 ROW_LOCKS = pytest.mark.mariadb_only("SQLite has one writer at a time")

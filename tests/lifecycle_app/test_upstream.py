@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import gzip
 import json
 import socket
-import threading
 from dataclasses import replace
 
 import pytest
@@ -17,6 +15,7 @@ from tasks_app.errors import UpstreamFailed
 from tasks_app.outbound.http_call import CallFault, call_once
 from tests.lifecycle_app.site import UpstreamPlay
 from tests.support.in_turn import in_turn
+from tests.support.lifecycle.raw_upstream import Answering, answer_of
 
 OPERATION_ID = "a" * 32
 TOKEN = "upstream-token-that-must-not-leak"
@@ -183,12 +182,6 @@ class TestBounds:
         assert shown.isprintable()
 
 
-def answer_of(head: str, body: bytes = b"", *, length: int | None = None) -> bytes:
-    """An answer as it goes over the wire; `head` is its status line and further headers."""
-    announced = len(body) if length is None else length
-    return f"HTTP/1.1 {head}\r\nContent-Length: {announced}\r\n\r\n".encode() + body
-
-
 def serving(body: bytes) -> Answering:
     return Answering(answer_of("200 X", body))
 
@@ -284,38 +277,3 @@ class TestAnotherSubject:
             looked_up = upstream.adapter.lookup(7)
         assert looked_up.found
         assert looked_up.is_other_generation(OPERATION_ID) is another
-
-
-class Answering:
-    """Raw bytes to whoever connects, then the end; counts who did."""
-
-    def __init__(self, answer: bytes) -> None:
-        self._answer = answer
-        self.connections = 0
-        self.request = b""
-
-    def __enter__(self) -> Answering:
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
-        self.adapter = HttpUpstream(self.url, timeout_ms=2000)
-        self._thread = threading.Thread(target=self._serve, daemon=True)
-        self._thread.start()
-        return self
-
-    def __exit__(self, *unused: object) -> None:
-        self._listener.shutdown(socket.SHUT_RDWR)
-        self._listener.close()
-        self._thread.join(5)
-
-    def _serve(self) -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                connection, _ = self._listener.accept()
-                self.connections += 1
-                with connection, contextlib.suppress(OSError):
-                    connection.settimeout(5)
-                    self.request = connection.recv(65536)
-                    connection.sendall(self._answer)
-                    connection.shutdown(socket.SHUT_WR)
-                    while more := connection.recv(65536):
-                        self.request += more  # closed with a part of the request unread, it would be a reset

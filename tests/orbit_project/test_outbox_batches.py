@@ -1,51 +1,18 @@
 """Both outbox relays record the outcomes of a batch with one statement."""
 
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from typing import Any
 
 import pytest
 from django.db import connection, connections, transaction
-from django.db.backends.utils import CursorWrapper
 from django.utils import timezone
 
-from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.outbox import entries as outbox
-from tests.orbit_project.test_outbox_relays_agree import QUEUE_LIMIT, SendBatch, outcomes
-from tests.orbit_project.test_outbox_relays_agree import send as send
+from tests.support.sdk.relays import QUEUE_LIMIT, Crash, SendBatch, outbox_statements, outcomes, write
+from tests.support.sdk.relays import send as send
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.database
 WAIT_SECONDS = 30
-
-
-class Crash(BaseException):
-    """Ends a relay without running any of its error handling."""
-
-
-def write(*keys: str, queue: str = "work", priority: int | None = None) -> None:
-    for key in keys:
-        outbox.add(key, SubmitTask(queue, "h", None, priority=priority))
-
-
-@contextmanager
-def outbox_statements(before_update: Callable[[], object] = lambda: None) -> Iterator[list[str]]:
-    """Collect the first word of each statement on the outbox's tables, on any connection."""
-    verbs: list[str] = []
-    execute = CursorWrapper._execute
-
-    def observe(cursor: CursorWrapper, statement: str, *arguments: Any) -> Any:
-        if "orbit_outbox_" in statement:
-            verbs.append(statement.split()[0])
-            if verbs[-1] == "UPDATE" and verbs.count("UPDATE") == 1:
-                before_update()
-        return execute(cursor, statement, *arguments)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(CursorWrapper, "_execute", observe)
-        yield verbs
 
 
 def test_a_full_batch_takes_three_statements_of_which_one_writes(send: SendBatch) -> None:

@@ -25,7 +25,7 @@ from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tasks_app import errors
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, Namespace, Task
-from tests.sdk.contrib.test_backend import fresh_tasks, settings_of
+from tests.support.sdk.backend import fresh_tasks, settings_of
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]

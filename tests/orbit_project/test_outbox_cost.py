@@ -21,10 +21,9 @@ from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay import relay
 from orbit_sdk.testing import InMemoryOrbit
-from tests.orbit_project.test_outbox_batches import write
-from tests.orbit_project.test_outbox_relays_agree import SendBatch
-from tests.orbit_project.test_outbox_relays_agree import send as send
-from tests.orbit_project.test_outboxes import node as node
+from tests.support.sdk.relays import SendBatch, write
+from tests.support.sdk.relays import node as node
+from tests.support.sdk.relays import send as send
 
 pytestmark = [pytest.mark.database, pytest.mark.mariadb_only("reads the session's status counters")]
 BACKLOG = 1500

@@ -31,7 +31,7 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import cancellation
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.models import Namespace, Task
-from tests.orbit_project.test_outbox_batches import Crash, outbox_statements
+from tests.support.sdk.relays import Crash, outbox_statements
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = pytest.mark.database

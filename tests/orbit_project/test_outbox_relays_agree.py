@@ -2,7 +2,6 @@
 
 import itertools
 import threading
-from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
@@ -22,31 +21,11 @@ from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import wakeups
 from orbit_sdk.contrib.django.outbox.relay import relay
 from orbit_sdk.limits import BATCH_ITEMS_MAX
-from orbit_sdk.testing import InMemoryOrbit
-from tasks_app.models import Namespace
+from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, outcomes
+from tests.support.sdk.relays import send as send
 from tests.support.waiting import eventually
-from tests.tasks_app.factories import make_tenant
 
 pytestmark = pytest.mark.database
-SendBatch = Callable[[], object]
-QUEUE_LIMIT = 2
-
-
-@pytest.fixture(params=["sdk", "node"])
-def send(request: pytest.FixtureRequest, transactional_db: None) -> SendBatch:
-    """Sends one batch to a namespace whose queue `main` takes QUEUE_LIMIT tasks."""
-    if request.param == "sdk":
-        orbit = InMemoryOrbit(queues=["work"])
-        orbit.create_queue("main", max_unfinished=QUEUE_LIMIT)
-        return relay.Relay(orbit).run_once
-    tenant = make_tenant(queue={"max_unfinished": QUEUE_LIMIT})
-    namespace = Namespace.objects.select_related("application").get(namespace_id=tenant.namespace_id)
-    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
-    return node_relay.Outbox(place).send
-
-
-def outcomes() -> dict[str, tuple[str, str]]:
-    return {entry.key: (entry.state, entry.error_code) for entry in OutboxEntry.objects.all()}
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.relay import relay
 from tasks_app.models import Namespace, Task
+from tests.support.sdk.relays import node as node
 from tests.tasks_app.factories import make_tenant
 
 PLACE = "mysql://shop:hunter2@db/shop"
@@ -59,12 +60,6 @@ def test_the_setting_names_a_namespace_and_a_database() -> None:
     with pytest.raises(ConfigurationError) as refused:
         load({**environ, "ORBIT_OUTBOXES": PLACE})
     assert "hunter2" not in str(refused.value)
-
-
-@pytest.fixture
-def node(transactional_db: None) -> Outbox:
-    namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    return Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url))
 
 
 def write(key: str, *, priority: int | None = None, queue: str = "work") -> None:

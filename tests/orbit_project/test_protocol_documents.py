@@ -1,13 +1,12 @@
 """The protocols' documents: open, cacheable, and what the code says."""
 
 import json
-from collections.abc import Iterator
-from typing import Any
 
 import pytest
 from django.test import Client
 
 from lifecycle_app.node_protocol.schema import node_asyncapi
+from tests.support.json_documents import objects, resolve
 from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
 DOCUMENTS = {
@@ -15,22 +14,6 @@ DOCUMENTS = {
     "/v1/worker-asyncapi.json": worker_asyncapi,
     "/v1/node-asyncapi.json": node_asyncapi,
 }
-
-
-def objects(document: Any) -> Iterator[dict[str, Any]]:
-    """Every JSON object in a document, at any depth."""
-    if isinstance(document, dict):
-        yield document
-    if isinstance(document, dict | list):
-        for value in document.values() if isinstance(document, dict) else document:
-            yield from objects(value)
-
-
-def resolve(document: Any, reference: str) -> Any:
-    assert reference.startswith("#/")
-    for part in reference[2:].split("/"):
-        document = document[part]
-    return document
 
 
 @pytest.mark.parametrize("path", DOCUMENTS)

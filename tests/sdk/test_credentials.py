@@ -1,6 +1,5 @@
 """Where the URL and the token come from, and that the token stays hidden."""
 
-import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -9,25 +8,7 @@ import pytest
 
 from orbit_sdk import AsyncOrbitClient, ConfigError, Credentials, InvalidRequest, OrbitClient, Policy
 from tests.sdk.fake_api import QUEUE
-
-TOKEN = "orbit_very_secret_token"
-
-
-def write_file(folder: Path, **changes: Any) -> Path:
-    path = folder / "orbit.credentials.json"
-    document = {
-        "url": "http://127.0.0.1:8080",
-        "application_id": "a" * 32,
-        "namespace_id": "b" * 32,
-        "policy": "AGED",
-        "queues": {"reports": QUEUE},
-        "credential_id": "c" * 32,
-        "token": TOKEN,
-        "actions": ["tasks:submit"],
-        **changes,
-    }
-    path.write_text(json.dumps({name: value for name, value in document.items() if value is not ...}))
-    return path
+from tests.support.sdk.credentials import TOKEN, write_file
 
 
 def test_a_credentials_file_gives_url_token_queues_and_policy(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ from tests.sdk.fake_api import (
     success,
     task_object,
 )
-from tests.sdk.test_credentials import write_file
+from tests.support.sdk.credentials import write_file
 
 Call = Callable[..., Any]
 

@@ -24,6 +24,11 @@ from tests.support.worker_sockets import WorkerSocket
 from tests.tasks_app import books
 from tests.tasks_app.factories import Tenant, make_tenant
 
+# By default, pytest shows the values of a failed assertion only in test modules and plugins.
+pytest.register_assert_rewrite(
+    *(f"tests.support.{name}" for name in ("admin", "domain", "lifecycle", "sdk", "serving", "workers"))
+)
+
 _numbers = itertools.count(1)
 
 

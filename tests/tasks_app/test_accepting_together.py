@@ -18,6 +18,7 @@ from tasks_app.models import Operation
 from tasks_app.observability import telemetry
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.runtime.hints import Hint
+from tests.support.domain.submissions import poison
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.support.plans import explain
 from tests.tasks_app import factories as f
@@ -150,19 +151,6 @@ def test_every_task_of_a_batch_is_announced_in_order_after_the_commit(tenant: Te
 
 
 # -- one fault does not spoil the others
-
-
-def poison(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
-    """Every transaction with that key fails after it has written its rows."""
-    real = submission._accept_in
-
-    def poisoned(tx: Any, principal: Any, candidates: Any) -> Any:
-        outcomes = real(tx, principal, candidates)
-        if any(one.key == key for one, _ in candidates):
-            raise ZeroDivisionError("a fault of ours")
-        return outcomes
-
-    monkeypatch.setattr(submission, "_accept_in", poisoned)
 
 
 @pytest.mark.parametrize(

@@ -15,12 +15,12 @@ from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
 from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, StartItem
 from tasks_app.rules.endings import Report
 from tasks_app.states import Action, TaskState
+from tests.support.domain.claims import GATES as CLAIM_GATES
 from tests.support.in_turn import in_turn
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, SECOND, Tenant, make_tenant
-from tests.tasks_app.test_claims import GATES as CLAIM_GATES
 
 pytestmark = pytest.mark.main_job
 

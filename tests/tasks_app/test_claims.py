@@ -1,9 +1,7 @@
 """Claims: the order of the line, the gates in their order, disjointness, exact permits."""
 
 import random
-from collections.abc import Callable
 from dataclasses import replace
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -16,10 +14,11 @@ from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
+from tests.support.domain.claims import GATES, close_queue_budget, close_queue_limit, race_after
 from tests.support.in_turn import in_turn
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import beside, together
+from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SECOND, Tenant, make_tenant
 
 pytestmark = pytest.mark.main_job
@@ -136,33 +135,6 @@ def test_a_claim_of_a_foreign_queue_brings_nothing(tenant: Tenant):
 
 
 # -- the gates, in their order
-
-
-def close_application(tenant: Tenant) -> None:
-    f.set_quotas(tenant, max_running=0)
-
-
-def close_queue_limit(tenant: Tenant) -> None:
-    f.change_queue(tenant, max_running=0)
-
-
-def close_application_budget(tenant: Tenant) -> None:
-    f.set_quotas(tenant, start_rate=(1, 60_000))
-    f.execute("UPDATE orbit_application SET start_level = 0")
-
-
-def close_queue_budget(tenant: Tenant) -> None:
-    f.change_queue(tenant, start_rate=(1, 60_000))
-    f.execute("UPDATE orbit_queue SET start_level = 0")
-
-
-GATES: list[tuple[Callable[[Tenant], None], EmptyReason]] = [
-    (f.pause, EmptyReason.QUEUE_PAUSED),
-    (close_application, EmptyReason.APPLICATION_LIMIT),
-    (close_queue_limit, EmptyReason.QUEUE_LIMIT),
-    (close_application_budget, EmptyReason.START_RATE),
-    (close_queue_budget, EmptyReason.START_RATE),
-]
 
 
 @pytest.mark.parametrize(("close", "reason"), GATES, ids=lambda value: getattr(value, "__name__", None))
@@ -288,20 +260,6 @@ def test_urgent_tasks_take_no_more_than_their_slots_and_normal_ones_are_found_be
 
 
 # -- several claimers at once
-
-
-def race_after(monkeypatch: pytest.MonkeyPatch, module: ModuleType, step: str, action: Callable[[], Any]) -> list[Any]:
-    """Runs `action` on another connection right after that step of the next claim. The list receives its result."""
-    real, results = getattr(module, step), []
-
-    def racing(*args: Any) -> Any:
-        monkeypatch.setattr(module, step, real)
-        found = real(*args)
-        results.append(beside(action).result())
-        return found
-
-    monkeypatch.setattr(module, step, racing)
-    return results
 
 
 @SERVER

@@ -1,7 +1,5 @@
 """Debounced submits: only the last task of a burst runs."""
 
-from typing import Any
-
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -22,31 +20,15 @@ from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import Action, Lane, TaskState
+from tests.support.domain.debounce import MINUTE, debounced, ready, successors
+from tests.support.domain.submissions import kind
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import SAFE_AT_ONCE, SECOND, Tenant
-from tests.tasks_app.test_submission_races import kind
 
-MINUTE = Debounce("k", 60_000)
 CAPPED = Debounce("k", 60_000, max_wait_ms=100_000)
 row_checks.register_checks()
-
-
-def debounced(tenant: Tenant, debounce: Debounce = MINUTE, **fields: Any) -> str:
-    return f.submit(tenant, debounce=debounce, **fields)
-
-
-def ready(tenant: Tenant, debounce: Debounce = MINUTE, **fields: Any) -> str:
-    """A debounced task whose wait is over."""
-    task_id = debounced(tenant, debounce, **fields)
-    f.due(task_id, seconds_ago=0)
-    f.sweep()
-    return task_id
-
-
-def successors(*task_ids: str) -> list[str | None]:
-    return [f.row(task_id).superseded_by for task_id in task_ids]
 
 
 def age_bursts(seconds: int) -> None:

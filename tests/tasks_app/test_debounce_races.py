@@ -8,14 +8,13 @@ from tasks_app.domain.tasks.submission import gathered_submits
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.debounce import Debounce
 from tasks_app.states import TaskState
+from tests.support.domain.debounce import MINUTE, debounced, ready, successors
+from tests.support.domain.submissions import SERVER, accept, kinds, while_one_is_under_way
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant
-from tests.tasks_app.test_debounce import MINUTE, debounced, ready, successors
-from tests.tasks_app.test_gathered_submits import accept, while_one_is_under_way
-from tests.tasks_app.test_submission_races import SERVER, kinds
 
 ROW_LOCKS = pytest.mark.mariadb_only("SQLite admits one writer at a time")
 

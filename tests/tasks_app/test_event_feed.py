@@ -14,10 +14,10 @@ from tasks_app.domain.tasks import event_feed
 from tasks_app.domain.tasks.event_feed import _Unsequenced, has_new_events, head_position, in_order, read_feed, sequence
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event
+from tests.support.domain.query_costs import plan_of, statements
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, beside, together
 from tests.tasks_app.factories import Tenant, finish, make_credential, make_tenant, now, run_one, submit
-from tests.tasks_app.test_claim_cost import plan_of, statements
 
 
 def read_all(principal: Principal, *, after: int = 0, limit: int = 50) -> tuple[list[Event], int]:

@@ -11,9 +11,9 @@ from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
 from tasks_app.rules.attempt_items import RenewItem
 from tasks_app.states import TaskState
+from tests.support.domain.statement_count import statements
 from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app import factories as f
-from tests.tasks_app.api.test_accept_cost import statements
 from tests.tasks_app.factories import Tenant
 
 pytestmark = [

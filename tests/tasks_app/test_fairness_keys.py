@@ -18,16 +18,9 @@ from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.rules.key_choice import share_of
 from tasks_app.states import TaskState
+from tests.support.domain.fairness_keys import claim_keys, keys_of
 from tests.tasks_app import books
 from tests.tasks_app import factories as f
-
-
-def keys_of(offers):
-    return [offer.task.fairness_key for offer in offers]
-
-
-def claim_keys(tenant, **more):
-    return keys_of(f.claim(tenant, **more).offers)
 
 
 def run_with_one_slot(tenant, count):

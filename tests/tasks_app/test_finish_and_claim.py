@@ -8,19 +8,15 @@ from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import reservation
 from tasks_app.domain.tasks.claims.claims import EmptyReason
 from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
-from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
+from tests.support.domain.consistency import assert_sound
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 
 pytestmark = pytest.mark.main_job
-
-
-def assert_sound() -> None:
-    assert [finding for name in checks.names() for finding in checks.run_check(name)] == []
 
 
 @pytest.mark.parametrize("resource_key", [None, "k"], ids=["plain", "one key"])

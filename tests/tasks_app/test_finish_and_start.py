@@ -14,11 +14,11 @@ from tasks_app.rules.attempt_items import Answer, FinishItem, Result, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import TaskState
+from tests.support.domain.consistency import assert_sound
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import holding
 from tests.tasks_app.factories import Tenant
-from tests.tasks_app.test_finish_and_claim import assert_sound
 
 pytestmark = pytest.mark.main_job
 

@@ -2,24 +2,16 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Any
 
 import pytest
 
 from tasks_app.domain.tasks.submission import gathered_submits
-from tasks_app.domain.tasks.submission.gathered_submits import accept_batched
 from tasks_app.domain.tasks.submission.submission import Accepted
-from tests.support.waiting import eventually
+from tests.support.domain.submissions import accept, kind, poison, while_one_is_under_way
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, holding
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
-from tests.tasks_app.test_accepting_together import poison
-from tests.tasks_app.test_submission_races import kind
-
-
-def accept(tenant: Tenant, key: str, **fields: Any) -> Accepted:
-    return accept_batched(tenant.principal, f.submission_of(tenant, key, **fields))
 
 
 def told(actors: list[Actor]) -> list[str]:
@@ -36,18 +28,6 @@ def no_line_is_left() -> Iterator[None]:
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody stops waiting for the transaction that is under way."""
     monkeypatch.setattr(gathered_submits, "BATCH_WAIT_SECONDS", 60.0)
-
-
-def while_one_is_under_way(tenant: Tenant, points: Points, others: list[Callable[[], Accepted]]) -> list[Actor]:
-    """Starts the others, in order, while a submit stands before its COMMIT; lets it go on when all of them wait."""
-    f.submit(tenant)  # the handler's row exists
-    first, resume = points.pause("accept.before_commit", lambda: accept(tenant, "first"))
-    actors, line = [first], gathered_submits._backlogs[tenant.credential_id]
-    for count, other in enumerate(others, start=1):
-        actors.append(beside(other))
-        eventually(lambda count=count: len(line.waiting) == count)
-    resume()
-    return actors
 
 
 def test_submits_that_come_while_one_is_under_way_share_the_next_transaction(

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tasks_app.errors import InvalidArgument
 from tasks_app.instants import parse_rfc3339
 from tasks_app.wire.json_fields import Fields, read_array, read_integer, read_object
 from tasks_app.wire.strict_json import parse_document
+from tests.support.domain.failures import details_of
 
 ID = "0123456789abcdef0123456789abcdef"
 
@@ -13,12 +13,6 @@ ID = "0123456789abcdef0123456789abcdef"
 def fields_of(body: str) -> Fields:
     node = parse_document(body)
     return read_object(node, optional=node.keys())
-
-
-def details_of(act, *args, **kwargs) -> list[dict[str, object]]:
-    with pytest.raises(InvalidArgument) as caught:
-        act(*args, **kwargs)
-    return caught.value.details
 
 
 @pytest.mark.parametrize(

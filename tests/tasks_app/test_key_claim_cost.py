@@ -6,8 +6,8 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
+from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.tasks_app import factories as f
-from tests.tasks_app.test_claim_cost import BACKLOG, assert_not_more, work_of
 
 HOUR_MS = 3_600_000
 

@@ -14,22 +14,13 @@ from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
+from tests.support.domain.fairness_keys import HOUR_MS, claim_keys, keys_of, pass_time
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
-from tests.tasks_app.test_fairness_keys import claim_keys, keys_of
-
-HOUR_MS = 3_600_000
 
 
 def answers(results):
     return [result.answer for result in results]
-
-
-def pass_time(seconds):
-    """Moves the times that start rates depend on into the past."""
-    back = round(seconds * f.SECOND)
-    f.execute("UPDATE orbit_fairness_key SET tokens_at = tokens_at - %s, expires_at = expires_at - %s", [back, back])
-    f.execute("UPDATE orbit_key_backlog SET opens_at = opens_at - %s WHERE opens_at > 0", [back])
 
 
 @pytest.mark.parametrize("limit", [{"key_max_running": 2}, {"key_start_rate": (2, HOUR_MS)}], ids=str)

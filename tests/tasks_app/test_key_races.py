@@ -12,10 +12,10 @@ from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.submission import batches
 from tasks_app.errors import IdempotencyConflict
 from tasks_app.states import TaskState
+from tests.support.domain.plans import make
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.factories import Tenant
-from tests.tasks_app.test_plans import make
 
 CALLERS = 10
 ROW_LOCKS = pytest.mark.mariadb_only("SQLite has one writer at a time")

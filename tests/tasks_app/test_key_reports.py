@@ -8,9 +8,9 @@ from tasks_app.domain.tasks import reads
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.states import TaskState
+from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
-from tests.tasks_app.test_claim_cost import assert_not_more, work_of
 
 
 def submit_keys(tenant: Tenant, *names: str) -> list[str]:

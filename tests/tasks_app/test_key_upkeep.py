@@ -5,9 +5,8 @@ import pytest
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
+from tests.support.domain.fairness_keys import HOUR_MS, claim_keys, pass_time
 from tests.tasks_app import factories as f
-from tests.tasks_app.test_fairness_keys import claim_keys
-from tests.tasks_app.test_key_limits import HOUR_MS, pass_time
 
 
 def stored_keys():

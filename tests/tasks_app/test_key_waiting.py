@@ -8,9 +8,9 @@ import pytest
 from tasks_app.domain.reports import attention, starvation, statistics
 from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tasks.wait_reasons import Reason, Waiting, explain
+from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant, make_tenant
-from tests.tasks_app.test_claim_cost import assert_not_more, work_of
 
 HOUR_MS = 3_600_000
 

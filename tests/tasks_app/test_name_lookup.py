@@ -17,7 +17,7 @@ from tasks_app.errors import UpstreamFailed
 from tasks_app.limits import NAME_LOOKUPS_MAX
 from tasks_app.outbound import name_lookup
 from tasks_app.outbound.http_call import CallFault, CallResult, call_once
-from tests.lifecycle_app.test_upstream import Answering, answer_of
+from tests.support.lifecycle.raw_upstream import Answering, answer_of
 from tests.support.waiting import eventually
 
 NAME = "upstream.example"

@@ -18,20 +18,12 @@ from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.observation import Observation
 from tasks_app.observability import telemetry
 from tasks_app.rules.endings import Report
+from tests.support.domain.observation import look_again, queue_with
+from tests.support.domain.plans import come_due, make
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant, due, now, run_one, submit
-from tests.tasks_app.test_plans import come_due, make
 
 pytestmark = pytest.mark.usefixtures("database")
-
-
-def look_again() -> Observation:
-    """The time of the next look has come; what it saw."""
-    run_transaction(lambda tx: tx.execute("UPDATE orbit_observation SET due_at = 0"))
-    assert observation.observe_if_due()
-    found = observation.latest()
-    assert found is not None
-    return found
 
 
 def scrape() -> dict[str, dict[tuple[tuple[str, str], ...], float]]:
@@ -45,12 +37,6 @@ def scrape() -> dict[str, dict[tuple[tuple[str, str], ...], float]]:
 
 def by(label: str, samples: dict[Any, float]) -> dict[str, float]:
     return {dict(labels)[label]: value for labels, value in samples.items()}
-
-
-def queue_with(tenant: Tenant, tasks: int, name: str | None = None) -> str:
-    queue_id = tenant.queue(name)
-    factories.submit_together(tenant, *[{"queue_id": queue_id}] * tasks)
-    return queue_id
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """Plans: definitions, versions, activation, pause, trigger, firings."""
 
-import json
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -12,34 +11,19 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing as plan_firing
 from tasks_app.domain.plans import plans
-from tasks_app.domain.plans.definitions import PlanDefinition, read_definition
 from tasks_app.domain.plans.firing import fire_due, trigger
 from tasks_app.domain.plans.plans import Block, BlockReason, PlanView
 from tasks_app.domain.tenants.applications import set_namespace_limits
-from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Plan, PlanFiring
 from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import Load
 from tasks_app.states import TaskState
-from tasks_app.wire.strict_json import parse_document
+from tests.support.domain.plans import MINUTE, come_due, definition, make, tasks_of
 from tests.support.waiting import eventually
 from tests.tasks_app import factories
-from tests.tasks_app.api.callers import plan_definition
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, holding, together
 from tests.tasks_app.factories import SECOND, Tenant, make_credential, make_tenant, now, rows_of
-
-MINUTE = 60 * SECOND
-
-
-def definition(tenant: Tenant, **changes: Any) -> PlanDefinition:
-    """Valid as it stands: it fires every minute."""
-    members = plan_definition(tenant.queue_id, **{"schedule": {"interval_ms": 60_000}, **changes})
-    return read_definition(parse_document(json.dumps(members)))
-
-
-def make(tenant: Tenant, name: str = "nightly", *, principal: Principal | None = None, **changes: Any) -> Plan:
-    return plans.create(principal or tenant.principal, name, definition(tenant, **changes), actor=SYSTEM).plan
 
 
 def get(tenant: Tenant, plan: Plan) -> PlanView:
@@ -56,20 +40,9 @@ def statuses(tenant: Tenant, plan: Plan) -> list[str]:
     return [status for _, status in fire_times(tenant, plan)]
 
 
-def come_due(plan: Plan, *, ago_us: int = 0, **columns: Any) -> int:
-    """As if time had passed: the next fire time is `ago_us` before now. Returns it."""
-    at = now() - ago_us
-    Plan.objects.filter(pk=plan.pk).update(**{"next_fire_at": at, "activated_at": at - MINUTE, **columns})
-    return at
-
-
 @pytest.fixture
 def plan(tenant: Tenant) -> Plan:
     return make(tenant)
-
-
-def tasks_of(plan: Plan) -> list[Any]:
-    return rows_of("orbit_task", "plan_id = %s ORDER BY task_id", [plan.plan_id])
 
 
 def refusal(act: Callable[[], Any], kind: type[errors.OrbitError]) -> errors.OrbitError:

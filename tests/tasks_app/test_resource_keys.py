@@ -23,12 +23,12 @@ from tasks_app.models import Task
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import hints
 from tasks_app.states import HOLDS_RESOURCE_KEY, Lane, TaskState
+from tests.support.domain.claims import race_after
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
-from tests.tasks_app.test_claims import race_after
 
 S = TaskState
 SERVER = pytest.mark.mariadb_only("SQLite admits one writer: nobody can come in between")

@@ -21,10 +21,10 @@ from tasks_app.domain.upkeep import checks, retention, row_checks
 from tasks_app.domain.upkeep.retention import Retention, next_batch_size
 from tasks_app.models import Operation
 from tasks_app.rules.endings import Report
+from tests.support.domain.plans import definition
 from tests.tasks_app import books, factories
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import Tenant, accept, cancel, finish, lose, now, row, rows_of, run_one, submit
-from tests.tasks_app.test_plans import definition
 
 DAY = 86_400_000_000
 TASKS = retention.kinds()[0]

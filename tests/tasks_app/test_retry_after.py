@@ -10,9 +10,9 @@ import pytest
 
 from tasks_app.outbound.http_call import call_once
 from tasks_app.release import VERSION
+from tests.support.domain.webhooks import deliver_due, end, make, time_passes
 from tests.support.receiver import Receiver
 from tests.tasks_app.factories import Tenant
-from tests.tasks_app.test_webhooks import deliver_due, end, make, time_passes
 
 NOON = "Tue, 01 Dec 2020 12:00:00 GMT"
 HOUR_MS = 3_600_000

@@ -9,9 +9,9 @@ from django.db import IntegrityError, connection, models
 from tasks_app.fields import AsciiField, DigestField, ExactTextField, InstantField, LongTextField
 from tasks_app.models import Application, Handler, IdempotencyRecord, Namespace, Plan, Queue, ResourceKey, Task
 from tasks_app.states import FINAL_STATES
+from tests.support.domain.valid_rows import AT, RESERVED, RUNNING, STATES, an_id, insert, inserted
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import Tenant, now, row, submit
-from tests.tasks_app.test_constraints import AT, RESERVED, RUNNING, STATES, an_id, insert, inserted
 
 MODELS = list(apps.get_app_config("tasks_app").get_models())
 

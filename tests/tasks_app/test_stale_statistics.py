@@ -19,9 +19,9 @@ from tasks_app.domain.upkeep import retention
 from tasks_app.domain.webhooks import deliveries
 from tasks_app.rules.attempt_items import Answer, RenewItem, StepEvent, StepItem
 from tasks_app.states import TaskState
+from tests.support.domain.webhooks import make as make_webhook
+from tests.support.workers.sessions import open_session
 from tests.tasks_app import factories as f
-from tests.tasks_app.test_webhooks import make as make_webhook
-from tests.workers_app.test_sessions import open_session
 
 pytestmark = pytest.mark.mariadb_only("SQLite has no statistics unless ANALYZE is run")
 

@@ -12,25 +12,12 @@ from tasks_app.domain.tasks.submission.values import KeyTaken
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, QueueFull, Unavailable
 from tasks_app.observability import telemetry
 from tasks_app.states import TaskState
+from tests.support.domain.submissions import SERVER, kinds
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, together
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
-
-SERVER = pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
-
-
-def kind(outcome: Any) -> str:
-    """`new`, `repeated`, or the name of the error."""
-    if isinstance(outcome, BaseException):
-        return type(outcome).__name__
-    return "repeated" if outcome.receipt.deduplicated else "new"
-
-
-def kinds(outcomes: list[Any]) -> Counter[str]:
-    return Counter(map(kind, outcomes))
-
 
 # -- one key, many submits
 

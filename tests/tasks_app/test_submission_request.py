@@ -23,7 +23,7 @@ from tasks_app.rules.submission_request import (
 )
 from tasks_app.states import Policy, RetryMode
 from tasks_app.wire.strict_json import parse_document
-from tests.tasks_app.test_json_fields import details_of
+from tests.support.domain.failures import details_of
 
 QUEUE = "11111111111111111111111111111111"
 PARENT = "22222222222222222222222222222222"

@@ -23,13 +23,13 @@ from tasks_app.limits import KIB
 from tasks_app.models import Plan, Queue, Webhook
 from tasks_app.rules.attempt_items import Answer, StepEvent, StepItem
 from tasks_app.states import TaskState
+from tests.support.domain.observation import look_again, queue_with
+from tests.support.domain.plans import definition, make
+from tests.support.domain.webhooks import ANNA
+from tests.support.domain.webhooks import make as make_webhook
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant
-from tests.tasks_app.test_observation import look_again, queue_with
-from tests.tasks_app.test_plans import definition, make
-from tests.tasks_app.test_webhooks import ANNA
-from tests.tasks_app.test_webhooks import make as make_webhook
 
 
 def create_queue(tenant: Tenant, name: str) -> Queue:

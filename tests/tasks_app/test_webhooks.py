@@ -8,8 +8,6 @@ from typing import Any
 import pytest
 
 from examples.webhook_receiver import is_genuine
-from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports import attention
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.webhooks import deliveries as webhook_deliveries
@@ -22,15 +20,13 @@ from tasks_app.instants import from_datetime
 from tasks_app.models import Webhook
 from tasks_app.rules.endings import Report
 from tests.support.api import Api
+from tests.support.domain.webhooks import ANNA, deliver_due, end, make, time_passes
 from tests.support.fixtures import RunningOrbit
 from tests.support.in_turn import in_turn
 from tests.support.receiver import Receiver
 from tests.support.waiting import eventually
 from tests.tasks_app import factories
 from tests.tasks_app.factories import SECOND, Tenant, finish, make_tenant, now, rows_of, run_one, submit
-
-ANNA = Operator("anna", frozenset({Right.MANAGE_WEBHOOKS.value}))
-ALL = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED", "UNKNOWN")
 
 
 @pytest.fixture(autouse=True)
@@ -42,29 +38,6 @@ def loopback_is_allowed(settings: Any) -> None:
 def receiver() -> Iterator[Receiver]:
     with Receiver() as one:
         yield one
-
-
-def make(tenant: Tenant, url: str, *, states: Any = ALL, queue_ids: Any = ()) -> Webhook:
-    key = new_id(now())
-    webhooks.make(ANNA, tenant.namespace_id, Subscription("shop", url, states, queue_ids), key=key)
-    return Webhook.objects.get(webhook_id=key)
-
-
-def end(tenant: Tenant, report: Report = Report.SUCCEEDED, **fields: Any) -> str:
-    task_id = submit(tenant, **fields)
-    finish(run_one(tenant, **({"queue_ids": [fields["queue_id"]]} if "queue_id" in fields else {})), report)
-    return task_id
-
-
-def deliver_due() -> int:
-    found = due()
-    for one in found:
-        deliver(one)
-    return len(found)
-
-
-def time_passes(seconds: int) -> None:
-    run_transaction(lambda tx: tx.execute("UPDATE orbit_webhook SET next_at = next_at - %s", [seconds * SECOND]))
 
 
 def test_an_ending_is_delivered_once_signed_and_without_payload_or_result(tenant: Tenant, receiver: Receiver):

@@ -13,9 +13,9 @@ from tasks_app.models import Plan
 from tasks_app.runtime import periodic
 from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop
+from tests.support.domain.plans import definition
 from tests.support.waiting import eventually
 from tests.tasks_app.factories import Tenant, now, rows_of
-from tests.tasks_app.test_plans import definition
 
 pytestmark = pytest.mark.usefixtures("no_database")
 

@@ -1,6 +1,5 @@
 """Sessions in the database: open, resume, watch, close, prune. What a worker sees: test_worker_sessions.py."""
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,20 +11,14 @@ from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.errors import NotFound, PermissionDenied, Unauthenticated
 from tasks_app.limits import SESSION_RESUME_SECONDS
 from tests.support.in_turn import in_turn
+from tests.support.workers.sessions import change, open_session
 from tests.tasks_app import factories
 from tests.tasks_app.concurrency import connect_outside
 from tests.tasks_app.factories import SECOND, Tenant, make_tenant
 from workers_app import sessions
 from workers_app.models import WorkerSession
-from workers_app.protocol.client_messages import Capability, Hello
+from workers_app.protocol.client_messages import Capability
 from workers_app.sessions import Connected, OpenedSession
-
-
-def open_session(tenant: Tenant, *, connection_id: str = "c" * 32, **changes: Any) -> OpenedSession:
-    hello = Hello("w", 4, (tenant.queue_id,), (Capability("h", "1"),), True, 0, session_id=None, sdk=None)
-    return sessions.open_session(
-        tenant.principal, replace(hello, **changes), node_id="node", connection_id=connection_id
-    )
 
 
 def reserved(tenant: Tenant) -> tuple[OpenedSession, Offer]:
@@ -37,10 +30,6 @@ def reserved(tenant: Tenant) -> tuple[OpenedSession, Offer]:
 
 def row(session_id: str) -> WorkerSession:
     return WorkerSession.objects.get(session_id=session_id)
-
-
-def change(session_id: str, **columns: Any) -> None:
-    WorkerSession.objects.filter(session_id=session_id).update(**columns)
 
 
 # -- open

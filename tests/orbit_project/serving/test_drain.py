@@ -8,7 +8,7 @@ import pytest
 
 from orbit_project.serving.stop_signals import DUPLICATE_SECONDS
 from tests.orbit_project.serving.conftest import StartNode, head
-from tests.orbit_project.serving.test_websockets import opened, read_close
+from tests.support.serving.raw_websockets import opened, read_close
 from tests.support.waiting import eventually
 
 

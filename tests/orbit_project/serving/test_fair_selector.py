@@ -11,7 +11,7 @@ from orbit_project.serving.server_limits import SOCKETS_PER_TURN
 from orbit_project.serving.sockets.fair_selector import FairSelector
 from tasks_app.runtime.overload import Load
 from tests.orbit_project.serving.conftest import TinyNode, head
-from tests.orbit_project.serving.test_websockets import handshake
+from tests.support.serving.raw_websockets import handshake
 from tests.support.waiting import eventually
 
 

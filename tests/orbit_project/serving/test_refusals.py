@@ -3,7 +3,7 @@
 import re
 
 from tests.orbit_project.serving.conftest import Reply, StartNode, TinyNode, answered, head
-from tests.orbit_project.serving.test_websockets import handshake
+from tests.support.serving.raw_websockets import handshake
 from tests.support.waiting import eventually
 
 

@@ -1,7 +1,5 @@
 """WebSockets at the door: handshakes, frames, silence, slow readers."""
 
-import base64
-import os
 import socket
 import struct
 import time
@@ -11,14 +9,9 @@ from websockets.frames import Close, Frame, Opcode
 from websockets.sync.client import connect
 
 from tasks_app.limits import FRAME_BYTES_MAX
-from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, head, trickling
+from tests.orbit_project.serving.conftest import StartNode, TinyNode, trickling
+from tests.support.serving.raw_websockets import handshake, opened, read_close
 from tests.support.waiting import eventually
-
-
-def handshake(path: str, *lines: str) -> bytes:
-    key = base64.b64encode(os.urandom(16)).decode()
-    upgrade = ("Upgrade: websocket", "Connection: Upgrade", f"Sec-WebSocket-Key: {key}", "Sec-WebSocket-Version: 13")
-    return head(f"GET {path}", *upgrade, *lines)
 
 
 def frame(payload: bytes, opcode: int = 1, *, final: bool = True, length: int | None = None) -> bytes:
@@ -26,21 +19,6 @@ def frame(payload: bytes, opcode: int = 1, *, final: bool = True, length: int | 
     data = Frame(Opcode(opcode), payload.ljust(length or 0), fin=final).serialize(mask=False)
     header = data[: len(data) - (length or len(payload))]
     return bytes([header[0], header[1] | 0x80]) + header[2:] + b"\0\0\0\0" + payload
-
-
-def opened(node: TinyNode, path: str, **options: int) -> RawConnection:
-    connection = node.connect(handshake(path), **options)
-    assert connection.read_reply().status == 101
-    return connection
-
-
-def read_close(connection: RawConnection) -> Close:
-    """The close frame, past the pings that may have come before it."""
-    while True:
-        first, length = connection.read(2)
-        payload = connection.read(length)
-        if first == 0x80 | Opcode.CLOSE:
-            return Close.parse(payload)
 
 
 # -- Handshakes

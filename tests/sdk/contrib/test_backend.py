@@ -31,15 +31,11 @@ from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
 from orbit_sdk.limits import RESULT_BYTES_MAX
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.support.in_turn import in_turn
+from tests.support.sdk.backend import fresh_tasks, sent, settings_of
 
 pytestmark = pytest.mark.django_db
 
 TaskResultMismatch = importlib.import_module(f"{package}.exceptions").TaskResultMismatch
-BACKEND = "orbit_sdk.contrib.django.OrbitBackend"
-
-
-def settings_of(backend: str = BACKEND, **options: Any) -> dict[str, Any]:
-    return {"default": {"BACKEND": backend, "QUEUES": ["default", "email"], "OPTIONS": options}}
 
 
 @pytest.fixture
@@ -51,21 +47,6 @@ def policy() -> str:
 def orbit(policy: str) -> Iterator[InMemoryOrbit]:
     with orbit_in_memory(policy=policy) as orbit, override_settings(TASKS=settings_of()):
         yield orbit
-
-
-def fresh_tasks() -> Any:
-    """The module of tasks, made on the backend of this test."""
-    from tests.sdk.contrib import tasks as module
-
-    OrbitBackend.known_tasks.clear()
-    return importlib.reload(module)
-
-
-def sent(orbit: InMemoryOrbit, result: Any) -> str:
-    """The id in Orbit of what was enqueued, once the outbox has been sent."""
-    Relay(orbit).run_once()
-    result.refresh()
-    return str(result.metadata["task_id"])
 
 
 def finished(orbit: InMemoryOrbit, result: Any) -> Any:

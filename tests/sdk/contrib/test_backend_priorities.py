@@ -11,7 +11,7 @@ from orbit_sdk.contrib.django.backend import orbit_priority
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.testing import orbit_in_memory
-from tests.sdk.contrib.test_backend import fresh_tasks, settings_of
+from tests.support.sdk.backend import fresh_tasks, settings_of
 
 PRIORITIES = range(-100, 101)
 

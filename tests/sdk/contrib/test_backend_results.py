@@ -17,7 +17,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.errors import api_error
 from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.contrib.test_backend import fresh_tasks, sent, settings_of
+from tests.support.sdk.backend import fresh_tasks, sent, settings_of
 
 pytestmark = pytest.mark.django_db
 seen: list[Any] = []  # the result that each attempt was given, and its errors at that moment

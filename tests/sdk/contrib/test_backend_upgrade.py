@@ -15,7 +15,7 @@ from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from orbit_sdk.worker.handling.handlers import Handlers
-from tests.sdk.contrib.test_backend import fresh_tasks, settings_of
+from tests.support.sdk.backend import fresh_tasks, settings_of
 
 KEY = "order-1"
 

@@ -22,7 +22,7 @@ from orbit_sdk.errors import api_error
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.testing import orbit_in_memory
 from orbit_sdk.worker.handling.handlers import Handlers
-from tests.sdk.contrib.test_backend import BACKEND, fresh_tasks, settings_of
+from tests.support.sdk.backend import BACKEND, fresh_tasks, settings_of
 
 
 def test_check_reports_more_queues_than_a_worker_can_serve():

@@ -16,8 +16,9 @@ from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.contrib.test_backend import fresh_tasks, settings_of
+from orbit_sdk.testing import InMemoryOrbit
+from tests.support.sdk.backend import fresh_tasks, settings_of
+from tests.support.sdk.backend import orbit as orbit
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db]
 
@@ -28,12 +29,6 @@ class Kind:
 
     make: Callable[..., Any]
     one: Callable[..., Any]
-
-
-@pytest.fixture
-def orbit() -> Iterator[InMemoryOrbit]:
-    with orbit_in_memory() as orbit, override_settings(TASKS=settings_of()):
-        yield orbit
 
 
 @pytest.fixture(params=["django outbox", "django direct", "app outbox", "app direct"])

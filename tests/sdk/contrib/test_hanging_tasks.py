@@ -6,9 +6,9 @@ import re
 import pytest
 
 from orbit_sdk import SubmitTask
-from tests.sdk.contrib.test_discovery import Project
-from tests.sdk.contrib.test_task_context_processes import GUIDE, RECIPES, SETTINGS, settled
 from tests.sdk.shell import Shell
+from tests.support.sdk.django_project import Project
+from tests.support.sdk.middleware_recipes import GUIDE, RECIPES, SETTINGS, settled
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 DSN = "http://key@sentry.invalid/1"

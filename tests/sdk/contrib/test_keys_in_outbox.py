@@ -13,8 +13,8 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.errors import OrbitError, api_error
 from orbit_sdk.testing import InMemoryOrbit
-from tests.sdk.contrib.test_backend import fresh_tasks
-from tests.sdk.contrib.test_enqueue_many import orbit as orbit
+from tests.support.sdk.backend import fresh_tasks
+from tests.support.sdk.backend import orbit as orbit
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db]
 WAIT_SECONDS = 60

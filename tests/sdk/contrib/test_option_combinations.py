@@ -15,7 +15,7 @@ from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.testing import orbit_in_memory
 from orbit_sdk.worker.handling.handlers import Handlers
-from tests.sdk.contrib.test_backend import sent, settings_of
+from tests.support.sdk.backend import sent, settings_of
 
 pytestmark = pytest.mark.django_db
 OUTCOMES = []

@@ -26,17 +26,9 @@ from orbit_sdk.contrib.django.outbox.relay.relay import Relay, RoundResult
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.fake_api import FakeApi, a_task, receipt_object
 from tests.support.in_turn import in_turn
+from tests.support.sdk.outbox_entries import states, write
 
 pytestmark = pytest.mark.django_db
-
-
-def write(*keys: str, **changes: Any) -> list[OutboxEntry]:
-    with transaction.atomic():
-        return [outbox.submit(key, a_task(**changes)) for key in keys]
-
-
-def states() -> dict[str, str]:
-    return dict(OutboxEntry.objects.values_list("key", "state"))
 
 
 def make_due() -> None:

@@ -14,8 +14,8 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.contrib.test_backend import fresh_tasks, settings_of
 from tests.sdk.fake_api import a_task
+from tests.support.sdk.backend import fresh_tasks, settings_of
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db]
 Enqueue = Callable[..., Any]

@@ -17,15 +17,11 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.contrib.test_outbox import states, write
 from tests.sdk.fake_api import FakeApi, a_task
+from tests.support.sdk.backend import aliases
+from tests.support.sdk.outbox_entries import states, write
 
 pytestmark = pytest.mark.django_db
-
-
-def aliases(**options_by_alias: dict[str, Any]) -> dict[str, Any]:
-    backend = "orbit_sdk.contrib.django.OrbitBackend"
-    return {alias: {"BACKEND": backend, "OPTIONS": options} for alias, options in options_by_alias.items()}
 
 
 def relay_once(*arguments: str) -> list[str]:

@@ -6,9 +6,9 @@ import pytest
 
 from orbit_sdk import OrbitClient, Unauthenticated
 from orbit_sdk.contrib.django.relay import Relay
-from tests.sdk.contrib.test_outbox import states, write
 from tests.sdk.fake_api import OTHER, FakeApi, batch_item
-from tests.sdk.test_credentials import write_file
+from tests.support.sdk.credentials import write_file
+from tests.support.sdk.outbox_entries import states, write
 
 pytestmark = pytest.mark.django_db
 

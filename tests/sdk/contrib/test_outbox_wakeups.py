@@ -19,8 +19,8 @@ from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay.relay import GATHER_SECONDS, Relay
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.background import in_background
-from tests.sdk.contrib.test_outbox_relay import aliases
 from tests.sdk.fake_api import a_task
+from tests.support.sdk.backend import aliases
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.database, pytest.mark.skipif(not wakeups.IS_SUPPORTED, reason="needs Linux")]

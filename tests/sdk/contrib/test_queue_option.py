@@ -5,8 +5,8 @@ from django.test import override_settings
 
 from orbit_sdk import ConfigError, OrbitClient
 from orbit_sdk.contrib.django.worker.serving import ProjectService
-from tests.sdk.contrib.test_backend import settings_of
 from tests.sdk.fake_api import FakeApi
+from tests.support.sdk.backend import settings_of
 
 
 def test_a_denied_lookup_is_not_reported_as_a_missing_queue(api: FakeApi, client: OrbitClient) -> None:

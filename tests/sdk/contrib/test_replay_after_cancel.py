@@ -4,8 +4,8 @@ import pytest
 from django.db import transaction
 
 from orbit_sdk.testing import InMemoryOrbit
-from tests.sdk.contrib.test_backend import fresh_tasks
-from tests.sdk.contrib.test_enqueue_many import orbit as orbit
+from tests.support.sdk.backend import fresh_tasks
+from tests.support.sdk.backend import orbit as orbit
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db]
 DAY_SECONDS = 86_400

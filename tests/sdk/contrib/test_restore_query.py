@@ -6,8 +6,8 @@ import pytest
 from django.db import connection, transaction
 
 from orbit_sdk.testing import InMemoryOrbit
-from tests.sdk.contrib.test_backend import fresh_tasks
-from tests.sdk.contrib.test_enqueue_many import orbit as orbit
+from tests.support.sdk.backend import fresh_tasks
+from tests.support.sdk.backend import orbit as orbit
 from tests.support.server import ROOT
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db]

@@ -16,7 +16,7 @@ from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.models.events import EventPage
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.contrib.test_backend import settings_of
+from tests.support.sdk.backend import settings_of
 
 pytestmark = pytest.mark.django_db
 RECORDED: list[int] = []

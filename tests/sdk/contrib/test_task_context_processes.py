@@ -2,34 +2,15 @@
 
 import json
 import os
-import re
 import signal
 
 import pytest
 
-from tests.sdk.contrib.test_discovery import SECONDS, Project
 from tests.sdk.shell import Shell
-from tests.support.server import ROOT
+from tests.support.sdk.django_project import Project
+from tests.support.sdk.middleware_recipes import RECIPES, SETTINGS, settled
 
 pytestmark = pytest.mark.processes
-GUIDE = (ROOT / "docs/guides/middleware.md").read_text()
-RECIPES = dict(re.findall(r"```python\n# (shop/\w+\.py)\n(.*?)```", GUIDE, re.DOTALL))
-SETTINGS = """
-import json, sentry_sdk
-from sentry_sdk.transport import Transport
-
-class ToFile(Transport):
-    def capture_envelope(self, envelope):
-        if (event := envelope.get_event()) is not None:
-            with open("sentry", "a") as events:
-                events.write(json.dumps(event) + "\\n")
-
-sentry_sdk.init(dsn="http://key@sentry.invalid/1", transport=ToFile)
-TASKS["default"]["BACKEND"] = "shop.backend.CallerBackend"
-TASKS["default"]["OPTIONS"] = {
-    "MIDDLEWARE": ["shop.middleware.log_duration", "shop.reporting.report_to_sentry", "shop.caller.restore_caller"]
-}
-"""
 TASKS = """
 import os, time
 from datetime import timedelta
@@ -101,14 +82,6 @@ def project(orbit_server, tmp_path):
     project.manage("migrate", "--verbosity", "0")
     with project.client:
         yield project
-
-
-def settled(project, name):
-    def find():
-        return list(project.client.list_tasks(handler=f"shop.tasks.{name}"))
-
-    project.wait(find)
-    return project.client.wait_task(find()[0].task_id, timeout=SECONDS)
 
 
 def test_a_project_uses_processes_and_middleware_and_charges_once_although_its_worker_is_killed(project):

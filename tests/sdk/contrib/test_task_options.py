@@ -20,7 +20,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks import options as task_options
 from orbit_sdk.testing import orbit_in_memory
 from tasks_app import limits as server_limits
-from tests.sdk.contrib.test_backend import sent, settings_of
+from tests.support.sdk.backend import sent, settings_of
 
 pytestmark = pytest.mark.django_db
 

@@ -6,7 +6,7 @@ import pytest
 
 from orbit_sdk import App, ConfigError, Context, Debounce, InvalidRequest, WaitTimeout, chain, chord, group
 from orbit_sdk.app import TaskCanceled, TaskHandle, TaskSuperseded
-from tests.sdk.real.test_app import SECONDS, app
+from tests.support.sdk.real_app import SECONDS, app
 
 __all__ = ["app"]
 HOUR = 3600

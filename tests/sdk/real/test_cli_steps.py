@@ -9,8 +9,8 @@ import pytest
 from orbit_sdk import Context, OrbitClient, TaskState
 from orbit_sdk.cli.root import run
 from tests.sdk.cli.conftest import Done, Orbit
-from tests.sdk.real.test_steps import Place
 from tests.support.fixtures import RunningOrbit
+from tests.support.sdk.workflows import Place
 
 
 @pytest.fixture

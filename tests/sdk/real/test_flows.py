@@ -5,7 +5,7 @@ from decimal import Decimal
 from typing import Any
 
 from orbit_sdk import App, Context, chain, group
-from tests.sdk.real.test_app import SECONDS, app
+from tests.support.sdk.real_app import SECONDS, app
 
 __all__ = ["app"]
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from orbit_sdk import Context, Fail, TaskError, TaskState, Unknown
-from tests.sdk.real.test_steps import Place, place
+from tests.support.sdk.workflows import Place, place
 
 __all__ = ["place"]
 

@@ -3,7 +3,7 @@
 import shutil
 
 from tests.sdk.shell import Shell
-from tests.test_readme import MANAGE
+from tests.support.doc_examples import MANAGE
 
 SETTINGS = """
 SECRET_KEY = "test"

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.sdk.shell import ORBIT, Shell
+from tests.support.doc_examples import MANAGE
 from tests.support.waiting import eventually
-from tests.test_readme import MANAGE
 
 SETTINGS = """
 SECRET_KEY = "test"

@@ -15,10 +15,8 @@ from orbit_sdk import Context, Fail, Retry, Unknown, Worker
 from orbit_sdk.worker import WorkerStuck, stuck
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.running import MakeWorker, run
-from tests.sdk.worker.test_program import program
 from tests.support import wire
-
-WITH_POOLS = Path(__file__).with_name("program_with_pools.py")
+from tests.support.sdk.worker_programs import WITH_POOLS, program
 
 
 class Unprintable(Exception):

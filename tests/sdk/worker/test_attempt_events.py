@@ -7,7 +7,7 @@ import pytest
 
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.outcomes import Report
-from tests.sdk.worker.test_next_start import Session
+from tests.support.sdk.worker_session import Session
 
 
 def logged(session: Session, caplog: pytest.LogCaptureFixture, *events: str) -> list[str]:

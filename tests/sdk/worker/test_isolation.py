@@ -18,8 +18,7 @@ from django.utils import timezone, translation
 from orbit_sdk import Context
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.running import MakeWorker
-from tests.sdk.worker.test_attempt_ends import WITH_POOLS
-from tests.sdk.worker.test_program import program, terminate
+from tests.support.sdk.worker_programs import WITH_POOLS, program, terminate
 
 tenant: ContextVar[str] = ContextVar("tenant", default="nobody")
 

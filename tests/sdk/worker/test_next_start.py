@@ -1,112 +1,15 @@
 """How the worker's protocol fills its slots from a reserve. The node's side and the clock are scripted."""
 
-import json
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from orbit_sdk.worker.outcomes import Report
-from orbit_sdk.worker.session.attempts import Attempt
-from orbit_sdk.worker.session.messages import Profile
-from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.session.reserve import REVIEW_SECONDS, STALL_SECONDS_MAX
 from tasks_app.states import Policy
-from tests.sdk.fake_node import QUEUE, welcome
-from tests.support import wire
+from tests.support.sdk.worker_session import Message, Session
 
-Message = dict[str, Any]
-LEASE_UNTIL = "2999-01-01T00:00:00Z"
 TOO_LONG_SECONDS = STALL_SECONDS_MAX + 2 * REVIEW_SECONDS
-
-
-class Session:
-    """A connected worker with one slot. This class is also the protocol's host."""
-
-    def __init__(self, *, policy: Policy = Policy.AGED, start_next: bool = True, **profile: Any) -> None:
-        defaults = {"concurrency": 1, "capacity": 1, "keeps_reserve": True}
-        self.protocol = WorkerProtocol(Profile("w", queue_ids=[QUEUE], handlers=[], **defaults | profile), self)
-        self.policy = policy
-        self.now = 1000.0
-        self.executed: list[Attempt] = []
-        self.events: list[tuple[str, dict[str, Any]]] = []
-        self.resizes: list[tuple[int, int]] = []
-        self._offers = 0
-        self.connect(start_next=start_next)
-
-    def execute(self, attempt: Attempt) -> None:
-        self.executed.append(attempt)
-
-    def cancel(self, attempt: Attempt, reason: str) -> None:
-        self.events.append(("cancel", {"reason": reason}))
-
-    def log_event(self, event: str, **fields: Any) -> None:
-        self.events.append((event, fields))
-
-    def connect(self, *, start_next: bool = True) -> None:
-        self.protocol.disconnected()
-        self.protocol.connected(self.now)
-        message = json.loads(welcome(namespace_policy=self.policy))
-        if not start_next:
-            del message["start_next"]
-        self.receive(message)
-
-    def receive(self, message: Message) -> None:
-        self.protocol.receive(json.dumps(message), self.now)
-
-    def sent(self) -> list[Message]:
-        """The messages that are due, which the node must be able to parse. `resize` is recorded and answered."""
-        messages = []
-        for frame in self.protocol.frames(self.now):
-            wire.parse_client_message(frame)
-            message = json.loads(frame)
-            if message["type"] == "resize":
-                self.resizes.append((message["capacity"], message.get("reserve", 0)))
-                self.receive({"type": "resized", "re": message["seq"]})
-            else:
-                messages.append(message)
-        return messages
-
-    def offer(self, *, started: bool = False, limited: bool = False, **task: Any) -> dict[str, str]:
-        """Offer a task, and return the item that identifies it."""
-        self._offers += 1
-        item = {"attempt_id": f"{self._offers:032x}", "fencing_token": "1"}
-        message: Message = {"type": "offer", **item, "task": {"task_id": "t", "handler": "h", **task}}
-        if started:
-            message["started"] = {"lease_until": LEASE_UNTIL}
-        if limited:
-            message["limited"] = True
-        self.receive(message)
-        return item
-
-    def answer(self, message: Message, status: str, *, next_status: str = "STARTED", state: str = "SUCCEEDED") -> None:
-        items = []
-        for item in message["items"]:
-            reply = {"attempt_id": item["attempt_id"], "status": status, "state": state, "code": "C", "message": "m"}
-            if "next" in item and status != "INVALID":
-                reply["next"] = {"attempt_id": item["next"]["attempt_id"], "status": next_status, "code": "C"}
-            items.append(reply)
-        kind = {"start": "started", "finish": "finished", "release": "released"}[message["type"]]
-        self.receive({"type": kind, "re": message["seq"], "items": items})
-
-    def occupy_slot(self, **task: Any) -> None:
-        self.offer(**task)
-        (start,) = self.sent()
-        self.answer(start, "STARTED")
-
-    def end_handler(self) -> None:
-        self.protocol.report(self.executed[-1], Report("SUCCEEDED"))
-
-    def run_short_tasks(self) -> None:
-        for _ in range(50):
-            self.occupy_slot()
-            self.now += 0.002
-            self.end_handler()
-            (finish,) = self.sent()
-            self.answer(finish, "COMMITTED")
-
-    def has_run(self, item: dict[str, str]) -> bool:
-        return any(attempt.attempt_id == item["attempt_id"] for attempt in self.executed)
 
 
 @pytest.fixture

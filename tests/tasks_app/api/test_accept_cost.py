@@ -4,8 +4,8 @@ and by a proxy in front of it, never timed."""
 from typing import Any
 
 import pytest
-from django.db import connection
 
+from tests.support.domain.statement_count import statements
 from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Caller
@@ -21,12 +21,6 @@ def send(caller: Caller, name: str, count: int, **members: Any) -> None:
     items = [{"idempotency_key": f"{name}-{n}", "task": caller.task_body(**members)} for n in range(count)]
     answer = caller.post("/v1/tasks:batch", {"items": items}).expect(200)
     assert answer.data["summary"]["accepted"] == count
-
-
-def statements() -> int:
-    with connection.cursor() as cursor:
-        cursor.execute("SHOW SESSION STATUS LIKE 'Questions'")
-        return int(cursor.fetchone()[1])
 
 
 # Round trips: credential, keys and queue in the transaction; its rows; COMMIT. A batch looks at its credential before.

@@ -7,10 +7,10 @@ import pytest
 
 from tasks_app.domain.plans import firing, sources
 from tasks_app.models import Namespace, Plan, PlanFiring, PlanSet, PlanSetWorker
+from tests.support.domain.plans import come_due
 from tests.tasks_app.api.callers import Answer, Caller
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import rows_of
-from tests.tasks_app.test_plans import come_due
 
 HOUR_MS = 3_600_000
 OLD, NEW = {"purge": HOUR_MS}, {"purge": 2 * HOUR_MS}

@@ -10,11 +10,11 @@ from tasks_app import limits
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.instants import format_rfc3339, parse_rfc3339
 from tasks_app.models import Plan, PlanVersion
+from tests.support.domain.plans import come_due
 from tests.support.in_turn import in_turn
 from tests.tasks_app.api.callers import ABSENT, Answer, Caller
 from tests.tasks_app.concurrency import together
-from tests.tasks_app.factories import Tenant, change_queue, rows_of, set_quotas
-from tests.tasks_app.test_plans import SECOND, come_due
+from tests.tasks_app.factories import SECOND, Tenant, change_queue, rows_of, set_quotas
 
 Shown = dict[str, Any]  # a plan as the API shows it
 

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.domain.failures import failed
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
-from tests.tasks_app.api.test_tasks import failed
 from tests.tasks_app.factories import Tenant
 
 

@@ -12,7 +12,7 @@ from orbit_project.serving.front import long_polls
 from tasks_app.api import long_polling
 from tasks_app.domain.tasks import reads
 from tasks_app.instants import format_rfc3339
-from tasks_app.rules.endings import Report
+from tests.support.domain.failures import failed
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
@@ -21,12 +21,6 @@ from tests.tasks_app.factories import Tenant
 
 def ids(answer: Answer) -> list[str]:
     return [item["task_id"] for item in answer.expect(200).data["items"]]
-
-
-def failed(tenant: Tenant, *, error_details: str | None = None, handler: str = "h", **fields: Any) -> str:
-    task_id = factories.submit(tenant, handler=handler, **fields)
-    factories.finish(factories.run_one(tenant, handlers=(handler,)), Report.FAILED, error_details=error_details)
-    return task_id
 
 
 def unknown(tenant: Tenant) -> str:

@@ -14,6 +14,7 @@ from django.contrib.auth import get_user_model
 from tasks_app.domain.tenants.credentials import authenticate
 from tasks_app.models import Application, AuditEntry, Credential, Namespace, Queue
 from tests.support.databases import private_database
+from tests.support.domain.credentials import DEFAULT_ACTIONS
 from tests.support.in_turn import in_turn
 from tests.support.server import manage
 from tests.tasks_app.concurrency import together
@@ -185,10 +186,6 @@ def test_never_prints_the_token(tmp_path: Path) -> None:
     assert str(tmp_path / "c") in said and "mail" in said
 
 
-DEFAULT_ACTIONS = {
-    "tasks:submit", "tasks:read", "tasks:cancel", "tasks:reconcile", "tasks:replay", "queues:read", "queues:manage",
-    "plans:read", "plans:manage", "operations:read", "operations:write", "tasks:signal",
-}  # fmt: skip
 WORKERS, NODES = {"workers:connect", "workers:consume"}, {"nodes:connect"}
 
 

@@ -12,10 +12,10 @@ from django.core.management import CommandError
 from tasks_app.domain.tenants.credentials import authenticate
 from tasks_app.errors import Unauthenticated
 from tasks_app.models import AuditEntry, Credential, Namespace
+from tests.support.domain.credentials import DEFAULT_ACTIONS
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import Tenant, make_tenant
 from tests.tasks_app.management.commands import failure, json_output, output
-from tests.tasks_app.management.test_orbit_bootstrap import DEFAULT_ACTIONS
 
 run, refusal = (partial(how, "orbit_credential") for how in (output, failure))
 

@@ -3,7 +3,7 @@
 import pytest
 from jsonschema import Draft202012Validator
 
-from tests.orbit_project.test_protocol_documents import objects, resolve
+from tests.support.json_documents import objects, resolve
 from tests.workers_app.protocol.frames import ATTEMPT_ID, CLIENT_FRAMES, fits_schema, held, with_items
 from workers_app.protocol.client_messages import _READERS
 from workers_app.protocol.schema import ANSWERS, SERVER_MESSAGES, UNSOLICITED, worker_asyncapi, worker_schema

@@ -1,0 +1,1 @@
+"""Helpers for tests of worker sessions and scheduling."""

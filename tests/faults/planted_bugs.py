@@ -240,7 +240,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 f"{TASKS}/claims/reservation.py",
                 "if task.retry_mode != RetryMode.SAFE:",
                 "if False:",
-                (f"{TASKS}/claims/reservation.py", "return has_spare_attempt and not", "return not"),
+                (f"{TASKS}/claims/reservation.py", "return can_survive_loss(task) and not", "return not"),
             ),
         ],
     ),

@@ -13,6 +13,7 @@ from packaging.utils import canonicalize_name
 
 from tests.support.server import ROOT
 
+STANDARD_LIBRARY = {*sys.stdlib_module_names, "annotationlib"}  # That module is new in Python 3.14.
 SERVER_PACKAGES = ("orbit_project", "tasks_app", "workers_app", "lifecycle_app")
 
 
@@ -49,7 +50,7 @@ def is_within(name: str, modules: set[str]) -> bool:
     ids=["server", "sdk"],
 )
 def test_every_import_is_declared(project, packages, extras):
-    available = {*sys.stdlib_module_names, *packages}.union(*map(provided_modules, declared(project, extras)))
+    available = {*STANDARD_LIBRARY, *packages}.union(*map(provided_modules, declared(project, extras)))
 
     undeclared = {
         f"{source.relative_to(ROOT)}: {name}"

@@ -465,7 +465,8 @@ def test_worker_runs_an_app_of_a_django_project_and_drains_on_sigterm(tmp_path: 
     events = [json.loads(line) for line in (tmp_path / "stdout").read_text().splitlines()]
     assert (events[0]["event"], events[0]["concurrency"], events[-1]["event"]) == ("started", 3, "stopped")
     assert [(one["handler"], one["state"]) for one in events if one["event"] == "task_ended"] == [("noop", "SUCCEEDED")]
-    assert [line.partition(" INFO ")[2] for line in (tmp_path / "stderr").read_text().splitlines()] == ["mine: it runs"]
+    [logged] = map(json.loads, (tmp_path / "stderr").read_text().splitlines())
+    assert (logged["level"], logged["logger"], logged["message"]) == ("INFO", "mine", "it runs")
 
 
 def test_worker_with_reload_runs_the_code_as_it_is_written_now(tmp_path: Path) -> None:

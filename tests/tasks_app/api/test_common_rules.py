@@ -81,6 +81,7 @@ CASES = [
     *(Case("GET", "/v1/queues" + part, Action.QUEUES_READ, 200) for part in ("", "/{queue}", "/{queue}/stats")),
     Case("GET", "/v1/queues/{queue}/keys", Action.QUEUES_READ, 200),
     Case("POST", "/v1/queues/{queue}/keys", Action.QUEUES_MANAGE, 200, {"key": "customer:42", "weight": 3}),
+    Case("PATCH", "/v1/queues/{queue}/keys", Action.QUEUES_MANAGE, 200, {"key": "customer:42", "weight": 2}),
     Case("PATCH", "/v1/queues/{queue}", Action.QUEUES_MANAGE, 200, {"revision": "1", "max_running": 3}),
     Case("POST", "/v1/queues/{queue}:pause", Action.QUEUES_MANAGE, 200),
     Case("POST", "/v1/queues/{queue}:resume", Action.QUEUES_MANAGE, 200),

@@ -96,6 +96,11 @@ class App:
         in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
         return self._client is not None or self.config.credentials is not None or in_environment
 
+    @property
+    def has_own_client(self) -> bool:
+        """Whether the App was given a client or credentials in code."""
+        return self.config.credentials is not None or self._has_given_client
+
     def close(self) -> None:
         with self._lock:
             client, self._client = self._client, None

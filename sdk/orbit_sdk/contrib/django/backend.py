@@ -27,7 +27,7 @@ import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -38,6 +38,7 @@ from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.contrib.django import bulk, compat, signals
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of, setting_errors
 from orbit_sdk.contrib.django.defining.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
@@ -52,7 +53,7 @@ from orbit_sdk.contrib.django.defining.task import (
 from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.building import class_path, worker_ids
-from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.server.connection import create_client, is_configured
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict
@@ -60,6 +61,9 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.tasks.options import HORIZON, TaskOptions
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.models import OutboxEntry
 
 __all__ = [
     "VERSION",
@@ -100,7 +104,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     supports_get_result = True
     supports_priority = True
 
-    known_tasks: ClassVar[dict[tuple[str, str], Any]] = DECLARED_TASKS
+    known_tasks: ClassVar[dict[tuple[str, str], DjangoTask]] = DECLARED_TASKS
 
     # -- Set-up
 
@@ -124,10 +128,10 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     @property
     def policy(self) -> Policy:
         """The namespace's policy, or AGED if this process does not know it."""
-        return self._known_policy() or Policy.AGED
+        return self.known_policy() or Policy.AGED
 
-    def _known_policy(self) -> Policy | None:
-        """Makes no request, because `enqueue` needs it."""
+    def known_policy(self) -> Policy | None:
+        """The namespace's policy, if this process knows it. Makes no request, because `enqueue` needs it."""
         if self.options.get("POLICY"):
             return Policy(self._policy_name())
         try:
@@ -138,14 +142,14 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     def _policy_name(self) -> str:
         return str(self.options.get("POLICY") or Policy.AGED).strip().upper()
 
-    def check(self, **kwargs: Any) -> Iterable[checks.CheckMessage]:
+    def check(self, **kwargs: Any) -> Iterable[checks.CheckMessage]:  # type: ignore[override]  # Django iterates.
         unknown = sorted(self.options.keys() - set(_OPTIONS))
         if unknown:
             yield self._error(f"unknown OPTIONS: {', '.join(unknown)}. Valid options are {', '.join(_OPTIONS)}")
         if self._policy_name() not in list(Policy):
             yield self._error(f"POLICY must be AGED or STRICT, not {self.options['POLICY']!r}")
         try:
-            self._submit_seconds()
+            self.submit_seconds()
         except ConfigError as error:
             yield self._error(str(error))
         for problem in setting_errors(self.options):
@@ -170,7 +174,8 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     def _error(self, message: str) -> checks.CheckMessage:
         return checks.Error(f"TASKS[{self.alias!r}]: {message}", id="orbit_sdk.E001")
 
-    def _submit_seconds(self) -> float:
+    def submit_seconds(self) -> float:
+        """How long to retry a direct submission. Raises ConfigError."""
         given = self.options.get("SUBMIT_SECONDS", SUBMIT_SECONDS)
         error = ConfigError(f"SUBMIT_SECONDS must be a number of seconds, 0 or more, not {given!r}")
         try:
@@ -181,7 +186,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             raise error
         return seconds
 
-    def validate_task(self, task: Any) -> None:
+    def validate_task(self, task: DjangoTask) -> None:
         super().validate_task(task)
         run_after = submissions.aware_run_after(task)
         if run_after and run_after - timezone.now().astimezone() > HORIZON:
@@ -193,7 +198,9 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
 
     # -- Enqueueing
 
-    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    def enqueue(  # type: ignore[override]  # The result is not generic.
+        self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> OrbitTaskResult:
         """Write the task to the outbox. It is submitted if and only if the current transaction commits.
 
         Raises InvalidRequest for arguments that cannot be sent, and OutboxConflict if the key was used with different
@@ -211,17 +218,17 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         signals.send("task_enqueued", type(self), result)
         return result
 
-    def enqueue_many(self, task: Any, calls: Calls) -> list[Any]:
+    def enqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
         """Enqueue the task once for each `(args, kwargs)` in `calls`, and return the results in the same order.
 
         With the outbox, all calls are written or none. An error names the call that caused it.
         """
         return bulk.enqueue_many(self, task, calls)
 
-    async def aenqueue_many(self, task: Any, calls: Calls) -> list[Any]:
+    async def aenqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
         return await sync_to_async(self.enqueue_many)(task, calls)
 
-    def _write_to_outbox(self, result: Any, given_key: str | None, options: TaskOptions) -> None:
+    def _write_to_outbox(self, result: OrbitTaskResult, given_key: str | None, options: TaskOptions) -> None:
         from orbit_sdk.contrib.django.outbox import batches, entries
 
         key = given_key or entries.new_key()
@@ -230,7 +237,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         request = self._submission(result.task, call, options)
         if given_key is None:
             enqueued_at = batches.add_new(key, request, backend=self.alias)
-            result._set(id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})
+            update_result(result, id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})
             return
         try:
             entry = entries.add(key, request, backend=self.alias)
@@ -239,14 +246,14 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             if holder is None or not entries.holds_one_of(holder, submissions.other_forms(key, request)):
                 raise
             entry = holder
-        result._set(id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
+        update_result(result, id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
         building.read_refusal(result, entry)
 
-    def _submit(self, result: Any, given_key: str | None, options: TaskOptions) -> None:
+    def _submit(self, result: OrbitTaskResult, given_key: str | None, options: TaskOptions) -> None:
         key = given_key or f"{building.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
         call = Call(result.args, result.kwargs, result.task.priority)
         request = self._submission(result.task, call, options)
-        client, deadline = self.client, self._submit_seconds()
+        client, deadline = self.client, self.submit_seconds()
         look_up_queue(client, request.queue, seconds=deadline)
         try:
             accepted = client.submit_task_until_known(key, request, deadline=deadline)
@@ -255,20 +262,22 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             if holder is None:
                 raise
             accepted = holder
-        result._set(id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
+        update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
         if accepted.task is not None:
             building.read_state(result, accepted.task)
 
-    def _submission(self, task: Any, call: Call, options: TaskOptions) -> SubmitTask:
+    def _submission(self, task: DjangoTask, call: Call, options: TaskOptions) -> SubmitTask:
         with as_invalid_task(task):
-            return submissions.submission_of(task, call, self._known_policy(), options)
+            return submissions.submission_of(task, call, self.known_policy(), options)
 
-    def _result(self, task: Any, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OrbitTaskResult:
+    def _result(
+        self, task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> OrbitTaskResult:
         return building.new_result(task, result_id, args=args, kwargs=kwargs, alias=self.alias)
 
     # -- Results
 
-    def get_result(self, result_id: str) -> Any:
+    def get_result(self, result_id: str) -> OrbitTaskResult:
         """Raises TaskResultDoesNotExist for a malformed id, or one that the outbox or Orbit no longer keeps."""
         entry = self._entry(result_id)
         if entry is not None:
@@ -281,7 +290,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             # A web process without credentials knows only the results in the outbox.
             raise compat.TaskResultDoesNotExist(result_id) from error
 
-    def get_unrefreshed_result(self, result_id: str) -> Any:
+    def get_unrefreshed_result(self, result_id: str) -> OrbitTaskResult:
         """Like `get_result`, but without a request to Orbit if the outbox has the task."""
         entry = self._entry(result_id)
         if entry is None:
@@ -305,7 +314,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         with entries.reporting_whole_timeout(timeout):
             self.client.wait_task(task_id, timeout=left)
 
-    def _entry(self, result_id: object) -> Any:
+    def _entry(self, result_id: object) -> "OutboxEntry | None":
         """The outbox entry of a result, or None if the id can only be that of a task that was submitted directly."""
         if not isinstance(result_id, str) or not is_id(result_id):
             raise compat.TaskResultDoesNotExist(result_id)

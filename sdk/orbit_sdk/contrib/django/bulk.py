@@ -6,12 +6,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.contrib.django import signals
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.results import building
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.batches import BatchItem
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
 
 
-def enqueue_many(backend: "OrbitBackend", task: Any, calls: Calls) -> list[Any]:
+def enqueue_many(backend: "OrbitBackend", task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
     """Enqueue each call as `backend.enqueue` would, and return the results in order."""
     backend.validate_task(task)
     many = _ManyCalls(backend, task)
@@ -36,16 +38,16 @@ def enqueue_many(backend: "OrbitBackend", task: Any, calls: Calls) -> list[Any]:
 class _ManyCalls:
     """Holds what all calls have in common, so that it is computed once."""
 
-    def __init__(self, backend: "OrbitBackend", task: Any) -> None:
+    def __init__(self, backend: "OrbitBackend", task: DjangoTask) -> None:
         self._backend = backend
         self._task = task
         self._options = options_of(task, backend)
-        self._policy = backend._known_policy()
-        self._results: list[Any] = []
+        self._policy = backend.known_policy()
+        self._results: list[OrbitTaskResult] = []
 
-    def write_to_outbox(self, calls: Calls) -> list[Any]:
-        from orbit_sdk.contrib.django.outbox import batches
-        from orbit_sdk.contrib.django.outbox import entries as outbox  # their models need the app registry
+    def write_to_outbox(self, calls: Calls) -> list[OrbitTaskResult]:
+        from orbit_sdk.contrib.django.outbox import batches  # Their models need the app registry.
+        from orbit_sdk.contrib.django.outbox import entries as outbox
 
         template = self._template()
         priority, keys = outbox.sending_priority(template), keys_of(template)
@@ -64,14 +66,14 @@ class _ManyCalls:
         entries = for_each_call(calls, new_entry)
         written = batches.add_many(entries, other_forms, backend=self._backend.alias)
         for result, earlier in zip(self._results, written.earlier, strict=True):
-            result._set(enqueued_at=written.created_at if earlier is None else earlier.created_at)
+            update_result(result, enqueued_at=written.created_at if earlier is None else earlier.created_at)
             result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)
             if earlier is not None:
                 building.read_refusal(result, earlier)
         return self._results
 
-    def submit(self, calls: Calls) -> list[Any]:
-        client, seconds = self._backend.client, self._backend._submit_seconds()
+    def submit(self, calls: Calls) -> list[OrbitTaskResult]:
+        client, seconds = self._backend.client, self._backend.submit_seconds()
 
         def new_item(args: Sequence[Any], kwargs: Mapping[str, Any]) -> BatchItem:
             key, _, call = self._prepare(args, kwargs, has_reference=False)
@@ -88,7 +90,7 @@ class _ManyCalls:
 
         receipts = submit_many(client, for_each_call(calls, new_item), submit_one, seconds=seconds)
         for result, accepted in zip(self._results, receipts, strict=True):
-            result._set(id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
+            update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
             result.metadata.update(task_id=accepted.task_id)
         return self._results
 
@@ -100,7 +102,7 @@ class _ManyCalls:
         given_key = self._options.key_for(result.args, result.kwargs)
         key = given_key or f"{building.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
         reference = reference_of(key) if has_reference else None
-        result._set(id=reference)
+        update_result(result, id=reference or "")
         self._results.append(result)
         return key, given_key is None, Call(result.args, result.kwargs, self._task.priority, reference)
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.conf import settings
@@ -15,6 +15,10 @@ from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.tasks.settled import SIGNATURE_WARNING, can_follow, signature_of
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.backend import OrbitBackend
+    from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 
 
 @register
@@ -64,7 +68,7 @@ def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) 
         )
 
 
-def _check_task_options(project: Any) -> Iterator[CheckMessage]:
+def _check_task_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report the names in options and settings that refer to no task."""
     backend = project.backend
     for path, task in project.tasks.items():
@@ -80,13 +84,13 @@ def _check_task_options(project: Any) -> Iterator[CheckMessage]:
         )
 
 
-def _check_on_settled_signatures(project: Any) -> Iterator[CheckMessage]:
+def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Without this check, the mistake would show only after an operator has reconciled a task."""
     warnings = []
     for path, task in project.tasks.items():
         on_settled = options_of(task, project.backend).on_settled
         follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
-        if hasattr(follower, "enqueue"):
+        if follower is not None and hasattr(follower, "enqueue"):
             passes, takes = (signature_of(one.func, takes_context=one.takes_context) for one in (task, follower))
             if not can_follow(passes, takes):
                 warnings.append(
@@ -99,7 +103,7 @@ def _check_on_settled_signatures(project: Any) -> Iterator[CheckMessage]:
         yield Warning(warning, hint="Give it the same parameters, followed by `outcome`.", id="orbit_sdk.W014")
 
 
-def _check_schedules(project: Any) -> Iterator[CheckMessage]:
+def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
     options_by_name = {path: options_of(task, project.backend) for path, task in project.tasks.items()}
     options_by_name |= {task.name: task.options for app in project.apps for task in app.tasks.values()}
     for name, options in options_by_name.items():
@@ -111,7 +115,7 @@ def _check_schedules(project: Any) -> Iterator[CheckMessage]:
             )
 
 
-def _check_execution(project: Any) -> Iterator[CheckMessage]:
+def _check_execution(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report middleware that cannot be loaded, and names that two tasks claim."""
     from orbit_sdk.contrib.django.worker.execution import configuration_errors
 
@@ -119,7 +123,7 @@ def _check_execution(project: Any) -> Iterator[CheckMessage]:
         yield Error(f"TASKS[{project.backend.alias!r}]: {problem}", id="orbit_sdk.E001")
 
 
-def _check_worker(project: Any) -> Iterator[CheckMessage]:
+def _check_worker(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report what would stop a worker from starting. These are warnings, because the web process still works."""
     from orbit_sdk.worker.handling.handlers import Handlers
 
@@ -134,7 +138,7 @@ def _check_worker(project: Any) -> Iterator[CheckMessage]:
         yield Warning(f"TASKS[{project.backend.alias!r}]: a worker cannot start: {problem}", id="orbit_sdk.W010")
 
 
-def _backends() -> list[Any]:
+def _backends() -> list["OrbitBackend"]:
     if not getattr(settings, "TASKS", None):
         return []  # The project uses only the outbox.
     from orbit_sdk.contrib.django.backend import OrbitBackend

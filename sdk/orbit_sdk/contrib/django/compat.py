@@ -1,13 +1,13 @@
 """Imports `django.tasks` on Django 6.0 and later, and otherwise the backport `django-tasks`.
 
-The two libraries have the same API but different types, so a type checker sees everything here as Any. A project
+The two libraries have the same API, so a type checker sees Django's types, whichever is installed. A project
 on Django 6 may use both, because packages such as Wagtail import the backport. Orbit's exceptions then derive from the
 classes of both libraries.
 """
 
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -39,25 +39,39 @@ def _exception(name: str, own: Any) -> Any:
 
 
 _InvalidTask: Any = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
-_BaseTaskBackend: Any = import_module(f"{package}.backends.base").BaseTaskBackend
-Task: Any = _base.Task
-TaskContext: Any = _base.TaskContext
-TaskError: Any = _base.TaskError
-TaskResult: Any = _base.TaskResult
-TaskResultStatus: Any = _base.TaskResultStatus
 InvalidTaskError: Any = _exception("InvalidTaskError", _InvalidTask)
 TaskResultDoesNotExist: Any = _exception("TaskResultDoesNotExist", _exceptions.TaskResultDoesNotExist)
 TaskResultMismatch: Any = _exception("TaskResultMismatch", _exceptions.TaskResultMismatch)
-task_backends: Any = _tasks.task_backends
 task_enqueued: Any = _signals.task_enqueued
 task_started: Any = _signals.task_started
 task_finished: Any = _signals.task_finished
 
+if TYPE_CHECKING:
+    from django.tasks import base
+    from django.tasks import task_backends as task_backends
+    from django.tasks.backends.base import BaseTaskBackend as _Backend
+    from django.tasks.base import Task as Task
+    from django.tasks.base import TaskError as TaskError
+    from django.tasks.base import TaskResultStatus as TaskResultStatus
 
-class BaseTaskBackend(_BaseTaskBackend):
+    DjangoBackend = _Backend
+    DjangoTask = Task[..., Any]  # a task with any signature, for annotations; `isinstance` needs `Task`
+    TaskContext = base.TaskContext[..., Any]
+    TaskResult = base.TaskResult[..., Any]
+else:
+    DjangoBackend = import_module(f"{package}.backends.base").BaseTaskBackend
+    DjangoTask = Task = _base.Task
+    TaskContext = _base.TaskContext
+    TaskError = _base.TaskError
+    TaskResult = _base.TaskResult
+    TaskResultStatus = _base.TaskResultStatus
+    task_backends = _tasks.task_backends
+
+
+class BaseTaskBackend(DjangoBackend):
     """Django's base class, with validation errors that users of either library can catch."""
 
-    def validate_task(self, task: Any) -> None:
+    def validate_task(self, task: DjangoTask) -> None:
         try:
             super().validate_task(task)
         except _InvalidTask as error:

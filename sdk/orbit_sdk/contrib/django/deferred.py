@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -15,12 +15,6 @@ class DeferredFields:
     """A base for classes with slots. The class must provide the slot `_load_deferred`, outside its dataclass fields."""
 
     __slots__ = ()
-
-    def _defer(self, names: Iterable[str], load: "DeferredRead") -> None:
-        """Empty these fields. The first access to one takes its value from `load()`."""
-        object.__setattr__(self, "_load_deferred", dict.fromkeys(names, load))
-        for name in self._load_deferred:
-            object.__delattr__(self, name)
 
     def __getattr__(self, name: str) -> Any:
         # Python calls this for an empty slot, but also for a missing attribute, which must raise as usual.
@@ -65,6 +59,13 @@ class DeferredRead:
                 return thread.submit(self._read).result()
             finally:
                 thread.submit(connections.close_all)
+
+
+def defer_fields(owner: DeferredFields, names: Sequence[str], load: DeferredRead) -> None:
+    """Empty these fields. The first access to one takes its value from `load()`."""
+    object.__setattr__(owner, "_load_deferred", dict.fromkeys(names, load))
+    for name in names:
+        object.__delattr__(owner, name)
 
 
 def _may_query_here() -> bool:

@@ -4,12 +4,15 @@ The main alias is "default", or the first OrbitBackend if "default" is another k
 name the same connection have the same destination.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.apps import apps
 from django.conf import settings
 
 from orbit_sdk.states import Policy
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.backend import OrbitBackend
 
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
 
@@ -18,14 +21,15 @@ class SendsToOrbit:
     """Marks `OrbitBackend`, which imports this module and so cannot be imported here."""
 
 
-def orbit_backends() -> dict[str, Any]:
+def orbit_backends() -> dict[str, "OrbitBackend"]:
     """The project's OrbitBackends by alias, with the main one first."""
     if not getattr(settings, "TASKS", None):
         return {}  # A project that only uses the outbox needs no tasks library.
     from orbit_sdk.contrib.django.compat import task_backends
 
     aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
-    return {alias: backend for alias in aliases if isinstance(backend := task_backends[alias], SendsToOrbit)}
+    backends: dict[str, object] = {alias: task_backends[alias] for alias in aliases}
+    return {alias: cast("OrbitBackend", one) for alias, one in backends.items() if isinstance(one, SendsToOrbit)}
 
 
 def destination_of(alias: str | None) -> str:
@@ -43,7 +47,7 @@ def policy_of(destination: str) -> Policy | None:
     """The policy of the destination's namespace, if this process knows it. Makes no request."""
     backends = orbit_backends()
     backend = next(iter(backends.values()), None) if destination == MAIN else backends.get(destination)
-    return None if backend is None else backend._known_policy()
+    return None if backend is None else backend.known_policy()
 
 
 def policy_in_settings() -> Policy | None:

@@ -2,14 +2,14 @@
 
 import sys
 from contextlib import ExitStack
-from typing import Any
 
 from django.db import DatabaseError, connections, transaction
+from django.dispatch import Signal
 
 from orbit_sdk.contrib.django import compat
 
 
-def send(name: str, sender: type, task_result: Any) -> None:
+def send(name: str, sender: type, task_result: compat.TaskResult) -> None:
     """Send `task_enqueued`, `task_started` or `task_finished`. Django logs the exceptions of receivers.
 
     On Django 6, packages that import the backport `django_tasks` receive its signal of the same name.
@@ -20,7 +20,7 @@ def send(name: str, sender: type, task_result: Any) -> None:
         _send_robust(getattr(backport_signals, name), sender, task_result)
 
 
-def _send_robust(signal: Any, sender: type, task_result: Any) -> None:
+def _send_robust(signal: Signal, sender: type, task_result: compat.TaskResult) -> None:
     """A receiver's failed query would make the caller's transaction roll back silently, so it gets a savepoint."""
     if len(signal.receivers) <= 1:  # Django's own receiver makes no query.
         signal.send_robust(sender, task_result=task_result)

@@ -451,6 +451,45 @@ class Context:
             return f"child:{self.task.task_id}:{scope}{self._published[step]}"
 
 
+class AttemptState:
+    """What an integration needs of a `Context` to run a task. It is separate so that tasks do not see these members."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    @property
+    def has_steps(self) -> bool:
+        return self._context._steps is not None
+
+    @property
+    def steps(self) -> Steps:
+        """Raises ConfigError if the task has no steps."""
+        return self._context._require_steps()
+
+    @property
+    def publisher(self) -> ChildPublisher:
+        """Raises InvalidRequest if the context has no client."""
+        return self._context._require_publisher()
+
+    @property
+    def may_retry(self) -> bool:
+        return self._context._may_retry
+
+    def forbid_retry(self) -> None:
+        self._context._may_retry = False
+
+    def forbid_steps(self) -> None:
+        self._context._steps = None
+
+    def await_handler(self, handler: Awaitable[T]) -> Awaitable[T]:
+        """Await a coroutine handler and the steps that it has started."""
+        return self._context._await_handler(handler)
+
+    def failure_of(self, error: BaseException) -> BaseException:
+        """The exception to report for one that the handler did not catch."""
+        return self._context._failure_of(error)
+
+
 def _exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
     """`except` would notice a wrong value only after the step has begun."""
     if refused is None:

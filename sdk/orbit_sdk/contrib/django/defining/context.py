@@ -10,7 +10,7 @@ from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.db import connections
 
 from orbit_sdk.contrib.django.compat import TaskContext
-from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.context import AttemptState, Context
 
 _WAITS = ("sleep", "wait_for", "gather")
 _IN_TRANSACTION = (
@@ -20,7 +20,7 @@ _IN_TRANSACTION = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OrbitTaskContext(TaskContext):
+class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit that the base is frozen.
     """Django's `TaskContext`, with every public attribute of the worker's `Context`, such as `progress` and `step`."""
 
     _context: Context = field(repr=False)
@@ -39,12 +39,12 @@ class OrbitTaskContext(TaskContext):
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """See `Context.step`. In an async task, a plain function runs outside the event loop, so it can use the ORM."""
         self._warn_if_in_transaction(f"The step {name!r}")
-        if self._context._require_steps().in_coroutine and not iscoroutinefunction(function):
+        if AttemptState(self._context).steps.in_coroutine and not iscoroutinefunction(function):
             function = partial(_call_in_thread, function)
         return self._context.step(name, function, *args, **kwargs)
 
     def _warn_if_in_transaction(self, what: str) -> None:
-        if self._context._steps is not None and open_atomic_blocks() > self._outer_blocks:
+        if AttemptState(self._context).has_steps and open_atomic_blocks() > self._outer_blocks:
             self._context.log.warning(_IN_TRANSACTION, what)
 
 

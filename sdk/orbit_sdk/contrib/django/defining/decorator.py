@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any, Unpack
 
 from orbit_sdk.contrib.django import compat
+from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.tasks.options import DefinitionOptions
 
@@ -45,7 +46,7 @@ def task(
     if "run_after" in options:
         raise TypeError("run_after is not an option of @task. Set it for one call with .using(run_after=...).")
 
-    def define(func: Callable[..., Any]) -> Any:
+    def define(func: Callable[..., Any]) -> DjangoTask:
         return _task_class(compat.task_backends[backend])(
             func=func,
             priority=priority,
@@ -59,7 +60,7 @@ def task(
     return define if function is None else define(function)
 
 
-def _task_class(backend: Any) -> Any:
+def _task_class(backend: DjangoBackend) -> Callable[..., DjangoTask]:
     """Any other production backend keeps its own class, which refuses the options that it would not honour."""
     is_for_tests = type(backend).__module__ in _TEST_BACKEND_MODULES
     return OrbitTask if is_for_tests else backend.task_class

@@ -4,10 +4,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from inspect import iscoroutinefunction
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.options import NAMES, TaskOptions
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 
 # Two tasks with the same key or alias could not be told apart.
 _ONLY_FOR_ONE_TASK = ("key", "aliases")
@@ -18,7 +21,7 @@ class InvalidSetting(ConfigError):
     """`DEFAULTS` or `TASK_OPTIONS` is invalid, whichever task it is applied to."""
 
 
-def options_of(task: Any, backend: Any = None) -> TaskOptions:
+def options_of(task: "DjangoTask", backend: "DjangoBackend | None" = None) -> TaskOptions:
     """The options in effect: those of the decorator or `.using()`, over `TASK_OPTIONS`, over `DEFAULTS`.
 
     The settings are those of `backend`, by default the task's own. Raises ConfigError.
@@ -30,12 +33,12 @@ def options_of(task: Any, backend: Any = None) -> TaskOptions:
     return _with_defaults(options, _defaults(settings), task)
 
 
-def own_options(task: Any) -> TaskOptions:
+def own_options(task: "DjangoTask") -> TaskOptions:
     """The options of the decorator and `.using()`. A task that was defined for another backend has none."""
     return TaskOptions(**{name: getattr(task, name, None) for name in NAMES})
 
 
-def checked_options_of(task: Any, backend: Any = None) -> TaskOptions:
+def checked_options_of(task: "DjangoTask", backend: "DjangoBackend | None" = None) -> TaskOptions:
     """Like `options_of`, but also raises ConfigError if the options contradict each other."""
     options = options_of(task, backend)
     options.check_for(task.func, takes_context=task.takes_context)
@@ -62,7 +65,7 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
     return [pattern for pattern in _patterns(settings) if pattern not in used]
 
 
-def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: Any) -> TaskOptions:
+def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTask") -> TaskOptions:
     """A default is left out for a task that cannot use it, so that it is not an error for that task."""
     if not defaults.given():
         return options

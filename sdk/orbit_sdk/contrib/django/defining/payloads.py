@@ -10,12 +10,15 @@ only while its payload is equal. A worker reads any other data from the outbox e
 """
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from orbit_sdk.contrib.django.defining.options import options_of
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.compat import DjangoTask
 
 VERSION = "v1"  # of the handler of every Django task
 EXPECTED = 'the payload must be {"args": […], "kwargs": {…}, "priority": …}, with or without "id"'
@@ -23,7 +26,7 @@ _REQUIRED = {"args", "kwargs", "priority"}
 _PRIORITIES = range(-100, 101)
 
 # Every task that a backend has validated, by alias and module path. Backends are made per thread; tasks are not.
-DECLARED_TASKS: dict[tuple[str, str], Any] = {}
+DECLARED_TASKS: dict[tuple[str, str], "DjangoTask"] = {}
 
 
 @dataclass(frozen=True)
@@ -56,7 +59,7 @@ def is_payload(payload: Any) -> bool:
     return read_payload(payload) is not None
 
 
-def known_task(path: str) -> Any:
+def known_task(path: str) -> "DjangoTask | None":
     """The task of this project that has this module path, or None."""
     from orbit_sdk.contrib.django import compat  # not at the top: the relay reads payloads without a tasks library
 
@@ -71,13 +74,13 @@ def known_task(path: str) -> Any:
     return declared_task(path)
 
 
-def declared_task(path: str) -> Any:
+def declared_task(path: str) -> "DjangoTask | None":
     """The task with this module path or alias among those that are imported already, or None."""
     task = next((task for (_alias, known), task in DECLARED_TASKS.copy().items() if known == path), None)
     return task or _renamed_task(path)
 
 
-def _renamed_task(path: str) -> Any:
+def _renamed_task(path: str) -> "DjangoTask | None":
     configured = getattr(settings, "TASKS", {})
     tasks = [task for task in DECLARED_TASKS.copy().values() if task.backend in configured]
     return next((task for task in tasks if path in (options_of(task).aliases or ())), None)

@@ -7,7 +7,8 @@ namespace's policy.
 
 import hashlib
 from dataclasses import replace
-from typing import Any
+from datetime import datetime
+from typing import TYPE_CHECKING
 
 from django.utils import timezone
 
@@ -21,8 +22,13 @@ from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.options import TaskOptions
 
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.compat import DjangoTask
 
-def submission_of(task: Any, call: Call, policy: Policy | None, options: TaskOptions | None = None) -> SubmitTask:
+
+def submission_of(
+    task: "DjangoTask", call: Call, policy: Policy | None, options: TaskOptions | None = None
+) -> SubmitTask:
     """The submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError."""
     submission = SubmitTask(
         queue=task.queue_name,
@@ -35,7 +41,7 @@ def submission_of(task: Any, call: Call, policy: Policy | None, options: TaskOpt
     return (options or options_of(task)).apply(submission, call.args, call.kwargs)
 
 
-def aware_run_after(task: Any) -> Any:
+def aware_run_after(task: "DjangoTask") -> datetime | None:
     """`task.run_after` as an aware datetime, or None. Without USE_TZ, a naive one is in the project's time zone."""
     if task.run_after is None or timezone.is_aware(task.run_after):
         return task.run_after

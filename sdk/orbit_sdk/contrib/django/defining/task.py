@@ -6,18 +6,20 @@ from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from numbers import Number
-from typing import Any, Self, SupportsIndex
+from typing import Any, Self, SupportsIndex, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.utils.module_loading import import_string
 
-from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch
+from orbit_sdk.contrib.django.compat import DjangoTask, InvalidTaskError, Task, TaskResult, TaskResultMismatch
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.options import own_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
 from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions, UnknownOption, refuse_unknown
+
+T = TypeVar("T", bound=DjangoTask)
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
 _SET_BY_DECORATOR = ("func", "run_after")
@@ -35,7 +37,7 @@ class OrbitTaskExpired(Exception):
     """The task's deadline passed."""
 
 
-class _DeferrableTask(DeferredFields, Task):
+class _DeferrableTask(DeferredFields, DjangoTask):
     __slots__ = ("_load_deferred",)
 
 
@@ -109,15 +111,14 @@ class OrbitTask(_DeferrableTask):
         return _unpickle_task, (self.module_path, changes)
 
     def __copy__(self) -> "OrbitTask":
-        copied: OrbitTask = copy_task(self)
-        return copied
+        return copy_task(self)
 
     def enqueue_many(self, calls: Calls) -> list[Any]:
         """Enqueue the task once for each `(args, kwargs)` in `calls`, and return the results in the same order."""
         backend = self.get_backend()
         if hasattr(backend, "enqueue_many"):
             return list(backend.enqueue_many(self, calls))
-        return for_each_call(calls, lambda args, kwargs: backend.enqueue(self, args, kwargs))
+        return for_each_call(calls, lambda args, kwargs: backend.enqueue(self, list(args), dict(kwargs)))
 
     async def aenqueue_many(self, calls: Calls) -> list[Any]:
         return await sync_to_async(self.enqueue_many)(calls)
@@ -138,7 +139,7 @@ class OrbitTask(_DeferrableTask):
             return await sync_to_async(self.get_result)(result_id, refresh=False)
         return self._own_result(await self.get_backend().aget_result(result_id))
 
-    def _own_result(self, result: Any) -> Any:
+    def _own_result(self, result: TaskResult) -> TaskResult:
         # Django makes the same check, but packages that import the backport cannot catch its exception.
         if result.task.func != self.func:
             raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
@@ -151,15 +152,15 @@ def _declared_task(task: OrbitTask) -> OrbitTask | None:
     return found if type(found) is type(task) and found.func is task.func else None
 
 
-def _unpickle_task(path: str, changes: dict[str, Any]) -> Any:
+def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:
     """Stored pickles refer to this function by its name. It does not validate, as the settings may have changed."""
-    task = copy_task(import_string(path))
+    task: DjangoTask = copy_task(import_string(path))
     for name, value in changes.items():
         object.__setattr__(task, name, value)
     return task
 
 
-def copy_task(task: Any) -> Any:
+def copy_task(task: T) -> T:
     """Return a shallow copy of a task of any backend.
 
     On Django 6.1, `copy.copy` imports the task by its function's name and validates it again. Either can fail.
@@ -171,7 +172,7 @@ def copy_task(task: Any) -> Any:
 
 
 @contextmanager
-def as_invalid_task(task: Any) -> Iterator[None]:
+def as_invalid_task(task: DjangoTask) -> Iterator[None]:
     """Raise an error in the options of `task` as Django's exception for an invalid task, with the task's name."""
     try:
         yield

@@ -134,8 +134,7 @@ class OutboxHandle(TaskHandle[Any]):
     @property
     def _client(self) -> OrbitClient:
         """The project's client, unless the App was given a client or credentials in code."""
-        has_own_client = self._app.config.credentials is not None or self._app._has_given_client
-        return (None if has_own_client else self.project_client()) or self._app.client
+        return (None if self._app.has_own_client else self.project_client()) or self._app.client
 
     def _control(self) -> Control:
         return OutboxControl(self.reference, lambda: self._client)

@@ -1,10 +1,10 @@
 """Builds the results of `django.tasks` from outbox entries, from Orbit's tasks and from running attempts."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.apps import apps
 from django.conf import settings
@@ -14,8 +14,8 @@ from django.utils import timezone
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat
-from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist, TaskResultStatus
-from orbit_sdk.contrib.django.deferred import DeferredRead
+from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultDoesNotExist, TaskResultStatus
+from orbit_sdk.contrib.django.deferred import DeferredRead, defer_fields
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, known_task, read_payload
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
@@ -24,7 +24,7 @@ from orbit_sdk.contrib.django.defining.task import (
     OrbitTaskFailed,
     copy_task,
 )
-from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import NotFound, OrbitError
@@ -55,7 +55,9 @@ _ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key")  
 _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %s"
 
 
-def new_result(task: Any, result_id: str, *, args: Sequence[Any], kwargs: Any, alias: str) -> OrbitTaskResult:
+def new_result(
+    task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any], alias: str
+) -> OrbitTaskResult:
     """A READY result. Django converts the arguments to JSON types, or raises TypeError or ValueError."""
     return OrbitTaskResult(
         task=task,
@@ -76,7 +78,7 @@ def new_result(task: Any, result_id: str, *, args: Sequence[Any], kwargs: Any, a
 # -- In a worker
 
 
-def running_result(alias: str, task: Any, ctx: "Context", call: Call) -> OrbitTaskResult:
+def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> OrbitTaskResult:
     """The RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
 
     The time and the options of the enqueue are not in the offer. They are read from the project's database or from
@@ -89,17 +91,21 @@ def running_result(alias: str, task: Any, ctx: "Context", call: Call) -> OrbitTa
     result = new_result(_with_options(task, **known), result_id, args=call.args, kwargs=call.kwargs, alias=alias)
     now = timezone.now()
     result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
-    result._set(
-        status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=worker_ids(ctx.attempt)
+    update_result(
+        result,
+        status=TaskResultStatus.RUNNING,
+        started_at=now,
+        last_attempted_at=now,
+        worker_ids=worker_ids(ctx.attempt),
     )
     defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
     defaults["enqueued_at"] = min(project_time(offered.available_at), now)
     read = partial(_read_enqueue, alias, task, offered, call.reference, defaults)
     # A test may inspect the result when its in-memory Orbit, its transaction and its settings are gone.
-    if isinstance(task, OrbitTask) and in_memory.orbit is None:
+    if isinstance(result.task, OrbitTask) and in_memory.orbit is None:
         load = DeferredRead(read, defaults)
-        result._defer(["enqueued_at"], load)
-        result.task._defer([name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))], load)
+        defer_fields(result, ["enqueued_at"], load)
+        defer_fields(result.task, [name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))], load)
     else:
         _apply_enqueue(result, read())
     if ctx.attempt > 1:
@@ -108,7 +114,7 @@ def running_result(alias: str, task: Any, ctx: "Context", call: Call) -> OrbitTa
 
 
 def _read_enqueue(
-    alias: str, task: Any, offered: "OfferedTask", reference: str | None, defaults: dict[str, Any]
+    alias: str, task: DjangoTask, offered: "OfferedTask", reference: str | None, defaults: dict[str, Any]
 ) -> dict[str, Any]:
     """`enqueued_at` and the options of the enqueue, for an attempt of `task`."""
     try:
@@ -118,23 +124,27 @@ def _read_enqueue(
     except DatabaseError as error:  # The task may have broken its connection. Orbit has everything but the key.
         _log.warning(_INCOMPLETE, reference, error)
     try:
-        client = compat.task_backends[alias].client
+        client = _client_of(alias)
         return defaults | _enqueue_of_submission(task, client, client.get_task(offered.task_id))
     except OrbitError as error:
         _log.warning(_INCOMPLETE, reference or offered.task_id, error)
         return defaults
 
 
-def _read_earlier_attempts(result: Any, alias: str, offered: "OfferedTask") -> None:
+def _client_of(alias: str) -> OrbitClient:
+    return cast("OrbitBackend", compat.task_backends[alias]).client
+
+
+def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "OfferedTask") -> None:
     try:
-        attempts = _attempts(compat.task_backends[alias].client, offered.task_id)
+        attempts = _attempts(_client_of(alias), offered.task_id)
         earlier = [item for item in attempts if item.attempt < offered.attempt]
     except OrbitError as error:
         _log.warning(_INCOMPLETE, result.id, error)
         return
     if earlier:
-        result._set(started_at=project_time(earlier[0].started_at))
-        result._set(errors=_errors_of(earlier, offered.attempt_timeout_ms))
+        update_result(result, started_at=project_time(earlier[0].started_at))
+        update_result(result, errors=_errors_of(earlier, offered.attempt_timeout_ms))
 
 
 # -- Stored results
@@ -176,7 +186,7 @@ def find_entry(reference: str) -> "OutboxEntry | None":
     return entries.find(reference)
 
 
-def read_refusal(result: Any, entry: "OutboxEntry") -> None:
+def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
     """Make the result FAILED if Orbit refused its entry. An entry that is only delayed stays READY."""
     if not entry.error_code:
         return
@@ -190,7 +200,7 @@ def read_refusal(result: Any, entry: "OutboxEntry") -> None:
         result.metadata.update(orbit_state=str(TaskState.CANCELED))
         if entry.superseded_by:
             result.metadata.update(superseded_by=entry.superseded_by)
-        result._set(status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
+        update_result(result, status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
         return
     reason = f"{entry.error_code}: {entry.error_message}"
     result.metadata.update(refusal=reason)
@@ -199,10 +209,10 @@ def read_refusal(result: Any, entry: "OutboxEntry") -> None:
         if entry.error_code == "IDEMPOTENCY_CONFLICT":  # The ID is derived from the key, so both calls have it.
             text += f"\nThis does not affect the earlier task with that key. To see it: orbit task show {result.id}"
         error = _error(OrbitTaskFailed, text)
-        result._set(status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
+        update_result(result, status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
 
 
-def read_state(result: Any, row: Task) -> None:
+def read_state(result: OrbitTaskResult, row: Task) -> None:
     """Copy the state of Orbit's task into the result, with its return value or its last error."""
     result.metadata.update(
         orbit_state=str(row.state), priority=row.priority, revision=row.revision, task_id=row.task_id
@@ -211,15 +221,16 @@ def read_state(result: Any, row: Task) -> None:
         result.metadata.update(superseded_by=row.superseded_by)
     if row.replayed_as:
         result.metadata.update(replayed_as=row.replayed_as)
-    result._set(
+    update_result(
+        result,
         status=STATUS[row.state],
         finished_at=row.finished_at and project_time(row.finished_at),
         worker_ids=worker_ids(row.attempts),
     )
     if row.state is TaskState.SUCCEEDED:
-        result._set(_return_value=row.result)
+        update_result(result, _return_value=row.result)
     elif STATUS[row.state] is TaskResultStatus.FAILED:
-        result._set(errors=[_final_error(row)])
+        update_result(result, errors=[_final_error(row)])
 
 
 def _get_task(client: OrbitClient, task_id: str, result_id: str) -> Task:
@@ -255,7 +266,7 @@ def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
     }
 
 
-def _enqueue_of_submission(task: Any, client: OrbitClient, row: Task) -> dict[str, Any]:
+def _enqueue_of_submission(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
     """The time and the options of the enqueue, from Orbit's task, which does not have the key."""
     # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
@@ -272,12 +283,12 @@ def _enqueue_of_submission(task: Any, client: OrbitClient, row: Task) -> dict[st
     }
 
 
-def _apply_enqueue(result: Any, values: dict[str, Any]) -> None:
+def _apply_enqueue(result: OrbitTaskResult, values: dict[str, Any]) -> None:
     options = {name: value for name, value in values.items() if name != "enqueued_at"}
-    result._set(task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
+    update_result(result, task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
 
 
-def _read_outcome(result: Any, client: OrbitClient, row: Task) -> None:
+def _read_outcome(result: OrbitTaskResult, client: OrbitClient, row: Task) -> None:
     """Copy the state of Orbit's task and the history of its attempts."""
     read_state(result, row)
     if not row.attempts:
@@ -286,12 +297,12 @@ def _read_outcome(result: Any, client: OrbitClient, row: Task) -> None:
     attempts = [item for item in _attempts(client, row.task_id) if item.attempt <= row.attempts]
     starts = [item.started_at for item in attempts] or _starts_in_events(client, row.task_id)
     if starts:
-        result._set(started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
+        update_result(result, started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
     if row.state is TaskState.RUNNING:
         attempts = attempts[:-1]
     elif result.status == TaskResultStatus.FAILED and attempts and _ended_the_task(attempts[-1], row):
         attempts = attempts[:-1]  # its error is the task's own, which the result has already
-    result._set(errors=[*_errors_of(attempts, row.attempt_timeout_ms), *result.errors])
+    update_result(result, errors=[*_errors_of(attempts, row.attempt_timeout_ms), *result.errors])
 
 
 def _attempts(client: OrbitClient, task_id: str) -> list[Attempt]:
@@ -307,7 +318,7 @@ def _starts_in_events(client: OrbitClient, task_id: str) -> list[datetime]:
     return [event.created_at for event in events if event.type is EventType.STARTED]
 
 
-def _with_options(task: Any, **options: Any) -> Any:
+def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
     """A copy of the task with the options that it was enqueued with.
 
     Not `using()`, which validates them again: a result must stay readable after its queue has left the settings.
@@ -338,7 +349,7 @@ def class_path(kind: type[BaseException]) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
-def _errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[Any]:
+def _errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[compat.TaskError]:
     """One error for each attempt that failed, timed out or lost its worker."""
     errors = []
     for attempt in attempts:
@@ -368,7 +379,7 @@ def _ended_the_task(last: Attempt, row: Task) -> bool:
     return row.state is TaskState.FAILED or last.state == "CANCELED" or last.finished_at == row.finished_at
 
 
-def _final_error(row: Task) -> Any:
+def _final_error(row: Task) -> compat.TaskError:
     if row.superseded_by:
         return _error(OrbitTaskCanceled, "A newer call of the debounced task replaced this one.")
     if row.state is TaskState.FAILED and row.error is not None:
@@ -378,7 +389,7 @@ def _final_error(row: Task) -> Any:
     return _error(kinds.get(row.state, OrbitTaskFailed), text)
 
 
-def _reported_error(error: TaskError) -> Any:
+def _reported_error(error: TaskError) -> compat.TaskError:
     """The project's exception if the worker named one, else OrbitTaskFailed with Orbit's code and message."""
     details = error.details if isinstance(error.details, dict) else {}
     path, summary = details.get("exception_class"), f"{error.code}: {error.message}"
@@ -390,5 +401,5 @@ def _reported_error(error: TaskError) -> Any:
     return _error(OrbitTaskFailed, traceback)
 
 
-def _error(kind: type[Exception], text: str) -> Any:
+def _error(kind: type[Exception], text: str) -> compat.TaskError:
     return compat.TaskError(exception_class_path=class_path(kind), traceback=text)

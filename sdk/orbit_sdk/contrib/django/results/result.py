@@ -2,16 +2,20 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
-from typing import Any, TypeVar
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Self, TypedDict, TypeVar, Unpack, cast
 
 from asgiref.sync import sync_to_async
 
 from orbit_sdk.client.async_polling import poll_task
-from orbit_sdk.contrib.django.compat import TaskResult
+from orbit_sdk.contrib.django.compat import DjangoTask, TaskError, TaskResult, TaskResultStatus
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.errors import ApiError
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.backend import OrbitBackend
 
 T = TypeVar("T")
 
@@ -21,7 +25,7 @@ class _DeferrableResult(DeferredFields, TaskResult):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OrbitTaskResult(Controls, _DeferrableResult):
+class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The stubs omit that the base is frozen.
     """A task result that includes the task's state in Orbit, and can cancel and signal the task and read its progress.
 
     `metadata["orbit_state"]` is PENDING until the task reaches Orbit, and then its Orbit state. If Orbit rejects the
@@ -48,7 +52,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):
     async def arefresh(self) -> None:
         self._update_from(await self.task.get_backend().aget_result(self.id))
 
-    def wait(self, timeout: float | None = None) -> Any:
+    def wait(self, timeout: float | None = None) -> Self:
         """Wait up to `timeout` seconds for the task to finish, and return this result, refreshed.
 
         It also returns if the outcome is unknown; `is_finished` is then false. Raises WaitTimeout, or ApiError if Orbit
@@ -57,7 +61,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):
 
         A debounced task that a newer call replaced has finished, as FAILED. This does not wait for the newer call.
         """
-        backend = self.task.get_backend()
+        backend = self._backend()
         try:
             backend.wait_for(self.id, timeout)
         except ApiError:
@@ -67,12 +71,12 @@ class OrbitTaskResult(Controls, _DeferrableResult):
         self.refresh()
         return self
 
-    async def wait_async(self, timeout: float | None = None) -> Any:  # noqa: ASYNC109 (as in `wait`)
+    async def wait_async(self, timeout: float | None = None) -> Self:  # noqa: ASYNC109 (as in `wait`)
         """The async form of `wait`. It polls at least once a second, and occupies no thread between polls."""
         return await poll_task(self.id, lambda: self._in_thread(lambda: self.wait(0)), timeout)
 
     def _control(self) -> Control:
-        backend = self.task.get_backend()
+        backend = self._backend()
         if not backend.uses_outbox:
             return DirectControl(backend.client, self.metadata.get("task_id") or self.id)
         from orbit_sdk.contrib.django.outbox.controls import OutboxControl  # its models need the app registry
@@ -82,13 +86,33 @@ class OrbitTaskResult(Controls, _DeferrableResult):
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await sync_to_async(function)()  # in the thread that has the request's database connection
 
-    def _update_from(self, fresh: Any) -> None:
-        self._set(**{member.name: getattr(fresh, member.name) for member in fields(fresh)})
+    def _backend(self) -> "OrbitBackend":
+        return cast("OrbitBackend", self.task.get_backend())
 
-    def _set(self, **members: Any) -> None:
-        """Set fields of a frozen result, in the same way as Django's own backends."""
-        for name, value in members.items():
-            object.__setattr__(self, name, value)
+    def _update_from(self, fresh: TaskResult) -> None:
+        update_result(self, **{member.name: getattr(fresh, member.name) for member in fields(fresh)})
+
+
+class ResultFields(TypedDict, total=False):
+    """The fields that change after a result is created."""
+
+    id: str
+    task: DjangoTask
+    status: TaskResultStatus
+    enqueued_at: datetime | None
+    started_at: datetime | None
+    last_attempted_at: datetime | None
+    finished_at: datetime | None
+    errors: list[TaskError]
+    worker_ids: list[str]
+    metadata: dict[str, Any]
+    _return_value: object
+
+
+def update_result(result: OrbitTaskResult, **changes: Unpack[ResultFields]) -> None:
+    """Set fields of a frozen result, in the same way as Django's own backends."""
+    for name, value in changes.items():
+        object.__setattr__(result, name, value)
 
 
 # Pickles contain this path, which earlier versions of the SDK can import too.

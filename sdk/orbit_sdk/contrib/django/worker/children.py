@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from orbit_sdk.contrib.django import compat
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.results import building
@@ -16,7 +17,9 @@ from orbit_sdk.worker.handling.children import submission_of_child
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 
 
-def _submission(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher) -> SubmitTask:
+def _submission(
+    task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
+) -> SubmitTask:
     """A task with the default priority inherits its parent's."""
     converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
     call = Call(converted.args, converted.kwargs, task.priority)

@@ -15,13 +15,14 @@ from asgiref.sync import iscoroutinefunction
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
-from orbit_sdk.contrib.django import compat, signals  # noqa: F401 (`children` registers itself)
-from orbit_sdk.contrib.django.compat import TaskResultStatus, task_backends
+from orbit_sdk.contrib.django import compat, signals
+from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask, TaskResultStatus, task_backends
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext, open_atomic_blocks
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of
 from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, known_task, read_payload
 from orbit_sdk.contrib.django.defining.task import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.contrib.django.results.building import class_path, running_result
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.results.return_values import storable
 from orbit_sdk.contrib.django.worker import children  # noqa: F401 (`children` registers itself)
 from orbit_sdk.errors import ConfigError, OrbitError
@@ -37,7 +38,7 @@ from orbit_sdk.tasks.execution import (
 )
 from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
-from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
@@ -50,14 +51,14 @@ _TIMEOUT_POLL_SECONDS = 0.1
 _STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
 
 
-def register_task(handlers: Handlers, task: Any, alias: str) -> None:
+def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
     """Add a task of the backend `alias` to `handlers`, under its module path and its aliases. Raises ConfigError."""
     path, options = task.module_path, options_of(task, task_backends[alias])
     load = partial(_load_handler, path, alias)
     register(handlers, handler_for(task, alias), name=path, version=VERSION, options=options, load=load)
 
 
-def configuration_errors(backend: Any, tasks: Mapping[str, Any]) -> Iterator[str]:
+def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
     """The errors in a backend's MIDDLEWARE and in the aliases of its `tasks`, which are given by module path."""
     try:
         _middleware_of(backend)
@@ -75,7 +76,7 @@ def configuration_errors(backend: Any, tasks: Mapping[str, Any]) -> Iterator[str
             owners.setdefault(name, path)
 
 
-def _middleware_of(backend: Any) -> list[Middleware]:
+def _middleware_of(backend: DjangoBackend) -> list[Middleware]:
     return load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
 
 
@@ -87,7 +88,7 @@ def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
     return handler_for(task, alias)
 
 
-def handler_for(task: Any, alias: str) -> Callable[[Context, Any], Any]:
+def handler_for(task: DjangoTask, alias: str) -> Callable[[Context, Any], Any]:
     """Return a worker handler that runs `task` for the backend `alias`. Raises ConfigError."""
     backend = task_backends[alias]  # Django would create another one in the context of each attempt.
     options, middleware = options_of(task, backend), _middleware_of(backend)
@@ -102,7 +103,12 @@ def handler_for(task: Any, alias: str) -> Callable[[Context, Any], Any]:
 
 
 def run_attempt(
-    task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Context, middleware: list[Middleware] | None = None
+    task: DjangoTask,
+    options: TaskOptions,
+    backend: DjangoBackend,
+    result: OrbitTaskResult,
+    ctx: Context,
+    middleware: list[Middleware] | None = None,
 ) -> Any:
     """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports.
 
@@ -134,11 +140,14 @@ def _copy_json(value: Any) -> Any:
     return [_copy_json(item) for item in value] if isinstance(value, list) else value
 
 
-def _call(task: Any, options: TaskOptions, middleware: list[Middleware], result: Any, ctx: Context) -> Any:
+def _call(
+    task: DjangoTask, options: TaskOptions, middleware: list[Middleware], result: OrbitTaskResult, ctx: Context
+) -> Any:
     outer_blocks = open_atomic_blocks() if options.steps else 0
     context = OrbitTaskContext(task_result=result, _context=ctx, _outer_blocks=outer_blocks)
     if not options.steps:
-        ctx._steps = None  # The in-memory Orbit offers steps to every handler, which would hide a missing option.
+        # The in-memory Orbit offers steps to every handler, which would hide a missing option.
+        AttemptState(ctx).forbid_steps()
     with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):
         args = [context, *ctx.args] if task.takes_context else ctx.args
         if iscoroutinefunction(task.func):
@@ -150,13 +159,14 @@ def _call(task: Any, options: TaskOptions, middleware: list[Middleware], result:
 
 
 def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> object:
-    if ctx._steps is not None:
-        ctx._steps.in_coroutine = True
+    state = AttemptState(ctx)
+    if state.has_steps:
+        state.steps.in_coroutine = True
     has_timeout = ctx.task.attempt_timeout_ms is not None  # The task's options lack a timeout that `using()` has set.
 
     async def call() -> object:
-        is_watched = has_timeout or ctx._steps is not None
-        return await ctx._await_handler(_until_timeout(function(), ctx) if is_watched else function())
+        is_watched = has_timeout or state.has_steps
+        return await state.await_handler(_until_timeout(function(), ctx) if is_watched else function())
 
     return lasting_loop.run_with_django(call, ctx.task)
 
@@ -184,7 +194,7 @@ async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
         raise
 
 
-def _notify(name: str, backend: Any, result: Any) -> None:
+def _notify(name: str, backend: DjangoBackend, result: OrbitTaskResult) -> None:
     try:
         signals.send(name, type(backend), result)
     except BaseException:  # Django catches only Exception, and a receiver may raise SystemExit or Unknown.
@@ -193,24 +203,27 @@ def _notify(name: str, backend: Any, result: Any) -> None:
 
 def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
     """Return the exception that the worker reports. A project's own becomes a Fail that names its class."""
-    error = ctx._failure_of(error)
+    state = AttemptState(ctx)
+    error = state.failure_of(error)
     if isinstance(error, HandlerExit) or is_unknown(error):
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
     # With steps, a failed child or a timed-out wait is recorded, so a retry would fail in the same way.
-    retryable = ctx._may_retry and (report.retryable or ctx._steps is None)
+    retryable = state.may_retry and (report.retryable or not state.has_steps)
     return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
 
 
-def _record_success(result: Any, ctx: Context, value: Any) -> None:
+def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit will refuse this attempt's report.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
-    result._set(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=_copy_json(value))
+    update_result(
+        result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=_copy_json(value)
+    )
 
 
-def _record_exception(result: Any, ctx: Context, error: BaseException, reported: BaseException) -> None:
+def _record_exception(result: OrbitTaskResult, ctx: Context, error: BaseException, reported: BaseException) -> None:
     """Give the result the state and the error class that Orbit will store for `reported`."""
     if ctx.cancel_reason == _LEASE_LOST:
         return
@@ -225,21 +238,21 @@ def _record_exception(result: Any, ctx: Context, error: BaseException, reported:
         state, kind = _STOPPED[ctx.cancel_reason]
     result.errors.append(compat.TaskError(exception_class_path=class_path(kind), traceback=truncated_traceback(error)))
     result.metadata.update(orbit_state=str(state), will_retry=will_retry)
-    result._set(status=TaskResultStatus.FAILED, finished_at=timezone.now())
+    update_result(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
 
 
-def _will_retry(result: Any, ctx: Context, report: Report) -> bool:
-    is_retryable = report.retryable and ctx._may_retry and ctx.cancel_reason not in _STOPPED
+def _will_retry(result: OrbitTaskResult, ctx: Context, report: Report) -> bool:
+    is_retryable = report.retryable and AttemptState(ctx).may_retry and ctx.cancel_reason not in _STOPPED
     return is_retryable and ctx.attempt < _attempts_max(result, ctx)
 
 
-def _attempts_max(result: Any, ctx: Context) -> int:
+def _attempts_max(result: OrbitTaskResult, ctx: Context) -> int:
     """Only Orbit knows the limit if the policy leaves it out, or if waits have added attempts."""
     retry = getattr(result.task, "retry", None)
-    if isinstance(retry, int) and ctx._steps is None:
+    if isinstance(retry, int) and not AttemptState(ctx).has_steps:
         return retry
     try:
-        row = ctx._require_publisher().client.get_task(ctx.task.task_id)
+        row = AttemptState(ctx).publisher.client.get_task(ctx.task.task_id)
     except OrbitError as error:
         _log.warning("will_retry of task %s may be wrong, because reading the task failed: %s", result.id, error)
         return retry if isinstance(retry, int) else 1

@@ -9,15 +9,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django import compat, signals
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call
 from orbit_sdk.contrib.django.results import building
-from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.worker.execution import run_attempt
 from orbit_sdk.errors import FailedPrecondition
 from orbit_sdk.models.tasks import SubmitTask, Task
@@ -25,19 +26,24 @@ from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.simulation.store import TaskRow
 from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
-from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.outcomes import Fail, Report, failure
+
+if TYPE_CHECKING:
+    from django.tasks.backends.immediate import ImmediateBackend
 
 STEPS_MAX = 1000  # as on a server
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ImmediateResult(OrbitTaskResult):
+class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit that the base is frozen.
     """A result of the ImmediateBackend. It is always up to date."""
 
-    _orbit: Any = field(default=None, repr=False, compare=False)  # None if Django itself ran the task
+    _orbit: "_ImmediateOrbit | None" = field(
+        default=None, repr=False, compare=False
+    )  # None if Django itself ran the task
 
     def refresh(self) -> None:
         """There is nothing to reload."""
@@ -45,40 +51,33 @@ class ImmediateResult(OrbitTaskResult):
     async def arefresh(self) -> None:
         """There is nothing to reload."""
 
-    def wait(self, timeout: float | None = None) -> Any:
+    def wait(self, timeout: float | None = None) -> Self:
         """Return this result at once: nothing runs in the background."""
         return self
 
-    def _control(self) -> Control:
-        return _FinishedControl() if self._orbit is None else _ResumingControl(self)
+    def attach(self, orbit: "_ImmediateOrbit") -> None:
+        """Send cancels and signals to the Orbit that holds the task."""
+        object.__setattr__(self, "_orbit", orbit)
 
-    def _run(self) -> None:
-        self._orbit.run_until_idle()
-        row = self._orbit.get_task(self.metadata["task_id"])
-        if self.is_finished:
-            return
-        if row.state in ENDS:
-            building.read_state(self, row)
-        else:
-            self.metadata.update(orbit_state=str(row.state))
-            self._set(status=building.STATUS[row.state])
+    def _control(self) -> Control:
+        return _FinishedControl() if self._orbit is None else _ResumingControl(self._orbit, self.metadata["task_id"])
 
 
 class _ResumingControl(DirectControl):
     """Runs the task after each action, because no worker does."""
 
-    def __init__(self, result: ImmediateResult) -> None:
-        super().__init__(result._orbit, result.metadata["task_id"])
-        self._result = result
+    def __init__(self, orbit: "_ImmediateOrbit", task_id: str) -> None:
+        super().__init__(orbit, task_id)
+        self._orbit = orbit
 
     def cancel(self, reason: str | None) -> Task:
         task = super().cancel(reason)
-        self._result._run()
+        self._orbit.run_root()
         return task
 
     def signal(self, name: str, payload: Any) -> None:
         super().signal(name, payload)
-        self._result._run()
+        self._orbit.run_root()
 
 
 class _FinishedControl:
@@ -100,24 +99,29 @@ class _FinishedControl:
         raise FailedPrecondition(code="FAILED_PRECONDITION", status=409, message="the task has already ended")
 
 
-def enqueue(backend: Any, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> ImmediateResult:
+def enqueue(
+    backend: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> ImmediateResult:
     """Replaces `ImmediateBackend.enqueue`. Django itself runs a task that needs nothing of Orbit."""
     backend.validate_task(task)
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
     if not task.takes_context and not backend.options.get("MIDDLEWARE"):
-        backend._execute_task(result)
+        backend._execute_task(result)  # type: ignore[attr-defined]  # as in the method that this replaces
         return result
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
     accepted = orbit.submit_task(result.id, SubmitTask(task.queue_name, task.module_path, payload))
     result.metadata.update(task_id=accepted.task_id)
-    result._set(_orbit=orbit, enqueued_at=_now())
+    result.attach(orbit)
+    update_result(result, enqueued_at=_now())
     signals.send("task_enqueued", type(backend), result)
-    result._run()
+    orbit.run_root()
     return result
 
 
-def _new_result(backend: Any, task: Any, result_id: str, args: Any, kwargs: Any) -> ImmediateResult:
+def _new_result(
+    backend: "ImmediateBackend", task: DjangoTask, result_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> ImmediateResult:
     ready = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
     names = [member.name for member in fields(compat.TaskResult) if member.init]
     return ImmediateResult(**{name: getattr(ready, name) for name in names})
@@ -130,7 +134,7 @@ def _now() -> datetime:
 class _ImmediateOrbit(SimulatedOrbit):
     """Holds one enqueued task and its descendants."""
 
-    def __init__(self, backend: Any, root: ImmediateResult) -> None:
+    def __init__(self, backend: "ImmediateBackend", root: ImmediateResult) -> None:
         super().__init__()
         make_missing_queues(self)
         self._backend = backend
@@ -140,7 +144,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         self._interrupt: KeyboardInterrupt | None = None
         self.add(root.task)
 
-    def add(self, task: Any) -> None:
+    def add(self, task: "DjangoTask | AppTask[..., Any]") -> None:
         """Make a Django task or an App task runnable."""
         if isinstance(task, AppTask):
             name, version, function = task.name, task.version, task.handler()
@@ -148,6 +152,19 @@ class _ImmediateOrbit(SimulatedOrbit):
             name, version, function = task.module_path, VERSION, partial(self._run_django_task, task)
         if self._handlers.get(name, version) is None:
             self._handlers.add(function, name=name, version=version)
+
+    def run_root(self) -> None:
+        """Run the enqueued task as far as it can go, and update its result."""
+        self.run_until_idle()
+        result = self._root
+        row = self.get_task(result.metadata["task_id"])
+        if result.is_finished:
+            return
+        if row.state in ENDS:
+            building.read_state(result, row)
+        else:
+            result.metadata.update(orbit_state=str(row.state))
+            update_result(result, status=building.STATUS[row.state])
 
     def run_until_idle(self) -> None:
         """Run tasks and skip ahead over their sleeps, until each has ended or waits for a signal or for children."""
@@ -171,7 +188,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         if self._interrupt is not None:
             raise self._interrupt
 
-    def _run_django_task(self, task: Any, ctx: Context, payload: Any) -> Any:
+    def _run_django_task(self, task: DjangoTask, ctx: Context, payload: Any) -> Any:
         task_id = ctx.task.task_id
         if task_id == self._root.metadata["task_id"]:
             result = self._root
@@ -179,9 +196,11 @@ class _ImmediateOrbit(SimulatedOrbit):
             child = _new_result(self._backend, task, task_id, payload["args"], payload["kwargs"])
             result = self._results.setdefault(task_id, child)
         now = _now()
-        ctx._may_retry = False
+        AttemptState(ctx).forbid_retry()
         result.worker_ids.append(self._backend.worker_id)
-        result._set(status=compat.TaskResultStatus.RUNNING, started_at=result.started_at or now, last_attempted_at=now)
+        update_result(
+            result, status=compat.TaskResultStatus.RUNNING, started_at=result.started_at or now, last_attempted_at=now
+        )
         try:
             return run_attempt(task, options_of(task, self._backend), self._backend, result, ctx)
         except Fail as error:

@@ -1,10 +1,14 @@
 """Lets a project's tests run tasks with Orbit's options on Django's own backends."""
 
+from collections.abc import Mapping, Sequence
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from orbit_sdk.contrib.django.compat import package
+from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult, package
 from orbit_sdk.contrib.django.defining.task import OrbitTask
+
+if TYPE_CHECKING:
+    from django.tasks.backends.immediate import ImmediateBackend
 
 
 def patch_test_backends() -> None:
@@ -14,7 +18,9 @@ def patch_test_backends() -> None:
     import_module(f"{package}.backends.immediate").ImmediateBackend.enqueue = _enqueue_immediately
 
 
-def _enqueue_immediately(self: Any, task: Any, args: Any, kwargs: Any) -> Any:
+def _enqueue_immediately(
+    self: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> TaskResult:
     # Imported on first use, so that only projects which use this backend load the simulation.
     from orbit_sdk.contrib.django.worker import immediate
 

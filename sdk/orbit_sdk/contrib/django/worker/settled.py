@@ -10,7 +10,7 @@ import logging
 import threading
 import zlib
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from django.db import Error as DatabaseError
 from django.db import router, transaction
@@ -19,6 +19,7 @@ from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import known_task, read_payload
+from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.outbox import entries
@@ -70,8 +71,8 @@ class SettledTasks:
             self._follow_app_tasks([event for event in page.items if event.type is EventType.RECONCILED])
             followers = [follower for event in page.items if (follower := self._follower(event)) is not None]
             with transaction.atomic(using=router.db_for_write(FeedPosition)):
-                for follower, args, kwargs in followers:
-                    _enqueue(follower, args, kwargs)
+                for task, args, kwargs in followers:
+                    _enqueue(task, args, kwargs)
                 position.cursor = page.next_cursor
                 position.save()
         return len(page.items)
@@ -102,7 +103,7 @@ class SettledTasks:
         except OutboxConflict:
             _log.info("Another version of the code has enqueued %s (key %s).", request.handler, key)
 
-    def _follower(self, event: Event) -> tuple[Any, list[Any], dict[str, Any]] | None:
+    def _follower(self, event: Event) -> tuple[OrbitTask, list[Any], dict[str, Any]] | None:
         """The `on_settled` task to enqueue for this event, with its arguments."""
         settled = settled_task(self._client, event)
         if settled is None:
@@ -115,6 +116,7 @@ class SettledTasks:
         if not hasattr(follower, "enqueue"):  # None, or a task of an App
             _log.error("%s.on_settled: there is no Django task %s", settled.handler, on_settled)
             return None
+        follower = cast(OrbitTask, follower)
         kwargs = follower_kwargs(follower.func, call.args, call.kwargs, settled, takes_context=follower.takes_context)
         return follower.using(key=follower_key(event)), call.args, kwargs
 
@@ -130,7 +132,7 @@ def _position_of(destination: str) -> FeedPosition:
     return positions.get_or_create(pk=_OTHER_POSITION_IDS_FROM + zlib.crc32(destination.encode()))[0]
 
 
-def _enqueue(follower: Any, args: list[Any], kwargs: dict[str, Any]) -> None:
+def _enqueue(follower: OrbitTask, args: list[Any], kwargs: dict[str, Any]) -> None:
     """Raise only an error that a retry can fix, because the feed does not move on until this returns."""
     try:
         follower.enqueue(*args, **kwargs)

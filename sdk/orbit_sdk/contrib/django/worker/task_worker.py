@@ -2,7 +2,7 @@
 
 import logging
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.utils.module_loading import autodiscover_modules, import_string
@@ -10,7 +10,7 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from orbit_sdk.app import App
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.compat import Task, task_backends
+from orbit_sdk.contrib.django.compat import DjangoTask, Task, task_backends
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, declared_task, read_payload
 from orbit_sdk.contrib.django.server.discovery import node_finder
@@ -22,6 +22,9 @@ from orbit_sdk.models import tasks as rows
 from orbit_sdk.tasks.execution import load_middleware
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.models import OutboxEntry
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _failed_imports: set[str] = set()
@@ -68,7 +71,7 @@ class ProjectTasks:
             SettledAppTasks(app)  # refuses an `on_settled` that names no task
 
 
-def discover(alias: str) -> dict[str, Any]:
+def discover(alias: str) -> dict[str, DjangoTask]:
     """Import the `tasks` modules of the installed apps, and return the backend's tasks by module path.
 
     Raises ConfigError if the backend is not an OrbitBackend.
@@ -101,7 +104,7 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
     return worker
 
 
-def project_task(row: rows.Task) -> Any:
+def project_task(row: rows.Task) -> DjangoTask | None:
     """Return the Django task that `row` calls, or None.
 
     Any client can submit any handler name, so a module is imported only if the project's own outbox names it.
@@ -117,14 +120,14 @@ def project_task(row: rows.Task) -> Any:
     return task if isinstance(task, Task) else None
 
 
-def loaded_task(path: str) -> Any:
+def loaded_task(path: str) -> DjangoTask | None:
     """Return the Django task with this module path if its module is already imported, or None."""
     module, _, name = path.rpartition(".")
     task = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     return task if isinstance(task, Task) else declared_task(path)
 
 
-def outbox_entry(row: rows.Task) -> Any:
+def outbox_entry(row: rows.Task) -> "OutboxEntry | None":
     """Return the outbox entry that has the result id and the handler of `row`, or None."""
     call = read_payload(row.payload)
     if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:

@@ -9,11 +9,11 @@ import shlex
 import threading
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
 
 from django.db import close_old_connections
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.worker.execution import register_task
@@ -140,7 +140,7 @@ class UnservedTasks:
         )
         _log.warning(message, row.handler, queue)
 
-    def _is_responsible(self, task: Any, queue: str) -> bool:
+    def _is_responsible(self, task: DjangoTask, queue: str) -> bool:
         """Choose among the aliases that share this Orbit. `using(backend=…)` may have overridden the task's own."""
         accepting = [
             alias

@@ -363,7 +363,7 @@ def test_the_pages_of_the_outbox_speak_chinese_by_their_own_catalogue(
     """A project has only the SDK's catalogue, so each word must stand in that one."""
     (entry,) = write("k", priority=10)
     Relay(command_orbit).run_once()
-    catalogue = gettext.translation("django", Path(outbox.__file__).with_name("locale"), ["zh_Hans"])
+    catalogue = gettext.translation("django", Path(outbox.__file__).parent.with_name("locale"), ["zh_Hans"])
     words = {str(field.verbose_name) for field in entry._meta.fields[1:]} | set(map(str, HELP_TEXTS.values()))
     words |= {str(entry._meta.verbose_name), str(entry._meta.verbose_name_plural), *OutboxState.labels}
 

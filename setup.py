@@ -7,7 +7,7 @@ from setuptools import find_packages, setup
 # Templates and translations are at the top of the checkout and inside the installed package.
 MOVED = {"orbit_project.templates": "templates", "orbit_project.locale": "locale"}
 SHARED = "sdk/orbit_sdk/shared"
-FOLDERS = {**MOVED, "tasks_app.shared": SHARED}
+FOLDERS = {**MOVED, "tasks_app.shared": SHARED, "tasks_app.shared.outbox": f"{SHARED}/outbox"}
 APPS = ["orbit_project*", "tasks_app*", "workers_app*", "lifecycle_app*"]
 
 setup(

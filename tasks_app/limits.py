@@ -4,6 +4,8 @@ These limits are part of the public contract. Tunable values are settings (`orbi
 Relations between limits are asserted at the end, so a change that breaks one fails at import.
 """
 
+from tasks_app.shared import cron
+
 KIB = 1024
 MS_PER_DAY = 86_400_000
 
@@ -83,7 +85,7 @@ START_RATE_PER_MS_MAX = 31 * MS_PER_DAY
 RESOURCE_LIMIT_MAX = 10_000
 
 # -- Plans
-CRON_LENGTH_MAX = 100
+CRON_LENGTH_MAX = cron.LENGTH_MAX
 NAMESPACE_PLANS_DEFAULT = 1000  # paused plans do not count
 NAMESPACE_PLANS_MAX = 1_000_000
 PAUSED_PLANS_MAX = 10_000  # per namespace, unless the next limit is higher

@@ -14,23 +14,23 @@ from django.db.backends.utils import CursorWrapper
 from django.utils import timezone
 
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes import bursts as outbox_bursts
 from orbit_project.serving.outboxes import relay as node_relay
-from orbit_project.serving.outboxes import rotation as outbox_rotation
 from orbit_sdk import Debounce, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches as outbox_batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
-from orbit_sdk.contrib.django.outbox.relay import bursts, key_rotation, relay
+from orbit_sdk.contrib.django.outbox.relay import relay
 from orbit_sdk.errors import api_error
+from orbit_sdk.shared.outbox import bursts
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app import errors
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import cancellation
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.models import Namespace, Task
+from tasks_app.shared.outbox import bursts as outbox_bursts
 from tests.support.sdk.relays import Crash, outbox_statements
 from tests.tasks_app.factories import make_tenant
 
@@ -418,11 +418,6 @@ def test_a_batch_does_not_step_through_a_flood(relays: Relays, monkeypatch: pyte
     relays.send(4)
 
     assert max(thousands) < 10
-
-
-def test_both_have_the_same_limits() -> None:
-    assert (outbox_rotation.PAGES, outbox_rotation.PAGE_ENTRIES) == (key_rotation.PAGES, key_rotation.PAGE_ENTRIES)
-    assert outbox_bursts.BURST_ENTRIES == bursts.BURST_ENTRIES
 
 
 def test_a_node_polls_an_earlier_schema_at_no_extra_cost_and_notices_the_migration(

@@ -13,9 +13,9 @@ from orbit_sdk import App, Config, ConfigError, Credentials, OrbitClient, Submit
 from orbit_sdk.app.schedules import app_schedules, app_source
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConnectionLost
-from orbit_sdk.tasks import cron, schedules
+from orbit_sdk.shared import cron
+from orbit_sdk.tasks import schedules
 from orbit_sdk.testing import orbit_in_memory
-from tasks_app.domain.plans import cron_syntax
 from tasks_app.domain.plans.schedule import BadSchedule, Cron
 
 EXPRESSIONS = [
@@ -47,8 +47,6 @@ def reason(check: Any, *args: str) -> str | None:
 @pytest.mark.parametrize("expression", EXPRESSIONS)
 def test_sdk_and_server_agree_on_cron_expressions(expression: str) -> None:
     assert reason(cron.check_cron, expression) == reason(Cron, expression, "UTC")
-    if reason(Cron, expression, "UTC") is None:
-        assert cron.standard_form(expression) == cron_syntax.standard_form(expression)
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "europe/berlin", "Europe", "localtime", "Factory", ""])
@@ -71,9 +69,10 @@ def test_two_apps_of_one_module_own_different_plans() -> None:
     assert app_source(App(Config(schedule_source="reports")), __name__) == "reports"
 
 
-def test_advancing_the_in_memory_clock_fires_each_skipped_time_once() -> None:
+@pytest.mark.parametrize("zone", ["Asia/Shanghai", "asia/shanghai", "utc"])
+def test_advancing_the_in_memory_clock_fires_each_skipped_time_once(zone: str) -> None:
     app, ran = App(), []
-    app.task(name="nightly", schedule="0 3 * * *", timezone="Asia/Shanghai")(lambda: ran.append("nightly"))
+    app.task(name="nightly", schedule="0 3 * * *", timezone=zone)(lambda: ran.append("nightly"))
     app.task(name="often", schedule=timedelta(hours=10))(lambda: ran.append("often"))
     with orbit_in_memory() as orbit:
         assert orbit.run_pending(app) == 0

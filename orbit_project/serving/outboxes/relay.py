@@ -11,6 +11,7 @@ import enum
 import itertools
 import json
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,15 +23,14 @@ from django.db.utils import ConnectionHandler
 
 from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes.bursts import Bursts
 from orbit_project.serving.outboxes.commands import LONGEST_DELAY_SECONDS, Commands
-from orbit_project.serving.outboxes.entries import BURST_INDEX, KEY_INDEX, Entry
+from orbit_project.serving.outboxes.entries import BURST_INDEX, KEY_INDEX, Entry, EntryTable
 from orbit_project.serving.outboxes.forms import equivalent_forms
-from orbit_project.serving.outboxes.rotation import KeyRotation
 from orbit_project.serving.outboxes.updates import COMMAND_TABLE, Changes, by_index, delete, update_pending
 from orbit_project.serving.outboxes.updates import ENTRY_TABLE as TABLE
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tasks import reads
 from tasks_app.domain.tasks.standing_cancels import clock_correction
 from tasks_app.domain.tasks.submission.submission import Outcome, Submission, accept_some
 from tasks_app.domain.tenants import queues
@@ -54,6 +54,9 @@ from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import check_idempotency_key, digest, read_task
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
+from tasks_app.shared.outbox.bursts import Bursts, NewerTask
+from tasks_app.shared.outbox.key_rotation import KeyRotation
+from tasks_app.states import NOT_STARTED
 from tasks_app.wire.strict_json import parse_document
 from tasks_app.wire.trace_context import read_traceparent
 
@@ -123,8 +126,9 @@ class Outbox:
         self._schema = Schema.FIRST
         self.entry_columns: list[str] = []  # the fields of `Entry` that the table had in the latest batch
         self._commands = Commands(self, self._principal)
-        self._rotation = KeyRotation(self)
-        self._bursts = Bursts(self, self._principal)
+        table = EntryTable(self)
+        self._rotation = KeyRotation(table)
+        self._bursts = Bursts(table, self._read_newer_task)
 
     def send(self) -> bool:
         """Send some of what is due and delete some of what has expired. Return whether there may be more."""
@@ -267,6 +271,11 @@ class Outbox:
                     return outcome
         return None
 
+    def _read_newer_task(self, _entry_id: int, task_id: str) -> NewerTask:
+        task = reads.find(self._principal(), task_id)
+        has_yet_to_start = task is not None and task.state in NOT_STARTED and not task.attempts
+        return NewerTask.NOT_STARTED if has_yet_to_start else NewerTask.MAY_HAVE_STARTED
+
     def _principal(self) -> Principal:
         application, _, namespace = self._config.namespace.partition("/")
         found = Namespace.objects.filter(application__name=application, name=namespace).first()
@@ -307,7 +316,7 @@ class Outbox:
             changes |= {"error_code": outcome.code, "error_message": outcome.message}
         return changes | {"updated_at": self.timestamp()}
 
-    def update_untried(self, changes: dict[int, Changes]) -> None:
+    def update_untried(self, changes: Mapping[int, Changes]) -> None:
         update_pending(self._databases["default"], changes, only_untried=True)
 
     @property

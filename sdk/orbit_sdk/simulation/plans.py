@@ -5,10 +5,9 @@ import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from zoneinfo import ZoneInfo
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.tasks import cron
+from orbit_sdk.shared import cron
 from orbit_sdk.tasks.schedules import Schedule
 
 FIRINGS_MAX = 1000  # of one schedule, for one call of `advance`
@@ -44,6 +43,6 @@ class ScheduleClock:
 def _firings(schedule: Schedule, jump: _Jump) -> int:
     if isinstance(schedule.when, timedelta):
         return min(FIRINGS_MAX, (jump.earlier + jump.length) // schedule.when - jump.earlier // schedule.when)
-    zone = UTC if schedule.timezone == "UTC" else ZoneInfo(schedule.timezone)
+    zone = cron.time_zone(schedule.timezone)
     times = itertools.islice(cron.times_after(schedule.when, jump.start.astimezone(zone)), FIRINGS_MAX)
     return sum(time.astimezone(UTC) <= jump.start + jump.length for time in times)

@@ -14,9 +14,9 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.shared import cron
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.states import RetryMode
-from orbit_sdk.tasks import cron
 from orbit_sdk.tasks.celery_names import advice_on_option
 
 Duration = float | timedelta

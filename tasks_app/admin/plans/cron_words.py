@@ -11,7 +11,7 @@ from django.utils.dates import MONTHS, WEEKDAYS
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from tasks_app.domain.plans.cron_syntax import standard_form
+from tasks_app.shared.cron import standard_form
 
 _DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))  # cron's week begins on Sunday
 HOURS_MAX: Final = 9  # A range with more hours is not expanded.

@@ -24,8 +24,9 @@ from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import PlanDefinition, read_definition
-from tasks_app.domain.plans.schedule import Misfire, Overlap, zone_names
+from tasks_app.domain.plans.schedule import Misfire, Overlap
 from tasks_app.models import Handler, Queue
+from tasks_app.shared.cron import zone_names
 from tasks_app.states import RetryMode
 from tasks_app.wire.strict_json import parse_document
 

@@ -1,6 +1,6 @@
 """Computes when a plan fires. The current time is passed as an argument.
 
-Cron expressions (see `cron_syntax.py`) are evaluated in a time zone:
+Cron expressions (see `tasks_app.shared.cron`) are evaluated in a time zone:
 - A local time that does not exist (clocks go forward) fires once, after the gap.
 - A local time that occurs twice (clocks go back) fires once, at the first occurrence.
 - If the minute or hour field begins with `*`, every instant whose local time matches fires.
@@ -8,20 +8,16 @@ Cron expressions (see `cron_syntax.py`) are evaluated in a time zone:
 Intervals are measured from the activation of the version. The first firing is one interval later.
 """
 
-import functools
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import datetime, timedelta, tzinfo
 from enum import StrEnum
 from typing import Final
-from zoneinfo import ZoneInfo, available_timezones
-
-from cronsim import CronSim, CronSimError
 
 from tasks_app import limits
-from tasks_app.domain.plans.cron_syntax import standard_form
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
+from tasks_app.shared import cron
 
 TIMES_PER_CALL_MAX: Final = 5_000  # the most fire times that one call of `due` processes
 
@@ -55,22 +51,14 @@ class Cron:
     timezone: str
 
     def __post_init__(self) -> None:
-        if len(self.expression) > limits.CRON_LENGTH_MAX:
-            raise BadSchedule(f"must be at most {limits.CRON_LENGTH_MAX} characters long")
         try:
-            expression = standard_form(self.expression)
+            cron.check_cron(self.expression)
+            cron.time_zone(self.timezone)
         except ValueError as error:
             raise BadSchedule(str(error)) from None
-        try:
-            fires = next(iter(CronSim(expression, datetime(2000, 1, 1, tzinfo=UTC))), None)
-        except CronSimError as error:
-            raise BadSchedule(f"is not a cron expression: {error}") from None
-        if fires is None:
-            raise BadSchedule("never matches any date")
-        _zone(self.timezone)
 
     def local_time(self, at: int) -> datetime:
-        return to_datetime(at).astimezone(_zone(self.timezone))
+        return to_datetime(at).astimezone(cron.time_zone(self.timezone))
 
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
         """Every fire time later than `after`, in order, until there is none within 50 years. Ignores `anchor`."""
@@ -84,16 +72,16 @@ class Cron:
 
     def _moments_after(self, after: int) -> Iterator[int]:
         local = self.local_time(after)
-        return (from_datetime(moment) for moment in CronSim(standard_form(self.expression), local))
+        return (from_datetime(moment) for moment in cron.times_after(self.expression, local))
 
     def _skipped(self, last: int, at: int) -> Iterator[int]:
         """Returns the fire times that cronsim misses when the clock changes by less than an hour (Lord Howe Island).
 
         cronsim steps in whole hours. This affects only patterns whose minute or hour field begins with `*`.
         """
-        if not any(part.startswith("*") for part in standard_form(self.expression).split()[:2]):
+        if not any(part.startswith("*") for part in cron.standard_form(self.expression).split()[:2]):
             return
-        changed_at = _offset_changed_at(last, at, _zone(self.timezone))
+        changed_at = _offset_changed_at(last, at, cron.time_zone(self.timezone))
         if changed_at is None:
             return
         for begin in (changed_at - US_PER_SECOND, changed_at):
@@ -188,25 +176,3 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
 def next_fire_times(schedule: Schedule, *, after: int, anchor: int, count: int) -> list[int]:
     """The next `count` fire times later than `after`, fewer where there are no more."""
     return list(itertools.islice(schedule.times_after(after, anchor=anchor), count))
-
-
-def zone_names() -> list[str]:
-    """The time zones that a cron schedule accepts, in alphabetical order."""
-    return sorted(_zone_names().values())
-
-
-@functools.cache
-def _zone_names() -> dict[str, str]:
-    """The names of the time zones, by their lower-case spelling."""
-    # These two entries depend on the machine, and all nodes must compute the same fire times.
-    return {name.lower(): name for name in available_timezones() - {"localtime", "Factory"}}
-
-
-@functools.lru_cache(maxsize=1024)
-def _zone(name: str) -> tzinfo:
-    if name.lower() == "utc":
-        return UTC  # works even without time zone data
-    # Check the list first, so that a directory name or a path traversal never reaches the file system.
-    if name.lower() not in _zone_names():
-        raise BadSchedule("is not the name of a time zone, such as Europe/Berlin or UTC")
-    return ZoneInfo(_zone_names()[name.lower()])

@@ -18,6 +18,7 @@ from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.shared.outbox.bursts import superseded_columns
 from orbit_sdk.tasks.batches import prefix_call_index
 
 ROWS_PER_STATEMENT = 1000
@@ -162,7 +163,7 @@ def _supersede_overtaking(inserted: Sequence[NewEntry], last_calls: Mapping[str,
     for entry in inserted:
         if entry.keys.burst is not None and (last_key := last_calls[entry.keys.burst]) in seen:
             row = OutboxEntry.objects.using(alias).filter(key_digest=outbox.digest_of(entry.key))
-            row.update(**outbox.superseded_columns(outbox.digest_of(last_key)))
+            row.update(**superseded_columns(outbox.digest_of(last_key)))
         seen.add(entry.key)
 
 

@@ -183,17 +183,6 @@ def superseded_by(reference: str) -> str | None:
     return None if entry is None else entry.superseded_by
 
 
-def superseded_columns(successor_digest: str) -> dict[str, str | None]:
-    """The values that mark an unsent entry as replaced by the entry with this key digest."""
-    return {
-        "state": OutboxState.REFUSED.value,
-        "error_code": CANCELED,
-        "error_message": "A newer call of the debounced task replaced this one before it left the outbox.",
-        "superseded_by": successor_digest[:32],
-        "burst": None,  # Later reads of the burst need not scan it.
-    }
-
-
 def with_reference(reference: str) -> QuerySet[OutboxEntry]:
     """A query for the entry whose key has this reference."""
     alias = database()

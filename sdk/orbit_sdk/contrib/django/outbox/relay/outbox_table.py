@@ -5,7 +5,7 @@ they need index hints: with stale statistics, MySQL takes a large table for a sm
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.db import connections
@@ -13,6 +13,7 @@ from django.db.models.deletion import Collector
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
 
 _ENTRIES = "orbit_outbox_outboxentry"
 # Either can be the better one: most pending entries may be postponed, or belong to another destination.
@@ -44,15 +45,6 @@ class DueEntry(NamedTuple):
     created_at: datetime  # as the database driver returns it
 
 
-class BurstEntry(NamedTuple):
-    id: int
-    state: str
-    attempts: int
-    key_digest: str
-    task_id: str
-    next_attempt_at: Any  # as the database driver returns it
-
-
 class Work(NamedTuple):
     """What is due. `has_commands` includes commands that wait for their entry, and `can_deliver` does not.
 
@@ -65,7 +57,7 @@ class Work(NamedTuple):
     has_keys: bool
 
 
-class OutboxTable:
+class OutboxTable(Table[DueEntry]):
     """The entries and commands of one database and destination."""
 
     def __init__(self, using: str, destination: str) -> None:
@@ -92,8 +84,7 @@ class OutboxTable:
         statement = f"SELECT {columns} FROM {table} WHERE {_PENDING_AND_DUE} ORDER BY {ordering} LIMIT {limit:d}"
         return [DueEntry._make(row) for row in self._rows(statement, self._due_now())]
 
-    def entries(self, ids: Sequence[int]) -> list[DueEntry]:
-        """Those of the entries that are still pending."""
+    def still_pending(self, ids: Sequence[int]) -> list[DueEntry]:
         if not ids:
             return []
         columns = ", ".join(map(connections[self._using].ops.quote_name, DueEntry._fields))
@@ -101,21 +92,13 @@ class OutboxTable:
         return [DueEntry._make(row) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
-        """The ID and the fairness hash of the pending entries whose hash follows `after`, and whether each is due.
-
-        Entries that are not due are returned too, because skipping them could take a scan of the whole backlog.
-        """
         statement = (
             f"SELECT id, fairness_hash, next_attempt_at <= %s {self._keys_after()}"
             f" ORDER BY fairness_hash, next_attempt_at, id LIMIT {limit:d}"
         )
-        return self._rows(statement, [self.moment(timezone.now()), self._destination, after])
+        return self._rows(statement, [self.timestamp(), self._destination, after])
 
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
-        """A burst's oldest pending entries, its newest sent one, and a tried one that is being canceled, by ID.
-
-        One statement reads them, so an entry that changes its state meanwhile is not missed.
-        """
         source = f"SELECT {', '.join(BurstEntry._fields)} FROM {self._by_index('orbit_outbox_burst')}"
         parts = {
             "pending": f"state = 'PENDING' ORDER BY id LIMIT {limit:d}",
@@ -154,6 +137,9 @@ class OutboxTable:
             if can_change:
                 self._update({entry_id: changes[entry_id]}, guard)
 
+    def update_untried(self, changes: Mapping[int, Changes]) -> None:
+        self.update_pending(changes, only_untried=True)
+
     def expired(self, before: datetime, limit: int, *, superseded: bool = False) -> list[int]:
         """The IDs of the oldest entries that were sent, or else superseded, before a moment."""
         kind = "state = 'REFUSED' AND superseded_by IS NOT NULL" if superseded else "state = 'SENT'"
@@ -162,7 +148,7 @@ class OutboxTable:
             f"SELECT id FROM {self._on_mysql_by_index('orbit_outbox_due')} WHERE {kind} AND destination = %s"
             f" AND next_attempt_at < %s AND updated_at < %s ORDER BY next_attempt_at, id LIMIT {limit:d}"
         )
-        moment = self.moment(before)
+        moment = self._moment(before)
         return [entry_id for (entry_id,) in self._rows(statement, [self._destination, moment, moment])]
 
     def delete(self, ids: Sequence[int]) -> int:
@@ -178,9 +164,13 @@ class OutboxTable:
             cursor.execute(f"DELETE {_ENTRIES} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id")
             return int(cursor.rowcount)
 
-    def moment(self, value: Any) -> Any:
+    def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
+        return self._moment(timezone.now() + timedelta(seconds=seconds))
+
+    def _moment(self, value: datetime) -> Timestamp:
         """A datetime as a parameter of a statement."""
-        return connections[self._using].ops.adapt_datetimefield_value(value)
+        adapted: Timestamp = connections[self._using].ops.adapt_datetimefield_value(value)
+        return adapted
 
     def enqueued_at(self, entry: DueEntry) -> datetime:
         """When the entry was written. Of an ambiguous local time, this is the later one."""
@@ -242,7 +232,7 @@ class OutboxTable:
         return f"{_ENTRIES} FORCE INDEX ({names})" if connections[self._using].vendor == "mysql" else _ENTRIES
 
     def _due_now(self) -> list[Any]:
-        return [self._destination, self.moment(timezone.now())]
+        return [self._destination, self.timestamp()]
 
     def _rows(self, statement: str, values: list[Any]) -> list[Any]:
         with connections[self._using].cursor() as cursor:

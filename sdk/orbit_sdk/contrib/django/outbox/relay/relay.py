@@ -5,7 +5,7 @@ with the same key and content, and Orbit returns the original receipt. For the s
 one entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
 
 Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
-Fairness keys share a full batch (see `key_rotation`), and the newest entry of a debounced burst wins (see `bursts`).
+Fairness keys share a full batch, and the newest entry of a debounced burst wins (see `orbit_sdk.shared.outbox`).
 Each round also delivers the stored cancels and signals (see `command_relay`).
 `orbit_project.serving.outboxes.relay` follows the same rules inside a node (docs/internals/decisions/two-relays.md).
 """
@@ -29,20 +29,29 @@ from orbit_sdk.contrib.django.defining.submissions import find_same_call
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, retry_all
-from orbit_sdk.contrib.django.outbox.relay.bursts import Bursts
 from orbit_sdk.contrib.django.outbox.relay.command_relay import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, CommandRelay
-from orbit_sdk.contrib.django.outbox.relay.key_rotation import KeyRotation
-from orbit_sdk.contrib.django.outbox.relay.outages import Outage
+from orbit_sdk.contrib.django.outbox.relay.outages import ATTEMPTS_BEFORE_PROBE, Outage
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import Changes, DueEntry, OutboxTable
 from orbit_sdk.contrib.django.outbox.wakeups import WakeUps
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
-from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
+from orbit_sdk.errors import (
+    ApiError,
+    BatchItemError,
+    InvalidArgument,
+    InvalidRequest,
+    NotFound,
+    OrbitError,
+    PayloadTooLarge,
+    PermissionDenied,
+)
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
+from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
+from orbit_sdk.shared.outbox.key_rotation import KeyRotation
+from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
 
 _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
-GATHER_SECONDS = 0.02  # the least time between rounds without a backlog, so that a stream of entries forms batches
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
@@ -93,7 +102,7 @@ class Relay:
         self._commands = CommandRelay(client, using=self._entries.db, destination=self._destination)
         self._rotation = KeyRotation(self._table)
         self._outage = Outage(client)
-        self._bursts = Bursts(client, self._table, self._outage)
+        self._bursts = Bursts(self._table, self._read_newer_task)
         self._batch = batch
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
@@ -183,6 +192,17 @@ class Relay:
         self._rotation.put_back([entry.id for entry in entries[len(fitting) :]])
         return fitting
 
+    def _read_newer_task(self, entry_id: int, task_id: str) -> NewerTask:
+        try:
+            task = self._client.get_task(task_id)
+        except (NotFound, PermissionDenied):
+            return NewerTask.MAY_HAVE_STARTED
+        except OrbitError as error:
+            _log.info("The outbox entry %s waits, because a newer task cannot be read: %s", entry_id, error)
+            is_outage = self._outage.explains(error, ATTEMPTS_BEFORE_PROBE)  # These failures are not counted.
+            return NewerTask.UNREACHABLE if is_outage else NewerTask.UNREADABLE
+        return NewerTask.MAY_HAVE_STARTED if task.ended or task.attempts else NewerTask.NOT_STARTED
+
     def _send(self, entries: Sequence[DueEntry], done: RoundResult) -> None:
         """Submit the entries, and record every outcome that is known, even if Orbit then rejects the credential."""
         changes: dict[int, Changes] = {}
@@ -192,7 +212,7 @@ class Relay:
                 for entry, change in self._submit(part):
                     changes[entry.id] = change
         finally:
-            updated_at = self._table.moment(timezone.now())
+            updated_at = self._table.timestamp()
             self._table.update_pending(
                 {entry_id: {**new, "updated_at": updated_at} for entry_id, new in changes.items()}
             )
@@ -248,7 +268,7 @@ class Relay:
         delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
         if isinstance(error, ApiError | BatchItemError):
             code, delay = error.code, max(delay, error.retry_after or 0.0)
-        due_at = self._table.moment(timezone.now() + timedelta(seconds=delay))
+        due_at = self._table.timestamp(seconds=delay)
         message = _message(error)
         if attempts >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + WARNING_SECONDS

@@ -1,11 +1,11 @@
-"""Reads cron expressions by the server's rules. A test compares the two, because neither package imports the other."""
+"""Reads cron expressions and time zones. Common spellings become the five plain fields that cronsim accepts."""
 
 import re
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
-from functools import cache
+from datetime import UTC, datetime, tzinfo
+from functools import cache, lru_cache
 from typing import Final
-from zoneinfo import available_timezones
+from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
 
@@ -49,9 +49,27 @@ def is_time_zone(name: str) -> bool:
     return name.lower() == "utc" or name.lower() in _zone_names()
 
 
+@lru_cache(maxsize=1024)
+def time_zone(name: str) -> tzinfo:
+    """The zone with this name, in any letter case. Raises ValueError if Orbit does not accept the name."""
+    # Check the list first, so that a directory name or a path traversal never reaches the file system.
+    if not is_time_zone(name):
+        raise ValueError("is not the name of a time zone, such as Europe/Berlin or UTC")
+    if name.lower() == "utc":
+        return UTC  # works even without time zone data
+    return ZoneInfo(_zone_names()[name.lower()])
+
+
+def zone_names() -> list[str]:
+    """The time zones that a cron schedule accepts, in alphabetical order."""
+    return sorted(_zone_names().values())
+
+
 @cache
-def _zone_names() -> set[str]:
-    return {name.lower() for name in available_timezones() - {"localtime", "Factory"}}
+def _zone_names() -> dict[str, str]:
+    """The names of the time zones, by their lower-case spelling."""
+    # These two entries depend on the machine, and all nodes must compute the same fire times.
+    return {name.lower(): name for name in available_timezones() - {"localtime", "Factory"}}
 
 
 def standard_form(expression: str) -> str:

@@ -2,28 +2,29 @@
 
 Half of a full batch goes to the keys in turn. The relay walks an index in key order and jumps over the rest of each
 key that fills a page, so a batch reads at most `PAGES` pages however large the backlog is. Entries without a key count
-as one more key. `orbit_project.serving.outboxes.rotation` follows the same rules.
+as one more key.
 """
 
 from collections.abc import Collection, Sequence
 from itertools import chain, zip_longest
+from typing import Generic
 
-from orbit_sdk.contrib.django.outbox.relay.outbox_table import DueEntry, OutboxTable
+from .table import EntryT, Table
 
 PAGES = 4
 PAGE_ENTRIES = 32
 _BEFORE_ALL_KEYS = -1
 
 
-class KeyRotation:
+class KeyRotation(Generic[EntryT]):
     """One relay's position among the fairness keys."""
 
-    def __init__(self, table: OutboxTable) -> None:
+    def __init__(self, table: Table[EntryT]) -> None:
         self._table = table
         self._after = _BEFORE_ALL_KEYS
         self._turns: dict[int, int] = {}  # the keys of the last batch in order, by the ID of their first entry
 
-    def share(self, batch: Sequence[DueEntry]) -> list[DueEntry]:
+    def share(self, batch: Sequence[EntryT]) -> list[EntryT]:
         """Return a batch of the same size in which the next keys' entries alternate with the first ones of `batch`."""
         places = (len(batch) + 1) // 2
         due_by_key = self._next_keys(places)
@@ -32,11 +33,11 @@ class KeyRotation:
         entries = {entry.id: entry for entry in batch}
         chosen = _alternating(in_turn, list(entries))[: len(batch)]
         unread = [entry_id for entry_id in chosen if entry_id not in entries]
-        entries |= {entry.id: entry for entry in self._table.entries(unread)}
+        entries |= {entry.id: entry for entry in self._table.still_pending(unread)}
         return [entries[entry_id] for entry_id in chosen if entry_id in entries]
 
     def put_back(self, entry_ids: Collection[int]) -> None:
-        """Keep the turns of the keys whose entries did not fit into the request."""
+        """Keep the turns of the keys whose entries did not fit into the request or transaction."""
         missed = [key for entry_id, key in self._turns.items() if entry_id in entry_ids]
         if missed:
             self._after = missed[0] - 1

@@ -1,0 +1,56 @@
+"""What the shared rules need from the outbox table. Each relay implements it with its own SQL."""
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import NamedTuple, Protocol, Self, TypeVar
+
+Timestamp = datetime | str | None  # as the database driver takes or returns it
+
+
+class Entry(Protocol):
+    """A named tuple with these fields, and those that the relay needs to send the entry."""
+
+    @property
+    def id(self) -> int: ...
+
+    @property
+    def burst(self) -> str | None: ...
+
+    def _replace(self, *, attempts: int) -> Self: ...
+
+
+EntryT = TypeVar("EntryT", bound=Entry)
+
+
+class BurstEntry(NamedTuple):
+    id: int
+    state: str
+    attempts: int
+    key_digest: str
+    task_id: str
+    next_attempt_at: Timestamp
+
+
+class Table(Protocol[EntryT]):
+    """The entries of one database and destination."""
+
+    def still_pending(self, ids: Sequence[int]) -> list[EntryT]:
+        """Those of the entries that are pending."""
+
+    def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
+        """The ID and the fairness hash of the pending entries whose hash follows `after`, and whether each is due.
+
+        Entries that are not due are returned too, because skipping them could take a scan of the whole backlog.
+        """
+
+    def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
+        """A burst's oldest pending entries, its newest sent one, and a tried one that is being canceled, by ID.
+
+        One statement must read them, so that an entry that changes its state meanwhile is not missed.
+        """
+
+    def update_untried(self, changes: Mapping[int, dict[str, object]]) -> None:
+        """Set columns, by entry ID, in those of the entries that are pending and have no attempts."""
+
+    def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
+        """The time that is `seconds` from now."""

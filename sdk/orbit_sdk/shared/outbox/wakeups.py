@@ -1,0 +1,96 @@
+"""Wakes a relay on the same machine when a transaction that wrote to the outbox has committed.
+
+A wake-up is a datagram to a Unix socket in Linux's abstract namespace, which leaves no file behind. The socket's name
+is derived from the outbox's database and destination. A wake-up only makes the relay poll early, so a lost one costs at
+most one polling interval. One relay holds the name. The others poll, and take the name when it becomes free.
+"""
+
+import hashlib
+import os
+import socket
+import sys
+import threading
+import time
+from contextlib import suppress
+
+IS_SUPPORTED = sys.platform == "linux"
+GATHER_SECONDS = 0.02  # the least time between rounds without a backlog, so that a stream of entries forms batches
+STOP_CHECK_SECONDS = 0.1
+DATAGRAMS_PER_WAKE_UP = 1024  # more than a socket queues by default
+_LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+_DEFAULT_PORTS = ("3306", "5432")
+
+
+def wake_relay(address: bytes) -> None:
+    """Never waits or raises."""
+    # An error means that no relay listens here, or that it has unread wake-ups. Either way, a poll finds the entry.
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.setblocking(False)  # With only MSG_DONTWAIT, Python would retry until `socket.getdefaulttimeout()`.
+        sender.sendto(b"\0", address)
+
+
+def socket_address(*, engine: str, name: str, host: str, port: str, destination: str) -> bytes:
+    """The socket's name for a database and destination. The usual ways to name a local server give the same result."""
+    if "sqlite" in engine:
+        name = os.path.normpath(name)
+    if host in _LOCAL_HOSTS or host.startswith("/"):
+        host = ""
+    identity = repr((host, "" if port in _DEFAULT_PORTS else port, name, destination))
+    return b"\0orbit-outbox-" + hashlib.sha256(identity.encode()).hexdigest()[:32].encode()
+
+
+class Listener:
+    """The socket on which a relay receives wake-ups. Close it after use."""
+
+    def __init__(self, address: bytes) -> None:
+        self._address = address
+        self._socket: socket.socket | None = None
+
+    def listen(self) -> bool:
+        """Take the socket's name if it is free, and return whether this relay has it."""
+        self._socket = self._socket or _bind(self._address)
+        return self._socket is not None
+
+    def wait(self, seconds: float, stopping: threading.Event) -> bool:
+        """Return True at a wake-up. Return False after `seconds`, or soon after `stopping` is set."""
+        self.listen()
+        if self._socket is None:
+            stopping.wait(seconds)
+            return False
+        deadline = time.monotonic() + seconds
+        while not stopping.is_set() and (remaining := deadline - time.monotonic()) > 0:
+            self._socket.settimeout(min(remaining, STOP_CHECK_SECONDS))
+            with suppress(TimeoutError):
+                self._socket.recv(1)
+                return True
+        return False
+
+    def clear(self) -> None:
+        """Discard the wake-ups so far. Call it before a poll, which finds everything that they announced."""
+        if self._socket is None:
+            return
+        self._socket.setblocking(False)
+        with suppress(BlockingIOError):
+            for _ in range(DATAGRAMS_PER_WAKE_UP):
+                self._socket.recv(1)
+
+    def close(self) -> None:
+        """Leave the wake-ups to other relays, until the next `wait`."""
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+
+def _bind(address: bytes) -> socket.socket | None:
+    """Return None if another relay has the name, or if the system lacks or forbids such sockets."""
+    if not IS_SUPPORTED:
+        return None
+    bound = None
+    try:
+        bound = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        bound.bind(address)
+    except OSError:
+        if bound is not None:
+            bound.close()
+        return None
+    return bound

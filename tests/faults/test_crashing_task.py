@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.deadlines import expire_leases
 from tests.support.fixtures import Site
 from tests.support.python import PythonProcess
 from tests.support.waiting import eventually
@@ -13,7 +14,6 @@ from tests.workers_app.nodes import SAFE, Node, serving, task_id
 
 pytestmark = pytest.mark.slow
 
-SETTINGS = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_LEASE_MS": "3000", "ORBIT_FINISH_GRACE_MS": "1000"}
 WORKER = """
 import os, signal, sys, time
 from orbit_sdk import Worker
@@ -35,7 +35,7 @@ worker.run()
 
 @pytest.fixture
 def node(fresh_site: Site) -> Iterator[Node]:
-    with serving(fresh_site, **SETTINGS) as running, Node(running) as node:
+    with serving(fresh_site) as running, Node(running) as node:
         yield node
 
 
@@ -47,6 +47,7 @@ def test_only_the_task_that_kills_its_worker_fails(node: Node, tmp_path: Path) -
 
     def states() -> list[str]:
         if not workers or workers[-1].poll() is not None:
+            expire_leases(node.running.site.database_url, node.queue_id)
             arguments = ["-c", WORKER, node.queue_id]
             workers.append(PythonProcess(arguments, env=environ, cwd=tmp_path, stdout=log, stderr=log))
             node.callback(workers[-1].kill)
@@ -58,10 +59,12 @@ def test_only_the_task_that_kills_its_worker_fails(node: Node, tmp_path: Path) -
     assert node.api.task(tasks[0])["error"]["code"] == "WORKER_LOST"
 
 
+@pytest.mark.smoke
 def test_a_last_attempt_goes_to_an_idle_worker_instead_of_waiting_for_a_long_one(node: Node) -> None:
     killed = node.worker()
     tasks = {task_id(killed.run(retry=SAFE | {"max_attempts": 2})) for _ in range(2)}
     killed.close()
+    expire_leases(node.running.site.database_url, node.queue_id)
     busy = node.worker(start_on_offer=True)
     long = busy.expect("offer")
     (other,) = tasks - {task_id(long)}

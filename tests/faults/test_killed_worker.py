@@ -6,6 +6,7 @@ import pytest
 
 from tests.faults.auditor import Books, Database, History, audit, slots_were_free, starts_with_a_finish
 from tests.faults.killable import Orders
+from tests.support.deadlines import expire_leases
 from tests.support.fixtures import Site
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import Node, serving
@@ -14,12 +15,11 @@ pytestmark = [pytest.mark.each_engine, pytest.mark.slow]
 
 SLOTS = 3
 TASKS = 640
-SETTINGS = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_LEASE_MS": "3000", "ORBIT_FINISH_GRACE_MS": "1000"}
 
 
 def test_the_reserve_of_a_killed_worker_returns_to_the_queue(fresh_site: Site, tmp_path: Path) -> None:
     with (
-        serving(fresh_site, **SETTINGS) as running,
+        serving(fresh_site) as running,
         Node(running) as node,
         Database(fresh_site.database_url) as database,
     ):
@@ -38,7 +38,7 @@ def test_the_reserve_of_a_killed_worker_returns_to_the_queue(fresh_site: Site, t
         finally:
             worker.kill()
             worker.wait()
-        eventually(lambda: not count("RESERVED", "RUNNING"))
+        expire_leases(fresh_site.database_url, node.queue_id)
 
         assert count("UNKNOWN") <= SLOTS
         assert count("SUCCEEDED", "READY", "UNKNOWN") == TASKS

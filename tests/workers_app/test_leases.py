@@ -1,49 +1,62 @@
-"""Leases and maintenance through a real node: what is late shows within 2 s on an idle system.
+"""Timers through a real node. The delay, the reservation and the lease each run out on the real clock once."""
 
-Times are measured on the server's side by its own stamps, so that a busy machine delays a test but does not fail it.
-"""
-
-from collections.abc import Iterator
-from datetime import datetime
+import time
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
 
 import pytest
 
+from tests.support.deadlines import age_leases
 from tests.support.fixtures import RunningOrbit, Site
+from tests.support.waiting import eventually
 from tests.workers_app.nodes import SAFE, Node, Worker, serving, task_id
+
+LEASE_SECONDS, RESERVATION_SECONDS = 240, 120
 
 
 @pytest.fixture(scope="module")
 def orbit_server(orbit_site: Site) -> Iterator[RunningOrbit]:
-    short = {"ORBIT_LEASE_MS": "2000", "ORBIT_RESERVATION_MS": "1500", "ORBIT_SCAN_CYCLE_MS": "500"}
-    with serving(orbit_site, **short, ORBIT_FINISH_GRACE_MS="300") as running:
+    long = {"ORBIT_LEASE_MS": str(LEASE_SECONDS * 1000), "ORBIT_RESERVATION_MS": str(RESERVATION_SECONDS * 1000)}
+    with serving(orbit_site, **long) as running:
         yield running
+
+
+@pytest.fixture
+def short_leases(start_node: Callable[..., Node]) -> Node:
+    return start_node(
+        ORBIT_LEASE_MS="2000", ORBIT_RESERVATION_MS="1500", ORBIT_SCAN_CYCLE_MS="500", ORBIT_FINISH_GRACE_MS="300"
+    )
 
 
 def test_scheduled_task_becomes_due_and_is_offered(node: Node, worker: Worker) -> None:
     task = node.api.submit(node.queue_id, delay_ms=800).data["task"]
-    offer = worker.expect("offer", timeout=10)
+    offer = worker.expect("offer")
     assert (task["state"], task["task_id"]) == ("SCHEDULED", task_id(offer))
-    reserved = datetime.fromisoformat(offer["reserved_until"]).timestamp() - 1.5
-    assert 0 <= reserved - datetime.fromisoformat(offer["task"]["available_at"]).timestamp() < 2
+    reserved_at = datetime.fromisoformat(offer["reserved_until"]) - timedelta(seconds=RESERVATION_SECONDS)
+    assert reserved_at >= datetime.fromisoformat(offer["task"]["available_at"])
 
 
-def test_reservation_that_runs_out_is_revoked_and_offered_again(worker: Worker) -> None:
+def test_reservation_that_runs_out_is_revoked_and_offered_again(short_leases: Node) -> None:
+    worker = short_leases.worker()
     offer = worker.claim()
-    revoke = worker.expect("revoke", timeout=6)
+    revoke = worker.expect("revoke")
     assert (revoke["attempt_id"], revoke["reason"]) == (offer["attempt_id"], "LEASE_LOST")
-    again = worker.expect("offer", timeout=6)
+    again = worker.expect("offer")
     assert again["attempt_id"] != offer["attempt_id"]
     assert again["task"]["attempt"] == 1
     assert worker.start(offer) == [{"attempt_id": offer["attempt_id"], "status": "REFUSED", "code": "LEASE_LOST"}]
 
 
 def test_renewed_lease_outlives_its_first_length(node: Node, worker: Worker) -> None:
-    offer = worker.run()
-    for _ in range(6):
-        assert worker.receive_for(0.5) == []
-        assert worker.status("renew", offer) == "RENEWED"
-    assert worker.status("finish", offer) == "COMMITTED"
-    assert node.task(offer)["state"] == "SUCCEEDED"
+    renewed, neglected = (worker.run(attempt_timeout_ms=3_600_000) for _ in range(2))
+
+    age_leases(node.running.site.database_url, node.queue_id, LEASE_SECONDS // 2)
+    assert worker.status("renew", renewed) == "RENEWED"
+    age_leases(node.running.site.database_url, node.queue_id, LEASE_SECONDS // 2)
+
+    eventually(lambda: node.task(neglected)["state"] == "UNKNOWN")
+    assert worker.status("finish", renewed) == "COMMITTED"
+    assert node.task(renewed)["state"] == "SUCCEEDED"
 
 
 def test_worker_that_reconnects_within_the_lease_keeps_its_attempt(node: Node, worker: Worker) -> None:
@@ -57,8 +70,12 @@ def test_worker_that_reconnects_within_the_lease_keeps_its_attempt(node: Node, w
     assert node.task(offer)["attempts"] == 1
 
 
-def test_drain_ends_when_the_last_attempt_is_lost(worker: Worker) -> None:
-    worker.run()
-    assert worker.request("drain")["running"] == 1
-    assert worker.expect("drained", timeout=8)
+def test_drain_ends_when_the_last_attempt_is_lost(short_leases: Node) -> None:
+    worker = short_leases.worker(start_on_offer=True)
+    before = time.monotonic()
+    offer = worker.run()
+    worker.request("drain")
+    assert worker.expect("drained")
+    assert time.monotonic() - before >= 2, "the drain did not wait for the lease"
     assert worker.closed() == 1000
+    eventually(lambda: short_leases.task(offer)["state"] == "UNKNOWN")

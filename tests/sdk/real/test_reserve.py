@@ -5,7 +5,7 @@ import secrets
 import signal
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +16,9 @@ from orbit_sdk.worker.session import reserve
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.session.reserve import STALL_SECONDS_MAX
 from tests.sdk.fake_api import a_task
-from tests.support.fixtures import RunningOrbit, make_site
+from tests.support.deadlines import expire_leases
+from tests.support.fixtures import RunningOrbit
 from tests.support.python import run_python
-from tests.support.server import ServerProcess
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.each_engine]
@@ -38,17 +38,9 @@ STEADY_RESERVE = {
 BUSY_WORKER = str(Path(__file__).with_name("busy_worker.py"))
 
 
-@pytest.fixture(scope="module")
-def short_leases() -> Iterator[RunningOrbit]:
-    timing = {"ORBIT_LEASE_MS": "2500", "ORBIT_RESERVATION_MS": "2000", "ORBIT_FINISH_GRACE_MS": "1000"}
-    timing["ORBIT_SCAN_CYCLE_MS"] = "500"
-    with make_site() as site, ServerProcess(site.database_url, **timing) as server:
-        yield RunningOrbit(site, server)
-
-
 @pytest.fixture
-def node(request: pytest.FixtureRequest) -> RunningOrbit:
-    return request.getfixturevalue("short_leases" if "short_leases" in request.fixturenames else "orbit_server")
+def node(orbit_server: RunningOrbit) -> RunningOrbit:
+    return orbit_server
 
 
 @pytest.fixture(autouse=True)
@@ -109,26 +101,27 @@ def run_and_kill_worker(orbit: OrbitClient, node: RunningOrbit, queue: str, fold
     arguments = (orbit.credentials.queue_id(queue), str(SLOTS), json.dumps(STEADY_RESERVE))
     done = run_python(BUSY_WORKER, *arguments, env=environ, cwd=folder, timeout=60)
     assert done.returncode == -signal.SIGKILL, done.stderr
+    expire_leases(node.site.database_url, orbit.credentials.queue_id(queue))
 
 
 @pytest.mark.parametrize(("retry", "lost_state"), [(RetryPolicy(), "UNKNOWN"), (RetryPolicy.safe(1), "FAILED")])
 def test_a_killed_worker_loses_no_more_tasks_than_it_had_slots(
-    orbit: OrbitClient, queue: str, short_leases: RunningOrbit, tmp_path: Path, retry: RetryPolicy, lost_state: str
+    orbit: OrbitClient, queue: str, node: RunningOrbit, tmp_path: Path, retry: RetryPolicy, lost_state: str
 ) -> None:
     submit(orbit, backlog(queue, retry=retry))
 
-    run_and_kill_worker(orbit, short_leases, queue, tmp_path)
+    run_and_kill_worker(orbit, node, queue, tmp_path)
 
     eventually(lambda: set(states(orbit, queue)) <= {"SUCCEEDED", "READY", lost_state})
     assert 1 <= states(orbit, queue)[lost_state] <= SLOTS
 
 
 def test_safe_tasks_that_a_killed_worker_started_ahead_succeed(
-    orbit: OrbitClient, queue: str, short_leases: RunningOrbit, tmp_path: Path
+    orbit: OrbitClient, queue: str, node: RunningOrbit, tmp_path: Path
 ) -> None:
     submit(orbit, backlog(queue, retry=RetryPolicy.safe(2, initial_backoff_ms=100)))
 
-    run_and_kill_worker(orbit, short_leases, queue, tmp_path)
+    run_and_kill_worker(orbit, node, queue, tmp_path)
 
     with make_worker(orbit, queue, lambda ctx, payload: None):
         done = {"SUCCEEDED": TASKS}

@@ -16,6 +16,7 @@ from orbit_sdk import Context, Fail, OrbitClient, Retry, RetryPolicy, TaskState,
 from orbit_sdk.worker.running import processes
 from tests.sdk.fake_api import a_task
 from tests.sdk.worker import process_handlers
+from tests.support.deadlines import expire_leases
 from tests.support.fixtures import RunningOrbit, make_site
 from tests.support.link import SilentLink
 from tests.support.python import PythonProcess
@@ -165,10 +166,10 @@ worker.run(quiet=True)
 
 
 def test_a_killed_worker_leaves_unknown_or_a_retry_by_the_tasks_policy(
-    short_leases: RunningOrbit, orbit: OrbitClient, queue: str, worker: Worker, tmp_path: Path
+    orbit_server: RunningOrbit, orbit: OrbitClient, queue: str, worker: Worker, tmp_path: Path
 ) -> None:
     never, safe = submit(orbit, queue), submit(orbit, queue, retry=RetryPolicy.safe(initial_backoff_ms=0))
-    environ, log = {"ORBIT_URL": short_leases.url, "ORBIT_TOKEN": short_leases.aged.token}, tmp_path / "log"
+    environ, log = {"ORBIT_URL": orbit_server.url, "ORBIT_TOKEN": orbit_server.aged.token}, tmp_path / "log"
     arguments = ["-c", PROGRAM, orbit.credentials.queue_id(queue)]
     killed = PythonProcess(arguments, env=environ, cwd=tmp_path, stdout=log, stderr=log)
     try:
@@ -176,6 +177,7 @@ def test_a_killed_worker_leaves_unknown_or_a_retry_by_the_tasks_policy(
             progress_of(orbit, task_id)
     finally:
         killed.kill()
+    expire_leases(orbit_server.site.database_url, orbit.credentials.queue_id(queue))
 
     assert orbit.wait_task(never, timeout=SECONDS).state is TaskState.UNKNOWN
     worker.handler("h")(lambda ctx, payload: ctx.attempt)

@@ -14,6 +14,7 @@ PAYLOAD, RESULT, REASON = "payload-canary-71c2", "result-canary-9f3e", "error-ca
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_every_line_is_json_with_its_ids_and_without_payloads_or_tokens(
     start_orbit_server: Callable[..., RunningOrbit],
 ):

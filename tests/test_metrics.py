@@ -126,6 +126,7 @@ def exposed(families: list[Metric]) -> Series:
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.smoke
 def test_the_dashboard_and_the_rules_name_only_series_and_labels_that_a_node_exposes(exposed: Series):
     wrong = []
     for where, text in queries().items():
@@ -218,6 +219,7 @@ def test_what_cannot_be_promql_is_refused(text: str):
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.smoke
 def test_a_token_opens_the_metrics_to_other_machines_and_nothing_else_does(node: RunningOrbit):
     """A trusted proxy on loopback says that the caller is elsewhere."""
 

@@ -89,6 +89,7 @@ def receiver() -> Iterator[Receiver]:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_submit_claim_and_run_are_one_trace(receiver: Receiver, start_orbit_server: Callable[..., RunningOrbit]):
     # In that order the receiver outlives the node, which would otherwise retry its last export while it stops.
     orbit = start_orbit_server(**receiver.environ)

@@ -13,6 +13,7 @@ from tests.tasks_app.factories import finish, rows_of
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.smoke
 def test_an_unknown_task_is_reconciled_from_the_start_page(world: World, log_in):
     seen = world.unknown()
     page = log_in("operator", by_form=True)

@@ -27,6 +27,7 @@ def follow_next_step(page: Any, title: str, **entered: str) -> None:
     page.click(SUBMIT)
 
 
+@pytest.mark.smoke
 def test_the_dashboard_leads_from_an_empty_installation_to_a_finished_task(log_in, tmp_path: Path):
     page = log_in("admin")
     follow_next_step(page, "Add application", name="shop")

@@ -67,6 +67,7 @@ def test_a_kill_at_a_commit_boundary_loses_nothing_and_doubles_nothing(
 
 
 @pytest.mark.parametrize("point", around_the_commits_of("finish"))
+@pytest.mark.smoke
 def test_a_kill_around_a_finish_that_starts_the_next_task_runs_each_task_once(
     fresh_site: Site, tmp_path: Path, point: str
 ) -> None:

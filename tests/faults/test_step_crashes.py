@@ -49,6 +49,7 @@ def until_answered(node: Mortal, call: Callable[[], Answer]) -> Answer:
 
 
 @pytest.mark.parametrize(("point", "passing"), POINTS)
+@pytest.mark.smoke
 def test_a_kill_at_a_commit_charges_nobody_twice_and_leaves_nobody_waiting(
     site: Site, point: str, passing: int
 ) -> None:

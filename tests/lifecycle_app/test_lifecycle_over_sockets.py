@@ -32,6 +32,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.usefixtures("serving")
 class TestOneNode:
     @pytest.mark.parametrize("transport", ["tcp", "websocket"])
+    @pytest.mark.smoke
     def test_the_whole_story_over_sockets(self, world: World, transport: str):
         """create, progress, a lost ack, a lost outcome, reconcile, delete, tombstone, a new generation."""
         url = f"{world.servers[0].websocket_url}/v1/nodes/connect" if transport == "websocket" else None
@@ -94,6 +95,7 @@ def running(world: World, output: Path, *command: str) -> Iterator[None]:
         assert process.wait(60) == 0
 
 
+@pytest.mark.smoke
 def test_a_node_gateway_alone_serves_storage_nodes(world: World, tmp_path: Path):
     """The storage node is the program that the documentation offers for trying things out."""
     world.start(roles="api", ORBIT_NODE_ID="api")

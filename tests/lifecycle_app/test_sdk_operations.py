@@ -66,6 +66,7 @@ class TestVerbs:
         assert node.command(7, "DELETE") == deleting.delete_operation_id
         assert made.operation_id == sdk.get_operation(8).operation_id
 
+    @pytest.mark.smoke
     def test_every_action_on_a_generation(self, world: World, sdk: OrbitClient):
         node = world.storage_node()
         first = sdk.create_operation(1, "图库", "ana")

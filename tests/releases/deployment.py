@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.releases.archive import HERE, RECORDED, ROOT, schema_digest, unpack
+from tests.support import engine
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
 
@@ -20,6 +21,11 @@ NODE_SETTINGS = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "4000"}
 def features(release: str) -> list[str]:
     """The arguments that switch on the parts of a program that not every release can run."""
     return ["steps"] if "call Context.step:" in (RECORDED / f"{release}.txt").read_text() else []
+
+
+def checkout_of(release: str) -> Path:
+    """The release's source. The tests of a run share it, so that Python compiles it once."""
+    return once_in_this_run(f"release-source-{release}", lambda: unpack(release, engine.directory() / release))
 
 
 class Programs:
@@ -68,7 +74,7 @@ class Deployment:
         self.database_url = database_url
         self.credentials = folder / "credentials.json"
         self.node = ServerProcess(database_url, **NODE_SETTINGS)
-        self.node.checkout = unpack(release, folder / release)
+        self.node.checkout = checkout_of(release)
         self.programs = Programs(self.node.checkout, folder, self.node.url, self.credentials)
 
     def install(self) -> None:

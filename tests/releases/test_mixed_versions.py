@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.archive import RELEASES, ROOT, unpack
-from tests.releases.deployment import Programs, deployed, features
+from tests.releases.archive import RELEASES, ROOT
+from tests.releases.deployment import Programs, checkout_of, deployed, features
 from tests.support.fixtures import RunningOrbit
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
@@ -17,8 +17,9 @@ def run_everyday_program(programs: Programs, release: str) -> None:
     programs.run("-m", "short_tasks")
 
 
+@pytest.mark.smoke
 def test_a_released_sdk_works_with_the_current_node(release: str, orbit_server: RunningOrbit, tmp_path: Path) -> None:
-    checkout = unpack(release, tmp_path / release)
+    checkout = checkout_of(release)
 
     run_everyday_program(Programs(checkout, tmp_path, orbit_server.url, orbit_server.aged.path), release)
 

@@ -31,6 +31,7 @@ def shop_database() -> Iterator[dict[str, object]]:
 
 
 @pytest.mark.each_engine
+@pytest.mark.smoke
 def test_work_stored_by_a_release_is_finished_after_an_upgrade(
     release: str, shop_database: dict[str, object], tmp_path: Path
 ) -> None:

@@ -114,7 +114,8 @@ def copy_schema(url: str) -> None:
 SCHEMA_FILES = (
     *("*/migrations/*.py", "*/models.py", "*/models/*.py", "tasks_app/databases/**/*.py", "requirements/*.txt"),
     *(f"tasks_app/{name}.py" for name in ("columns", "dialect", "fields", "limits", "states")),
-    *("sdk/orbit_sdk/contrib/django/**/*.py", "orbit_project/settings.py", "tests/schema_settings.py"),
+    *(f"sdk/orbit_sdk/contrib/django/{name}.py" for name in ("migrations/*", "models", "apps")),
+    *("orbit_project/settings.py", "tests/schema_settings.py"),
 )
 
 

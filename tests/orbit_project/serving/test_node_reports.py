@@ -42,6 +42,7 @@ def test_a_node_records_its_workers_and_that_they_take_no_tasks_while_it_drains(
         assert worker.finish(offer, result=None)["status"] == "COMMITTED"
 
 
+@pytest.mark.smoke
 def test_a_refused_worker_is_told_which_action_it_lacks(orbit_server, tmp_path):
     path = tmp_path / "client.json"
     tenant = ("--application", "tests", "--namespace", "aged")

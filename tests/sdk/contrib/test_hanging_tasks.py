@@ -138,6 +138,7 @@ def test_each_attempt_that_exceeds_its_timeout_is_one_event_with_its_stack(proje
     assert reported(project) == EXPECTED
 
 
+@pytest.mark.smoke
 def test_a_timeout_that_is_set_for_one_call_cancels_a_coroutine(project):
     enqueue = """
 from shop import tasks

@@ -370,6 +370,7 @@ def test_the_command_runs_under_opentelemetry_instrument(project: Project) -> No
     assert project.web()("value_of(double, double.enqueue(2).id)") == 4
 
 
+@pytest.mark.smoke
 def test_a_worker_without_a_node_follows_a_node_that_moved(project: Project) -> None:
     copy_schema(project.database_url)
     (project.folder / "settings.py").write_text(SETTINGS + "TASKS['default']['QUEUES'] = ['default', 'idle']\n")

@@ -96,6 +96,13 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
     assert process.returncode == 0, shop.said()
 
 
+@pytest.fixture
+def node_database() -> Iterator[str]:
+    """Saves the development node its migrations."""
+    with migrated_database("shop") as url:
+        yield url
+
+
 def worker_of(shop: Shop) -> int:
     """The process id that stands in the worker's first line."""
     return int(re.findall(r"worker \S+-(\d+):", shop.said())[-1])
@@ -122,6 +129,7 @@ def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.smoke
 def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_task_resumes(shop: Shop) -> None:
     small = shop.place_order(50)
     eventually(lambda: shop.order(small)["payment"] == "PAID", SECONDS, describe=shop.said)
@@ -188,8 +196,10 @@ def test_two_commands_that_start_together_share_one_development_node(tmp_path: P
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_worker_that_starts_before_the_development_node_waits_for_it(tmp_path: Path) -> None:
+@pytest.mark.database
+def test_a_worker_that_starts_before_the_development_node_waits_for_it(tmp_path: Path, node_database: str) -> None:
     shop = Shop(tmp_path / "shop")
+    shop.environ["ORBIT_DATABASE_URL"] = node_database
     del shop.environ["ORBIT_URL"]
     shop.manage("migrate", "--verbosity", "0")
     with shop.start("orbit") as first, ExitStack() as ends:

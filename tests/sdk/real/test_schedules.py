@@ -96,6 +96,7 @@ def test_the_in_memory_orbit_fires_the_schedules_of_a_project(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_a_deploy_and_its_rollback(tmp_path: Path, node: RunningOrbit, orbit: OrbitClient, queue: str) -> None:
     project = Project(tmp_path, QUEUE=queue, ORBIT_URL=node.url, ORBIT_CREDENTIALS_FILE=str(node.aged.path))
     assert project.manage("migrate").returncode == 0

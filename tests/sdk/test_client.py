@@ -397,7 +397,7 @@ def test_waiting_uses_long_polls_until_the_end(api: FakeApi, client: OrbitClient
     api.task(revision="2", state="RUNNING")
     api.task(revision="3", state="SUCCEEDED", result=7)
 
-    task = client.wait_task(TASK, timeout=60)
+    task = client.wait_task(TASK, timeout=3600)
 
     assert task.result == 7
     assert api.seen[0].query == []

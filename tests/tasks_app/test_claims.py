@@ -210,12 +210,13 @@ def test_the_budget_of_an_application_counts_the_reservations_of_all_its_queues(
 
 
 def test_an_empty_budget_reports_when_it_frees(tenant: Tenant):
+    before = f.now()
     f.change_queue(tenant, start_rate=(2, 60_000))
     f.submit_many(tenant, 3)
     f.run_one(tenant), f.run_one(tenant)
     retry_at = f.claim(tenant).retry_at
     assert retry_at is not None
-    assert 0 < retry_at - f.now() <= 30 * SECOND
+    assert before < retry_at <= f.now() + 30 * SECOND
 
 
 def test_a_task_that_waits_for_a_budget_holds_no_permit_and_continues_when_it_refills(tenant: Tenant):

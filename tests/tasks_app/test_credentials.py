@@ -98,7 +98,7 @@ def test_a_credential_that_never_was_cannot_be_revoked_or_rotated(database: None
 
 def test_the_use_of_a_credential_is_noted_once_a_minute(tenant: Tenant):
     used_at = credential(tenant.credential_id).last_used_at
-    assert abs(used_at - f.now()) < 60 * SECOND
+    assert credential(tenant.credential_id).created_at <= used_at <= f.now()
     credentials.authenticate(tenant.token)
     assert credential(tenant.credential_id).last_used_at == used_at
     set_credential(tenant, last_used_at=used_at - 61 * SECOND)
@@ -147,11 +147,12 @@ def test_a_queue_of_another_namespace_is_no_scope(tenant: Tenant):
 
 
 def test_a_rotated_credential_is_valid_for_the_overlap(tenant: Tenant):
+    before = f.now()
     successor = rotate(tenant.credential_id)
     credentials.authenticate(tenant.token)
     row = credential(tenant.credential_id)
     assert row.rotated_to == successor
-    assert 59 * SECOND < row.expires_at - f.now() <= 60 * SECOND
+    assert before <= row.expires_at - 60 * SECOND <= f.now()
 
 
 def test_rotation_without_an_overlap_ends_the_old_one_at_once(tenant: Tenant):
@@ -180,9 +181,10 @@ def test_the_new_credential_ends_when_the_old_one_would_have(ends_in_seconds: in
 
 
 def test_another_end_is_given_where_it_is_said(tenant: Tenant):
+    before = f.now()
     set_credential(tenant, expires_at=f.now() + 5 * SECOND)
     successor = rotate(tenant.credential_id, expires_in_seconds=90)
-    assert 89 * SECOND < credential(successor).expires_at - f.now() <= 90 * SECOND
+    assert before <= credential(successor).expires_at - 90 * SECOND <= f.now()
     assert credential(rotate(tenant.credential_id, expires_in_seconds=credentials.Expiry.NEVER)).expires_at is None
     with pytest.raises(InvalidArgument, match="expires_in"):
         rotate(tenant.credential_id, expires_in_seconds=0)

@@ -147,10 +147,11 @@ def test_the_clock_of_a_transaction_is_close_to_the_processes_and_has_its_resolu
 def test_a_node_with_a_wrong_clock_decides_by_the_databases(
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch, skew_us: int
 ):
+    before = instants.process_now_us()
     real = instants.process_now_us
     monkeypatch.setattr(transactions, "process_now_us", lambda: real() + skew_us)
     offer = f.running(tenant, expires_in_ms=60_000)
     assert f.sweep() == 0
-    assert abs(f.row(offer).lease_until - real()) < 60_000_000
+    assert before < f.row(offer).lease_until < real() + 60_000_000
     assert f.renew(offer).answer.name == "RENEWED"
     assert f.finish(offer).answer.name == "COMMITTED"

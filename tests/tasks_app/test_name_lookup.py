@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -127,9 +128,12 @@ def test_an_address_that_swallows_everything_leaves_time_for_the_next(monkeypatc
         assert call(f"http://{NAME}:{port}/", 2000).status == 200
         assert upstream.connections == 1
         monkeypatch.setattr(socket, "getaddrinfo", Resolver("127.0.0.2", "127.0.0.2", "127.0.0.2"))
+        connect = Mock(wraps=socket.create_connection)
+        monkeypatch.setattr(socket, "create_connection", connect)
         answer = call(f"http://{NAME}:{port}/", 2000)
         assert answer.fault is CallFault.NOT_CONNECTED
-        assert answer.elapsed_ms < 5000, "each had the whole time"
+        timeouts = [attempt.args[1] for attempt in connect.call_args_list]
+        assert 0 < sum(timeouts) <= 2, "the addresses share the call's time"
 
 
 @pytest.mark.parametrize("name", ["no-such-host.invalid", "a" * 64 + ".example", "a..example"])

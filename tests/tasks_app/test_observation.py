@@ -79,15 +79,17 @@ def test_a_node_that_was_overtaken_keeps_nothing(monkeypatch):
 
 
 def test_a_long_scan_is_followed_by_a_long_pause(monkeypatch):
+    began_at = now()
     real = observation._observe
     monkeypatch.setattr(observation, "_observe", lambda before: replace(real(before), seconds=7.0))
     observation.observe_if_due()
     (row,) = factories.rows_of("orbit_observation")
-    assert row.due_at - now() > (7 * observation.PAUSE_RATIO - 10) * factories.SECOND
+    assert row.due_at - began_at >= 7 * observation.PAUSE_RATIO * factories.SECOND
 
 
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
 def test_metrics_report_the_backlog_by_queue_and_priority(policy: str):
+    before = now()
     tenant = factories.make_tenant(policy=policy, application="shop")
     for priority, seconds_ago in ((9, 700), (9, 5), (1, 3)):
         due(submit(tenant, priority=priority), seconds_ago=seconds_ago)
@@ -101,7 +103,9 @@ def test_metrics_report_the_backlog_by_queue_and_priority(policy: str):
         return tuple(sorted({"application": "shop", "namespace": namespace.name, "queue": "main", **more}.items()))
 
     assert found["orbit_backlog_tasks"] == {labels(priority="9"): 1, labels(priority="1"): 1}
-    assert 5 <= found["orbit_backlog_oldest_wait_seconds"][labels(priority="9")] < 60
+    assert (
+        5 <= found["orbit_backlog_oldest_wait_seconds"][labels(priority="9")] <= 5 + (now() - before) / factories.SECOND
+    )
     assert found["orbit_starving"] == {labels(priority="9"): 0, labels(priority="1"): 0}
     assert found["orbit_queue_unfinished"] == {labels(): 4}
     assert found["orbit_queue_running"] == {labels(): 1}

@@ -84,6 +84,7 @@ def test_intervals_count_from_the_activation(tenant: Tenant, plan: Plan):
 
 
 def test_a_paused_plan_fires_nothing_and_its_times_do_not_count(tenant: Tenant):
+    before = now()
     plan = make(tenant, misfire="CATCH_UP")
     view = plans.pause(tenant.principal, plan.plan_id, note="holidays", actor=SYSTEM)
     assert (view.plan.paused, view.plan.note, view.plan.revision, view.next_fire_times) == (True, "holidays", 2, ())
@@ -93,7 +94,7 @@ def test_a_paused_plan_fires_nothing_and_its_times_do_not_count(tenant: Tenant):
     view = plans.resume(tenant.principal, plan.plan_id, note=None, actor=SYSTEM)
 
     assert (view.plan.paused, view.plan.note, view.plan.missed, view.plan.revision) == (False, None, 0, 3)
-    assert 0 < view.next_fire_times[0] - now() <= 30 * SECOND, "in its even steps, the next one"
+    assert before <= view.next_fire_times[0] - 30 * SECOND <= now(), "in its even steps, the next one"
     assert fire_due() == 0 and fire_times(tenant, plan) == []
 
 

@@ -53,8 +53,10 @@ def test_retry_after_is_seconds_or_a_date_and_is_bounded(receiver: Receiver, val
 
 
 def test_a_date_is_compared_with_the_local_clock_if_the_response_has_no_date(receiver: Receiver):
-    in_ten_minutes = formatdate(time.time() + 600, usegmt=True)
-    assert 500_000 < asked_delay_ms(receiver, {"Retry-After": in_ten_minutes}) <= 600_000
+    retry_at = int(time.time()) + 600
+    in_ten_minutes = formatdate(retry_at, usegmt=True)
+    delay_ms = asked_delay_ms(receiver, {"Retry-After": in_ten_minutes})
+    assert int((retry_at - time.time()) * 1000) <= delay_ms <= 600_000
 
 
 def test_a_webhook_identifies_orbit_and_waits_for_retry_after(tenant: Tenant, receiver: Receiver):

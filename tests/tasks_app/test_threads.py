@@ -8,7 +8,7 @@ import pytest
 
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
-from tests.support.waiting import eventually
+from tests.support.waiting import DEFAULT_TIMEOUT_SECONDS, eventually
 
 pytestmark = pytest.mark.usefixtures("no_database")
 
@@ -23,15 +23,15 @@ def gate() -> Iterator[threading.Event]:
 
 def test_transaction_runs_in_a_thread_and_gives_its_result() -> None:
     pool = BoundedPool("p", threads=2, waiting_max=1)
-    names = [pool.submit(lambda: threading.current_thread().name).result(5) for _ in range(3)]
+    names = [pool.submit(lambda: threading.current_thread().name).result(DEFAULT_TIMEOUT_SECONDS) for _ in range(3)]
     assert set(names) <= {"p-0", "p-1"}
 
 
 def test_a_transaction_error_reaches_the_caller_and_the_thread_continues() -> None:
     pool = BoundedPool("p", threads=1, waiting_max=1)
     with pytest.raises(ZeroDivisionError):
-        pool.submit(lambda: 1 // 0).result(5)
-    assert pool.submit(lambda: "still here").result(5) == "still here"
+        pool.submit(lambda: 1 // 0).result(DEFAULT_TIMEOUT_SECONDS)
+    assert pool.submit(lambda: "still here").result(DEFAULT_TIMEOUT_SECONDS) == "still here"
 
 
 def test_no_more_transactions_run_at_once_than_there_are_threads(gate: threading.Event) -> None:
@@ -73,7 +73,7 @@ def test_cancelled_transaction_that_waits_gives_its_place_to_another(gate: threa
     assert waiting.cancel()
     second = pool.submit(lambda: ran.append("second"))
     gate.set()
-    second.result(5)
+    second.result(DEFAULT_TIMEOUT_SECONDS)
     assert ran == ["second"]
 
 

@@ -121,14 +121,17 @@ def test_the_longer_nobody_answers_the_longer_is_the_wait_up_to_five_minutes(ten
     hook = make(tenant, receiver.url)
     end(tenant)
     receiver.answers = [500] * 12
-    waits = []
+    at_least, at_most = [], []
     for _ in receiver.answers[:]:
         time_passes(600)
+        before = now()
         deliver_due()
         hook.refresh_from_db()
-        waits.append(from_datetime(hook.next_at) - now())
+        at_least.append(from_datetime(hook.next_at) - now())
+        at_most.append(from_datetime(hook.next_at) - before)
     assert len(receiver.got) == 12
-    assert waits[0] < 2 * SECOND and 10 * SECOND < waits[6] < waits[11] <= 360 * SECOND  # with jitter
+    assert at_least[0] < 2 * SECOND and 10 * SECOND < at_most[6]
+    assert at_least[6] < at_most[11] and at_least[11] <= 360 * SECOND  # with jitter
 
 
 def test_who_never_answers_is_shown_paused_after_three_days_and_resumed(tenant: Tenant, receiver: Receiver):

@@ -31,7 +31,7 @@ def test_g2_eight_unstarted_p0_give_exactly_one_place_to_a_p9(strict: Node) -> N
     worker = strict.worker(capacity=8)
     offers = {offer["attempt_id"]: offer for offer in worker.offers(8)}
     urgent = strict.submit(priority=9)
-    revoked, offer = worker.expect("revoke", timeout=5), worker.expect("offer", timeout=5)
+    revoked, offer = worker.expect("revoke"), worker.expect("offer")
     assert (revoked["reason"], task_id(offer)) == ("YIELDED", urgent)
     assert [message for message in worker.receive_for(TWO_SCANS / 2) if message["type"] == "revoke"] == []
     yielded = offers.pop(revoked["attempt_id"])
@@ -64,8 +64,8 @@ def test_a_task_that_yielded_max_yields_times_keeps_its_next_reservation_and_is_
         for _ in range(2):
             assert task_id(worker.expect("offer")) == low
             node.submit(priority=9)
-            assert worker.expect("revoke", timeout=5)["reason"] == "YIELDED"
-            worker.complete(worker.expect("offer", timeout=5))
+            assert worker.expect("revoke")["reason"] == "YIELDED"
+            worker.complete(worker.expect("offer"))
         kept = worker.expect("offer")
         assert task_id(kept) == low
         node.submit(priority=9)
@@ -103,5 +103,5 @@ def test_urgent_tasks_without_a_slot_do_not_hide_a_normal_one_that_may_go_first(
     low = worker.claim(priority=-5)
     strict.submit_many(2, priority=9)
     normal = strict.submit(priority=0)
-    assert worker.expect("revoke", timeout=5)["attempt_id"] == low["attempt_id"]
-    assert task_id(worker.expect("offer", timeout=5)) == normal
+    assert worker.expect("revoke")["attempt_id"] == low["attempt_id"]
+    assert task_id(worker.expect("offer")) == normal

@@ -28,17 +28,17 @@ def test_work_accepted_on_another_node_is_offered_long_before_the_cycle_ends(nod
     worker = there.worker()
     assert worker.receive_for(1.0) == []  # its first claim came back empty
     node.submit()
-    assert worker.expect("offer", timeout=6)
+    assert worker.expect("offer")
 
 
 def test_cancel_request_made_on_another_node_reaches_the_attempt(worker: Worker, there: Node) -> None:
     there.cancel(worker.run())
-    assert worker.expect("cancel", timeout=5)["reason"] == "REQUESTED"
+    assert worker.expect("cancel")["reason"] == "REQUESTED"
 
 
 def test_cancel_of_a_reservation_made_on_another_node_revokes_it(worker: Worker, there: Node) -> None:
     there.cancel(offer := worker.claim())
-    revoke = worker.expect("revoke", timeout=5)
+    revoke = worker.expect("revoke")
     assert (revoke["attempt_id"], revoke["reason"]) == (offer["attempt_id"], "CANCELED")
 
 

@@ -2,6 +2,7 @@
 
 import json
 import time
+from collections.abc import Callable
 
 import pytest
 
@@ -71,10 +72,10 @@ def test_start_of_a_canceled_task_is_refused_and_the_reservation_revoked(node: N
 def test_reservations_of_a_queue_that_is_paused_are_revoked(node: Node, worker: Worker) -> None:
     offer = worker.claim()
     node.api.post(f"/v1/queues/{node.queue_id}:pause", {}).expect(200)
-    revoke = worker.expect("revoke", timeout=5)
+    revoke = worker.expect("revoke")
     assert (revoke["attempt_id"], revoke["reason"]) == (offer["attempt_id"], "QUEUE_PAUSED")
     node.api.post(f"/v1/queues/{node.queue_id}:resume", {}).expect(200)
-    assert task_id(worker.expect("offer", timeout=5)) == task_id(offer)
+    assert task_id(worker.expect("offer")) == task_id(offer)
 
 
 # -- renew
@@ -201,10 +202,12 @@ def test_attempt_of_another_namespace_is_lost(worker: Worker, foreign: Node) -> 
     assert foreigner.start(offer)[0]["code"] == "LEASE_LOST"
 
 
-def test_reservation_of_a_lost_connection_returns_at_once_and_what_runs_stays(node: Node, worker: Worker) -> None:
+def test_reservation_of_a_lost_connection_returns_at_once_and_what_runs_stays(start_node: Callable[..., Node]) -> None:
+    node = start_node("--drain-timeout", "1", ORBIT_RESERVATION_MS="120000", ORBIT_LEASE_MS="180000")
+    worker = node.worker()
     running, reserved = worker.run(), worker.claim()
     other = node.worker()
     worker.close()
-    assert task_id(other.expect("offer", timeout=5)) == task_id(reserved)  # well before it would have run out
+    assert task_id(other.expect("offer")) == task_id(reserved)  # well before it would have run out
     assert other.receive_for(0.5) == []
     assert other.status("finish", running) == "COMMITTED"

@@ -1,14 +1,14 @@
 """Bounds of a connection: messages in flight, frames, slow readers, stuck queries."""
 
 import contextlib
+import select
 import socket
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.support.waiting import eventually
-from tests.workers_app.nodes import ANSWERED_BY, Frame, Node, Worker, item, task_id
+from tests.workers_app.nodes import ANSWERED_BY, Node, Worker, item, task_id
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX
 
 
@@ -35,17 +35,12 @@ def test_slow_reader_is_cut_and_its_reservations_return(node: Node) -> None:
     assert set(map(task_id, node.worker(capacity=100).offers(60, timeout=30))) == tasks
 
 
-def assert_renewed_in_time(worker: Worker, offer: Frame) -> None:
-    begin = time.monotonic()
-    assert worker.status("renew", offer) == "RENEWED"
-    assert time.monotonic() - begin < 5
-
-
 def test_half_sent_upload_does_not_delay_renewals(node: Node, worker: Worker) -> None:
     offer = worker.run()
     with socket.create_connection(("127.0.0.1", node.server.port)) as upload:
         upload.sendall(b"POST /v1/tasks HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 100000\r\n\r\n{")
-        assert_renewed_in_time(worker, offer)
+        assert worker.status("renew", offer) == "RENEWED"
+        assert not select.select([upload], [], [], 0)[0], "the renewal waited until the upload timed out"
 
 
 @pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
@@ -58,8 +53,11 @@ def test_stuck_statement_of_one_attempt_does_not_stop_the_renewals_of_others(nod
     with node.locking("task", [task_id(offer)]):
         stuck.send(verb, seq=77, items=[item(verb, offer)])
         for one, running in others * 3:
-            assert_renewed_in_time(one, running)
-    assert stuck.expect(ANSWERED_BY[verb], timeout=30)["re"] == 77
+            assert one.status("renew", running) == "RENEWED"
+    # If the renewals had waited for this statement, it would have timed out before the lock was released.
+    answer = stuck.expect(ANSWERED_BY[verb])
+    success = {"finish": "COMMITTED", "renew": "RENEWED", "start": "STARTED"}[verb]
+    assert (answer["re"], answer["items"][0]["status"]) == (77, success)
 
 
 def test_claims_that_hang_do_not_delay_the_control_loop(node: Node, worker: Worker) -> None:

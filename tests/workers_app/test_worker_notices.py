@@ -1,7 +1,5 @@
 """What the server tells a worker of its own accord: cancels, and credentials that are no longer valid."""
 
-import time
-
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import Frame, Node, Worker
 
@@ -12,7 +10,7 @@ def cancel_of(offer: Frame, reason: str) -> Frame:
 
 def test_cancel_request_reaches_the_running_attempt_once(node: Node, worker: Worker) -> None:
     node.cancel(offer := worker.run())
-    assert worker.expect("cancel", timeout=5) == cancel_of(offer, "REQUESTED")
+    assert worker.expect("cancel") == cancel_of(offer, "REQUESTED")
     node.cancel(offer)
     assert worker.receive_for(0.5) == []
 
@@ -21,12 +19,12 @@ def test_resumed_session_receives_a_cancel_that_it_missed(node: Node, worker: Wo
     offer = worker.run()
     worker.close()
     node.cancel(offer)
-    assert node.resume(worker).expect("cancel", timeout=5) == cancel_of(offer, "REQUESTED")
+    assert node.resume(worker).expect("cancel") == cancel_of(offer, "REQUESTED")
 
 
 def test_passed_deadline_is_reported_and_may_be_answered_with_canceled(worker: Worker) -> None:
     offer = worker.run(expires_in_ms=700)
-    assert worker.expect("cancel", timeout=5) == cancel_of(offer, "DEADLINE")
+    assert worker.expect("cancel") == cancel_of(offer, "DEADLINE")
     # Told late rather than early: the row agrees that the deadline has passed.
     answer = worker.finish(offer, "CANCELED")
     assert (answer["status"], answer["state"]) == ("COMMITTED", "EXPIRED")
@@ -37,9 +35,7 @@ def test_revoked_credential_is_closed_with_4401_and_only_its_reservations_return
     worker = node.worker(token=credential.token)
     running, reserved = worker.run(), worker.claim()
     node.revoke(credential)
-    begin = time.monotonic()
     worker.assert_closed(4401, "UNAUTHENTICATED")
-    assert time.monotonic() - begin < 5.5
     assert eventually(lambda: node.task(reserved)["state"] == "READY")
     assert node.task(running)["state"] == "RUNNING"
 

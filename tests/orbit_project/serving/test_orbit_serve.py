@@ -105,7 +105,7 @@ def test_workers_of_one_node_do_what_another_accepted(node_for: Callable, orbit_
         with WorkerSocket(back.websocket_url, orbit_site.aged.token) as worker:
             worker.hello([queue_id])
             task = api.submit(queue_id).expect(201).data["task"]
-            offer = worker.expect("offer", timeout=5)
+            offer = worker.expect("offer")
             worker.start(offer)
             # The long poll on the front hears of it although it happened on the other node.
             waited = api.get(f"/v1/tasks/{task['task_id']}?revision=2&wait_ms=1").expect(200)

@@ -24,6 +24,7 @@ def a_key() -> str:
 
 
 def test_an_accepted_task_can_be_read(orbit: OrbitClient, queue: str) -> None:
+    before, clock_skew = datetime.now(UTC), timedelta(minutes=1)
     payload = {"n": 9007199254740993, "d": Decimal("0.1000000000000000055"), "list": [None, True, "ü😀"]}
     accepted = orbit.submit_task(a_key(), a_task(queue, payload=payload, priority=3, resource_key="disk"))
 
@@ -33,7 +34,7 @@ def test_an_accepted_task_can_be_read(orbit: OrbitClient, queue: str) -> None:
     assert (task.state, task.revision, task.priority, task.attempts) == (TaskState.READY, "1", 3, 0)
     assert (task.payload, task.resource_key, task.max_attempts) == (payload, "disk", 1)
     assert task.retry["mode"] == "NEVER"
-    assert abs(task.created_at - datetime.now(UTC)) < timedelta(minutes=1)
+    assert before - clock_skew <= task.created_at <= datetime.now(UTC) + clock_skew
 
 
 SAFE_DEFAULTS = RetryPolicy.safe(3, initial_backoff_ms=1000, max_backoff_ms=60_000, multiplier=2)

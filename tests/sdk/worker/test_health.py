@@ -2,6 +2,7 @@
 
 import math
 import socket
+import time
 
 import pytest
 
@@ -26,13 +27,16 @@ def test_a_command_is_live_but_not_ready_during_its_startup_and_an_outage():
 
 
 def test_a_later_timeout_is_reported_before_its_handler_starts():
+    before = time.monotonic()
     beats = []
     pulse = Pulse(beats.append)
 
     for attempt_id, timeout in [("a", 600), ("b", 5), ("c", math.inf), ("d", math.inf)]:
         pulse.begin(attempt_id, timeout)
 
-    assert [beat.timeout_seconds for beat in beats] == [pytest.approx(600, abs=60), math.inf]
+    limited, unlimited = (beat.timeout_seconds for beat in beats)
+    assert 600 - (time.monotonic() - before) <= limited <= 601  # the pulse adds a margin of one second
+    assert unlimited == math.inf
 
 
 @pytest.mark.parametrize(("address", "host"), [("81", ""), (":81", ""), ("web:81", "web"), ("[::1]:81", "::1")])

@@ -283,6 +283,7 @@ def test_counts_are_by_state(caller: Caller, tenant: Tenant):
 
 @pytest.mark.parametrize(("policy", "low"), [("AGED", 0), ("STRICT", -9)])
 def test_the_backlog_is_by_priority_highest_first_with_the_oldest_wait(policy: str, low: int, database: None):
+    before = factories.now()
     tenant = factories.make_tenant(policy=policy)
     for priority, seconds_ago in ((low, 100), (low, 5), (9, 20), (1, 1)):
         factories.due(factories.submit(tenant, priority=priority), seconds_ago=seconds_ago)
@@ -291,8 +292,9 @@ def test_the_backlog_is_by_priority_highest_first_with_the_oldest_wait(policy: s
     assert list(found["backlog_by_priority"].items()) == [("9", 1), ("1", 1), (str(low), 2)]
     oldest = found["oldest_waiting_ms_by_priority"]
     assert list(oldest) == ["9", "1", str(low)]
-    assert 20_000 <= oldest["9"] < 60_000
-    assert 100_000 <= oldest[str(low)] < 140_000
+    elapsed_ms = (factories.now() - before) / 1000
+    assert 20_000 <= oldest["9"] <= 20_000 + elapsed_ms
+    assert 100_000 <= oldest[str(low)] <= 100_000 + elapsed_ms
 
 
 def test_a_priority_that_waits_longer_than_the_alert_is_marked(caller: Caller, tenant: Tenant):

@@ -14,7 +14,7 @@ from tests.support.server import ROOT
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import SAFE, Tenant
 
-GUIDE = (ROOT / "docs/production/upgrades.md").read_text()
+GUIDE = (ROOT / "docs/production/backups.md").read_text()
 
 pytestmark = pytest.mark.each_engine
 

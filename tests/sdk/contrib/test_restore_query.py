@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.database, pytest.mark.django_db]
 
 
 def test_the_query_lists_the_requests_that_are_still_in_the_outbox(orbit: InMemoryOrbit):
-    queries = re.findall(r"```sql\n(.*?)```", (ROOT / "docs/production/upgrades.md").read_text(), re.DOTALL)
+    queries = re.findall(r"```sql\n(.*?)```", (ROOT / "docs/production/backups.md").read_text(), re.DOTALL)
     (query,) = [query for query in queries if "orbit_outbox_outboxcommand" in query]
     add = fresh_tasks().add
     canceled, signaled, _untouched = (add.enqueue(number, 1) for number in range(3))

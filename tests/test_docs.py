@@ -43,6 +43,21 @@ def test_documentation_has_no_broken_links():
     assert broken == []
 
 
+def test_links_to_sections_name_a_heading():
+    def anchors(page: Path) -> set[str]:
+        headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
+        return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+    broken = [
+        f"{page.relative_to(ROOT)}: {path}#{anchor}"
+        for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))
+        for path, anchor in re.findall(r"\]\(([^):#]*)#([^)]+)\)", page.read_text())
+        if anchor not in anchors(page.parent / (path or page.name))
+    ]
+
+    assert broken == []
+
+
 def test_http_api_page_lists_every_endpoint():
     described = {
         (path, method.upper())

@@ -82,9 +82,10 @@ class WaitTimeout(OrbitError, TimeoutError):
             reason = f", waiting for {waits_for} ({held_back_by})" if waits_for else f" (waiting on: {held_back_by})"
         super().__init__(f"task {task_id} is still {state} after {round(seconds, 2):.10g} s{reason}")
 
-    def _after(self, seconds: float) -> WaitTimeout:
-        """The same error for a longer wait, of which this one was the last part."""
-        return WaitTimeout(self.task_id, self.state, seconds, held_back_by=self.held_back_by, waits_for=self.waits_for)
+
+def whole_wait_timeout(last: WaitTimeout, seconds: float) -> WaitTimeout:
+    """The error for a wait of `seconds` whose last part raised `last`. Internal to the SDK."""
+    return WaitTimeout(last.task_id, last.state, seconds, held_back_by=last.held_back_by, waits_for=last.waits_for)
 
 
 class OutcomeUnknown(OrbitError):

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from orbit_sdk.client.repeating import OUTAGE_SECONDS_MAX, OVERRUN_SECONDS_MAX, RetryBackoff, jittered
-from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout
+from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout, whole_wait_timeout
 
 T = TypeVar("T")
 
@@ -22,7 +22,7 @@ async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: fl
             return await _check_in_time(task_id, check, None if seconds is None else deadline - time.monotonic())
         except WaitTimeout as error:
             if seconds is not None and time.monotonic() >= deadline:
-                raise error._after(seconds) from None
+                raise whole_wait_timeout(error, seconds) from None
             outage, polls = None, polls + 1
             pause = jittered(polls, first=0.02, longest=1.0)
         except OrbitError as error:

@@ -21,7 +21,7 @@ from orbit_sdk.encoding.references import reference_of as reference_of
 from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import check_key
-from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
+from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 
@@ -240,7 +240,7 @@ def reporting_whole_timeout(timeout: float | None) -> Iterator[None]:
     try:
         yield
     except WaitTimeout as error:
-        raise error._after(timeout or 0.0) from None
+        raise whole_wait_timeout(error, timeout or 0.0) from None
 
 
 def retry(entry: OutboxEntry) -> bool:

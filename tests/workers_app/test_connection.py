@@ -145,6 +145,20 @@ async def test_drain_ends_when_what_a_late_claim_brought_has_gone_back(
     assert transport.closed_with == 1000
 
 
+async def test_running_attempt_that_loses_its_lease_ends_the_drain_without_a_revoke(
+    connection: WorkerConnection, transport: Transport
+) -> None:
+    connection.session.offers.deliver([offer("1")])
+    await settled()
+    held = connection.session.held
+    held.started(held.get("1" * 32), lease_until=LEASE_END, started_at=1)
+    await drain(connection)
+    assert transport.types == ["welcome", "offer", "draining"]
+    connection.session.tick(LEASE_END)
+    await settled()
+    assert (transport.types, transport.closed_with) == (["welcome", "offer", "draining", "drained"], 1000)
+
+
 async def test_drained_never_comes_before_draining(
     connection: WorkerConnection, commit_queues: Queues, transport: Transport
 ) -> None:

@@ -1,4 +1,4 @@
-"""Moves stored deadlines, so that a test of a real node neither waits for a lease nor races against a short one."""
+"""Moves stored deadlines, so that a test of a real node neither waits for a timer nor races against a short one."""
 
 from contextlib import closing
 
@@ -23,6 +23,20 @@ def age_leases(database_url: str, queue_id: str, seconds: int) -> int:
                 [seconds * 1_000_000, task_id],
             )
         return len(leased)
+
+
+def age_task(database_url: str, task_id: str, seconds: int) -> None:
+    """Brings the task's delay, deadline and attempt timeout forward, but not its lease.
+
+    A connection keeps the times that it has read, so a worker must resume its session to get the resulting `cancel`.
+    """
+    value = "?" if database_url.startswith("sqlite") else "%s"
+    columns = ("created_at", "available_at", "visible_at", "started_at", "deadline_at")
+    changes = ", ".join(f"{column} = {column} - {seconds * 1_000_000}" for column in columns)
+    with closing(connect(database_url)) as connection:
+        cursor = connection.cursor()
+        cursor.execute(f"UPDATE orbit_task SET {changes} WHERE task_id = {value}", [task_id])
+        assert cursor.rowcount == 1, f"there is no task {task_id}"
 
 
 def expire_leases(database_url: str, queue_id: str) -> None:

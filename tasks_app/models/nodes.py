@@ -53,6 +53,7 @@ class DatabaseIdentity(models.Model):
 
     identity_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
     database_id = IdField(db_comment="random; chosen by the first node that a project runs")
+    fingerprint = LongTextField(null=True, db_comment="JSON: where nodes have used the database, to detect a copy")
 
     class Meta:
         db_table = "orbit_database_identity"

@@ -1,4 +1,4 @@
-"""Defines the tables that record the addresses and the database of the nodes of `OPTIONS["NODE"]`."""
+"""Defines the tables that record which nodes and databases belong to this deployment of the project."""
 
 from __future__ import annotations
 
@@ -34,8 +34,23 @@ class NodeDatabase(models.Model):
     refused_id: models.Field[str, str] = models.CharField(
         max_length=32, blank=True, help_text="the database that was refused last, and can be confirmed"
     )
+    accepts_copy: models.Field[bool, bool] = models.BooleanField(
+        default=False, db_default=False, help_text="set from a confirmation until the next node has started"
+    )
 
     objects: models.Manager[NodeDatabase] = models.Manager()
 
     def __str__(self) -> str:
         return f"{self.namespace} in {self.database_id}"
+
+
+class ProjectDatabase(models.Model):
+    """One row, by which a copy of the project's database is told from the original."""
+
+    id: models.Field[int, int] = models.SmallIntegerField(primary_key=True, help_text="always 1")
+    fingerprint: models.Field[str, str] = models.TextField(help_text="JSON: where the database has been used")
+
+    objects: models.Manager[ProjectDatabase] = models.Manager()
+
+    def __str__(self) -> str:
+        return "the fingerprint of the project's database"

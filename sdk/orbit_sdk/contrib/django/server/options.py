@@ -37,7 +37,7 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 @dataclass(frozen=True)
 class NodeOptions:
-    """The values of `OPTIONS["NODE"]`. Without `database_url`, the nodes run separately, at `url`."""
+    """The values of `OPTIONS["NODE"]`. With `url` but no `database_url`, the nodes run separately."""
 
     database_url: str = field(repr=False)
     host: str
@@ -53,6 +53,16 @@ class NodeOptions:
     @property
     def name(self) -> str:
         return f"{self.application}/{self.namespace}"
+
+    @property
+    def is_derived(self) -> bool:
+        """Whether Orbit's database is derived from the project's."""
+        return not self.database_url and not self.url
+
+    @property
+    def is_embedded(self) -> bool:
+        """Whether `manage.py orbit` runs a node."""
+        return self.is_derived or bool(self.database_url)
 
     @property
     def tokens(self) -> list[str]:
@@ -89,8 +99,12 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
         raise ConfigError(f"unknown keys in NODE: {', '.join(unknown)}. Valid keys are {', '.join(KEYS)}")
     if others := [name for name in ("URL", "CREDENTIALS_FILE", "CLIENT") if options.get(name)]:
         raise ConfigError(f"NODE cannot be combined with {' or '.join(others)} in OPTIONS")
-    if not _text(node, "DATABASE_URL") and ("DATABASE_URL" in node or not _text(node, "URL")):
-        raise ConfigError('NODE["DATABASE_URL"] is required, such as mysql://user:password@host/name')
+    # An empty value usually comes from a missing environment variable, which must not select another database.
+    deciding_key = next((key for key in ("DATABASE_URL", "URL") if key in node), None)
+    if deciding_key and not _text(node, deciding_key):
+        raise ConfigError(
+            f'NODE["{deciding_key}"] is empty. Give it a URL, or remove it to use the project\'s database'
+        )
     host, port = _bind(_text(node, "BIND") or DEFAULT_BIND)
     read = NodeOptions(
         database_url=Secret(_absolute(_text(node, "DATABASE_URL"))),

@@ -1,0 +1,51 @@
+"""Derives Orbit's database from the project's, for a NODE without a URL."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from django.apps import apps
+from django.db import connections, router
+
+from orbit_sdk.errors import ConfigError
+
+SCHEMA = "orbit"
+SUFFIX = "_orbit"
+MYSQL_NAME_LENGTH_MAX = 64
+# Other backends may connect in ways that the server cannot repeat, for example with temporary passwords.
+_ENGINES = {
+    *(f"django.db.backends.{name}" for name in ("postgresql", "postgresql_psycopg2", "mysql", "sqlite3")),
+    *(f"django.contrib.gis.db.backends.{name}" for name in ("postgis", "mysql", "spatialite")),
+    *(f"django_prometheus.db.backends.{name}" for name in ("postgresql", "postgis", "mysql", "sqlite3")),
+}
+
+
+@dataclass(frozen=True)
+class DerivedDatabase:
+    """Where Orbit's tables are, seen from the project's database `alias`."""
+
+    alias: str
+    vendor: str
+    name: str  # a schema on PostgreSQL, a database on MariaDB and MySQL, and an absolute path on SQLite
+
+
+def derived_database() -> DerivedDatabase:
+    """The place next to the outbox. Makes no query, so the tables may not exist. Raises ConfigError."""
+    alias = router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
+    vendor, given = connections[alias].vendor, connections[alias].settings_dict
+    name = str(given["NAME"] or "")
+    if given["ENGINE"] not in _ENGINES:
+        raise cannot_derive(alias, f"Orbit does not know the ENGINE {given['ENGINE']!r}")
+    if vendor == "postgresql":
+        return DerivedDatabase(alias, vendor, SCHEMA)
+    if vendor == "mysql":
+        if not name or len(name + SUFFIX) > MYSQL_NAME_LENGTH_MAX:
+            raise cannot_derive(alias, f"NAME must have 1 to {MYSQL_NAME_LENGTH_MAX - len(SUFFIX)} characters")
+        return DerivedDatabase(alias, vendor, name + SUFFIX)
+    if name in ("", ":memory:") or name.startswith("file:"):
+        raise cannot_derive(alias, "NAME must be the path of a file")
+    path = Path(name).resolve()  # A link in a release's folder leads to the folder that outlasts deploys.
+    return DerivedDatabase(alias, vendor, str(path.with_stem(path.stem + SUFFIX)))
+
+
+def cannot_derive(alias: str, reason: str) -> ConfigError:
+    return ConfigError(f'NODE cannot derive a database from DATABASES[{alias!r}]: {reason}. Set NODE["DATABASE_URL"]')

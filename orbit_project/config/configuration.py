@@ -34,6 +34,7 @@ PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")  # of the suffix in the node id
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 HOUR_MS: Final = 3_600_000
 SILENT_PINGS_MIN: Final = 3
+EMBEDDED_DATABASE_CONNECTIONS: Final = 6
 # Created only in debug mode: a node without its database setting must not accept tasks into a new, empty file.
 DEFAULT_DATABASE_FILE: Final = "var/orbit.sqlite3"
 DEFAULT_DATABASE_URL: Final = f"sqlite:///{DEFAULT_DATABASE_FILE}"
@@ -107,6 +108,12 @@ class Configuration:
         None,
         "The database in which Orbit stores its data",
         default_note=f"`{DEFAULT_DATABASE_URL}` if that file exists or ORBIT_DEBUG is 1; otherwise you must set it",
+    )
+    database_connections: int | None = _setting(
+        values.integer(3, 1_000),
+        None,
+        "Maximum number of database connections per server process. One is reserved for lease renewals",
+        default_note=f"{EMBEDDED_DATABASE_CONNECTIONS} under `manage.py orbit`; otherwise one for each thread",
     )
     accept_relaxed_durability: bool = _setting(
         values.BOOLEAN,
@@ -236,10 +243,8 @@ class Configuration:
         31 * 24 * HOUR_MS,
         "The admin site and the metrics report starvation when a due task has waited longer than this",
     )
-    api_pool: int = _count(8, 1, 256, "Threads for HTTP API requests, per node. Each has a database connection")
-    control_pool: int = _count(
-        4, 1, 64, "Threads that record task starts and results, per node. Each has a database connection"
-    )
+    api_pool: int = _count(8, 1, 256, "Threads for HTTP API requests, per node")
+    control_pool: int = _count(4, 1, 64, "Threads that record task starts and results, per node")
     batch_budget_ms: int = _ms(
         8_000,
         100,

@@ -1,4 +1,4 @@
-"""Bounded thread pools for database work: one connection per thread, a bounded queue, a fair share for each key.
+"""Bounded thread pools for database work: a bounded queue, and a fair share for each key.
 
 Channels runs the database work of all sockets in one thread, so one stuck query would stop all renewals. The standard
 executor has an unbounded queue and is joined at exit, so one stuck query would keep the process alive. These threads
@@ -18,8 +18,9 @@ from typing import Any, TypeAlias, TypeVar
 
 from django.db import close_old_connections, connections
 
+from tasks_app.databases.pool import borrow_for
 from tasks_app.runtime.overload import UNLOADED, Load, Use
-from tasks_app.runtime.shares import may_take
+from tasks_app.shares import may_take
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -75,7 +76,7 @@ class BoundedPool:
 
     A job may be submitted for a key, the application that it is done for. A free thread goes to the waiting key that
     runs the fewest jobs, and among equals to the one served longest ago. No key gets more than its share
-    (`tasks_app.runtime.shares`) of the threads or the queue, so neither hanging jobs nor a flood of one key block the
+    (`tasks_app.shares`) of the threads or the queue, so neither hanging jobs nor a flood of one key block the
     others. A job without a key is the node's own work: it takes turns like a key, but has no such limit. With
     `billed_as`, the processor time of a job counts against its key in `load`, which the node's throttle reads.
 
@@ -161,6 +162,7 @@ class BoundedPool:
             job, queue = taken
             began = time.thread_time()
             if job.future.set_running_or_notify_cancel():
+                borrow_for(self.name if queue.key is None else queue.key)
                 _perform(job)
             del taken, job  # a thread that waits must not keep the last result alive
             if self._billed_as is not None:

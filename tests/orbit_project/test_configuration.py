@@ -51,6 +51,7 @@ NUMBERS = {
     "ORBIT_YIELD_DELAY_MS": (100, 0, 60_000),
     "ORBIT_MAX_YIELDS": (100, 1, 1_000_000),
     "ORBIT_STARVATION_ALERT_MS": (600_000, 1_000, 2_678_400_000),
+    "ORBIT_DATABASE_CONNECTIONS": (None, 3, 1_000),
     "ORBIT_API_POOL": (8, 1, 256),
     "ORBIT_CONTROL_POOL": (4, 1, 64),
     "ORBIT_BATCH_BUDGET_MS": (8_000, 100, 25_000),
@@ -73,7 +74,7 @@ def problems_of(environ: dict[str, str]) -> dict[str, str]:
 
 
 def test_every_variable_has_its_published_default():
-    numbers = {name: str(default) for name, (default, _, _) in NUMBERS.items()}
+    numbers = {name: None if default is None else str(default) for name, (default, _, _) in NUMBERS.items()}
 
     assert {variable.name: variable.default for variable in VARIABLES} == DEFAULTS | numbers
 

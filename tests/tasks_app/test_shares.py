@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.runtime.shares import may_take
+from tasks_app.shares import may_take
 
 
 @pytest.mark.parametrize(

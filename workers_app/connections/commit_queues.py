@@ -2,7 +2,7 @@
 
 The items that an application's workers send during one transaction form the next one. No thread waits for a locked
 task, and each application has a fair share of the threads, so a long lock on one application's rows does not delay the
-others. Renewals have a dedicated thread, which never waits for a lock, and may borrow the other threads.
+others. Renewals have a dedicated thread and connection, which never wait for a lock, and may borrow the others.
 
 A finish frees slots. If the next claim is for one of the finishing workers, it runs in the same transaction, unless
 every finish already names the next task of its slot. Those tasks must not wait for a claim.
@@ -17,6 +17,7 @@ from typing import Generic, TypeVar
 
 from django.db import Error, OperationalError
 
+from tasks_app.databases.pool import PoolTimeout, using_reserve
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 from tasks_app.domain.tasks.attempts import attempts, history
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest
@@ -98,9 +99,7 @@ class CommitQueues:
         self.start: CommitQueue[StartItem] = CommitQueue(
             _with_task_lookup(partial(attempts.start, wait=False)), self.pool, load=load
         )
-        self.renew: CommitQueue[RenewItem] = CommitQueue(
-            _with_task_lookup(partial(attempts.renew, wait=False)), self.renewal_pool, self.pool, load=load
-        )
+        self.renew: CommitQueue[RenewItem] = CommitQueue(in_thread(_renew), self.renewal_pool, self.pool, load=load)
         self.step: CommitQueue[StepItem] = CommitQueue(
             _with_task_lookup(partial(steps.record, wait=False)), self.pool, load=load
         )
@@ -130,9 +129,16 @@ class CommitQueues:
         self.renewal_pool.close(wait_seconds=wait_seconds)
 
 
+def _renew(items: Sequence[RenewItem]) -> list[Result]:
+    with using_reserve():
+        return attempts.renew(_with_tasks(items), wait=False)
+
+
 def _may_retry_in_parts(error: BaseException) -> bool:
-    """Whether a failed batch may be retried in parts. A lost database connection would fail every part."""
-    return not isinstance(error, CommitOutcomeUnknown) and not (isinstance(error, Error) and is_lost(error))
+    """Whether a failed batch may be retried in parts. Without a database connection, every part would fail."""
+    if isinstance(error, CommitOutcomeUnknown | PoolTimeout):
+        return False
+    return not (isinstance(error, Error) and is_lost(error))
 
 
 def _with_task_lookup(action: Callable[[Sequence[T]], list[Result]]) -> Transaction[T, Result]:

@@ -18,8 +18,8 @@ from typing import Generic, TypeVar
 
 from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
 from tasks_app.runtime.overload import UNLOADED, Load
-from tasks_app.runtime.shares import may_take
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
+from tasks_app.shares import may_take
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import BaseCommand
 
 from lifecycle_app.domain.ownership import new_process_owner
@@ -11,6 +12,7 @@ from lifecycle_app.startup import StartOrder
 from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, loops
 from orbit_project.serving.outboxes import relay as outbox_relay
 from orbit_project.serving.stop_signals import on_stop_signal
+from tasks_app.databases.pool import pooling
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.periodic import stop_all
 
@@ -23,7 +25,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         watchdog.start()
-        with asyncio.Runner() as runner:
+        with pooling(settings.ORBIT.database_connections), asyncio.Runner() as runner:
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)
             maintenance = [*loops(), *outbox_relay.loops()]

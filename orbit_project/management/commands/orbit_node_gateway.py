@@ -15,6 +15,7 @@ from orbit_project.config.configuration import default_node_id
 from orbit_project.config.setting_values import Address, parse_address
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from orbit_project.serving.stop_signals import on_stop_signal
+from tasks_app.databases.pool import pooling
 from tasks_app.runtime import watchdog
 
 
@@ -36,7 +37,8 @@ class Command(BaseCommand):
             raise CommandError("no address to listen on: pass --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
         watchdog.start()
         try:
-            asyncio.run(self._serve(bind))
+            with pooling(settings.ORBIT.database_connections):
+                asyncio.run(self._serve(bind))
         except OSError as error:
             raise CommandError(f"cannot listen on {bind}: {error.strerror or error}") from error
 

@@ -18,6 +18,7 @@ from orbit_project.serving.processes.handover import Receiver
 from orbit_project.serving.processes.supervisor import Supervisor
 from orbit_project.serving.roles import ROLES, compose, parse_roles
 from tasks_app.databases.assertions import require_supported_database
+from tasks_app.databases.pool import pooling
 from tasks_app.runtime import readiness
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
@@ -88,7 +89,8 @@ class Command(BaseCommand):
     def _run(self, source: socket.socket | Receiver, roles: tuple[str, ...], drain_timeout: float) -> None:
         start_tracing_if_enabled()
         node = compose(roles, is_multiprocess=isinstance(source, Receiver))
-        node.run(source, drain_seconds=drain_timeout, on_ready=self._print_ready)
+        with pooling(settings.ORBIT.database_connections):
+            node.run(source, drain_seconds=drain_timeout, on_ready=self._print_ready)
 
     def _supervise(self, listener: socket.socket, roles: tuple[str, ...], drain_timeout: float, processes: int) -> None:
         length_max = NODE_ID_LENGTH_MAX - PROCESS_LENGTH

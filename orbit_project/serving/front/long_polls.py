@@ -26,8 +26,8 @@ from typing import Any
 from orbit_project.serving import server_limits, telemetry
 from tasks_app import limits
 from tasks_app.runtime.hints import Hint, HintKind
-from tasks_app.runtime.shares import may_take
 from tasks_app.runtime.threads import BoundedPool
+from tasks_app.shares import may_take
 
 POLL_SECONDS = 0.25
 

@@ -1,0 +1,154 @@
+"""A bounded pool of database connections, shared fairly by the threads of one process.
+
+One connection is reserved for lease renewals. Each of the others goes to the waiting key (usually an application) that
+holds the fewest, and no key gets more than its share. `pooled_wrapper` borrows, opens and checks the connections.
+"""
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
+
+from tasks_app.shares import may_take
+
+POOL_SETTING: Final = "ORBIT_POOL"  # the pool's key in an entry of DATABASES
+
+
+class PoolTimeout(OperationalError):
+    """No connection became free in time. Nothing was sent to the database."""
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """An open connection: the attributes of a database wrapper that belong to it, and how to close it."""
+
+    attributes: Mapping[str, object]
+    close: Callable[[], None]
+
+
+@dataclass(slots=True, eq=False)
+class Loan:
+    """The right to use one connection. Without a `session`, the borrower opens one."""
+
+    key: Hashable
+    may_use_reserve: bool
+    session: Session | None = None
+    granted: threading.Event = field(default_factory=threading.Event)
+
+
+class _Borrower(threading.local):
+    key: Hashable = None
+    may_use_reserve = False
+
+
+_borrower = _Borrower()
+
+
+class ConnectionPool:
+    """Lends at most `size` connections at once."""
+
+    def __init__(self, size: int) -> None:
+        if size < 2:
+            raise ValueError("a pool needs at least two connections, because one is reserved")
+        self.size = size
+        self._lock = threading.Lock()
+        self._idle: list[Session] = []  # the most recently used last
+        self._waiting: list[Loan] = []  # the oldest first
+        self._held: Counter[Hashable] = Counter()  # without the reserve
+        self._reserve: Loan | None = None
+
+    @property
+    def waiting(self) -> int:
+        return len(self._waiting)
+
+    def acquire(self, seconds: float, *, may_use_reserve: bool = False) -> Loan:
+        """Waits for this thread's turn. Raises PoolTimeout after `seconds`."""
+        loan = Loan(_borrower.key, may_use_reserve or _borrower.may_use_reserve)
+        with self._lock:
+            self._waiting.append(loan)
+            self._lend()
+        if not loan.granted.wait(seconds):
+            with self._lock:
+                if not loan.granted.is_set():
+                    self._waiting.remove(loan)
+                    raise PoolTimeout(
+                        f"no database connection became available within {seconds:.0f} s"
+                        f" (ORBIT_DATABASE_CONNECTIONS is {self.size})"
+                    )
+        return loan
+
+    def release(self, loan: Loan, session: Session | None) -> None:
+        """Ends a loan. `session` is None if its connection was closed."""
+        with self._lock:
+            if session is not None:
+                self._idle.append(session)
+            if loan is self._reserve:
+                self._reserve = None
+            else:
+                self._held[loan.key] -= 1
+                if not self._held[loan.key]:
+                    del self._held[loan.key]
+            self._lend()
+
+    def close_idle(self) -> None:
+        with self._lock:
+            while self._idle:
+                self._idle.pop().close()
+
+    def _lend(self) -> None:
+        if self._reserve is None:
+            self._reserve = next((loan for loan in self._waiting if loan.may_use_reserve), None)
+            if self._reserve is not None:
+                self._grant(self._reserve)
+        while self._waiting:
+            loan = min(self._waiting, key=lambda loan: self._held[loan.key])
+            if not may_take(self._held[loan.key], self.size - 1 - self._held.total()):
+                return
+            self._held[loan.key] += 1
+            self._grant(loan)
+
+    def _grant(self, loan: Loan) -> None:
+        self._waiting.remove(loan)
+        loan.session = self._idle.pop() if self._idle else None
+        loan.granted.set()
+
+
+@contextmanager
+def pooling(size: int | None) -> Iterator[ConnectionPool | None]:
+    """Makes this thread, and those that have not used the database yet, share `size` connections.
+
+    With None, each thread keeps a connection of its own.
+    """
+    if size is None:
+        yield None
+        return
+    pool = ConnectionPool(size)
+    unpooled = connections[DEFAULT_DB_ALIAS]
+    unpooled.close()
+    connections.settings[DEFAULT_DB_ALIAS][POOL_SETTING] = pool
+    del connections[DEFAULT_DB_ALIAS]
+    try:
+        yield pool
+    finally:
+        del connections.settings[DEFAULT_DB_ALIAS][POOL_SETTING]
+        connections[DEFAULT_DB_ALIAS] = unpooled
+        pool.close_idle()
+
+
+def borrow_for(key: Hashable) -> None:
+    """Counts the connections that this thread borrows from here on against the share of `key`."""
+    _borrower.key = key
+
+
+@contextmanager
+def using_reserve() -> Iterator[None]:
+    """Lets this thread use the reserved connection. It must not wait for row locks."""
+    before, _borrower.may_use_reserve = _borrower.may_use_reserve, True
+    try:
+        yield
+    finally:
+        _borrower.may_use_reserve = before

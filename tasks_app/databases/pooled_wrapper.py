@@ -1,0 +1,152 @@
+"""Makes a Django database backend borrow a connection for each transaction or standalone statement.
+
+Each thread still has its own wrapper, whose `connection` is None between loans. A thread never holds two connections,
+so threads cannot deadlock on the pool. Outside `pool.pooling()`, this class changes nothing.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, ClassVar, cast
+
+from django.db import DEFAULT_DB_ALIAS
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import CursorWrapper
+
+from tasks_app.databases.pool import POOL_SETTING, ConnectionPool, Loan, Session
+from tasks_app.databases.pooled_cursor import PooledCursor
+from tasks_app.databases.time_limits import RESPONSE_TIMEOUT_SECONDS, lock_seconds
+from tasks_app.databases.transactions import seconds_left
+
+
+class PooledWrapper(BaseDatabaseWrapper):
+    session_attributes: ClassVar[tuple[str, ...]] = ()  # describe the driver's connection, and move with it
+    has_result_sets: ClassVar[bool] = False  # whether cursors support `nextset()`
+    # Renewals wait for the only writer, so it must not wait behind readers: every transaction may use the reserve.
+    has_one_writer: ClassVar[bool] = False
+    is_lost = False  # if set, the connection is not used again
+
+    def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
+        super().__init__(settings_dict, alias)
+        self._lender: ConnectionPool | None = settings_dict.get(POOL_SETTING)
+        self._loan: Loan | None = None
+        self._holds = 0  # nested uses of the loan
+        self._transaction_holds = False
+        self._must_reconnect = False
+
+    @contextmanager
+    def borrowed(self) -> Iterator[None]:
+        """Keeps one open connection for the whole block."""
+        self._hold()
+        try:
+            self.ensure_connection()
+            yield
+        finally:
+            self._let_go()
+
+    def ensure_connection(self) -> None:
+        if self._lender is None or self._holds or self.in_atomic_block:
+            super().ensure_connection()
+        else:
+            self.autocommit = True  # as on every idle connection
+
+    def _cursor(self, name: str | None = None) -> CursorWrapper:
+        if self._lender is None:
+            return cast(CursorWrapper, super()._cursor(name))  # type: ignore[misc]
+        cursor = PooledCursor(
+            self._borrow_cursor, has_result_sets=self.has_result_sets, no_rows=self.features.empty_fetchmany_value
+        )
+        return cast(CursorWrapper, cursor)
+
+    @contextmanager
+    def _borrow_cursor(self) -> Iterator[CursorWrapper]:
+        self._hold()
+        try:
+            with super()._cursor() as cursor:  # type: ignore[misc]
+                yield cursor
+        finally:
+            self._let_go()
+
+    @contextmanager
+    def temporary_connection(self) -> Iterator[CursorWrapper]:
+        with super().temporary_connection() if self._lender is None else self._borrow_cursor() as cursor:
+            yield cursor
+
+    def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
+        """Django calls this at both ends of a transaction, and when it connects."""
+        self.validate_no_atomic_block()
+        if not self._transaction_holds:
+            self._hold(may_use_reserve=self.has_one_writer)
+        self._transaction_holds = False
+        try:
+            super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
+            self._transaction_holds = not autocommit
+        finally:
+            if not self._transaction_holds:
+                self._let_go()
+
+    def commit(self) -> None:
+        try:
+            super().commit()
+        except BaseException:
+            # By the time that the caller closes this connection, another thread could have borrowed it.
+            self._must_reconnect = True
+            raise
+
+    def connect(self) -> None:
+        super().connect()
+        self._must_reconnect = False
+
+    def close(self) -> None:
+        """This thread's next statement gets a new connection, because the idle ones may be as broken as its last."""
+        self._must_reconnect = True
+        try:
+            super().close()
+        finally:
+            if self.closed_in_transaction and self._transaction_holds:  # Django will not call `set_autocommit`.
+                self._transaction_holds = False
+                self._let_go()
+
+    def _hold(self, *, may_use_reserve: bool = False) -> None:
+        if self._lender is not None and not self._holds and not self.in_atomic_block:
+            seconds = lock_seconds(seconds_left(), default=RESPONSE_TIMEOUT_SECONDS)
+            loan = self._lender.acquire(seconds, may_use_reserve=may_use_reserve)
+            try:
+                self._attach(loan.session)
+            except BaseException:
+                self._lender.release(loan, None)
+                raise
+            self._loan = loan
+        self._holds += 1
+
+    def _let_go(self) -> None:
+        if self._lender is None or self._loan is None or self._holds > 1:
+            self._holds -= 1
+            return
+        session = None
+        try:
+            session = self._detach()
+        finally:
+            self._lender.release(self._loan, session)
+            self._loan, self._holds = None, 0
+
+    def _attach(self, session: Session | None) -> None:
+        self.autocommit = True
+        self.closed_in_transaction = self.needs_rollback = self.errors_occurred = self.is_lost = False
+        if session is not None:
+            for name, value in session.attributes.items():
+                setattr(self, name, value)
+            if self._must_reconnect:
+                self.close()
+
+    def _detach(self) -> Session | None:
+        """Returns the connection if another thread can use it, and otherwise closes it."""
+        if self.connection is None or self.closed_in_transaction:
+            return None
+        is_suspect = self.is_lost or self._must_reconnect or not self.autocommit
+        if is_suspect or (self.errors_occurred and not self.is_usable()):
+            self.close()
+            return None
+        attributes = {name: getattr(self, name) for name in ("connection", *self.session_attributes)}
+        session = Session(attributes, self.connection.close)
+        self.connection = None
+        return session

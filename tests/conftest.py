@@ -22,10 +22,15 @@ gc.set_threshold(20_000)
 
 pytest_plugins = ["tests.support.fixtures"]
 
-ONLY = {"mariadb_only": engine.MYSQL, "sqlite_only": engine.SQLITE}
+ONLY = {
+    "mariadb_only": {engine.MYSQL},
+    "postgresql_only": {engine.POSTGRESQL},
+    "server_only": {engine.MYSQL, engine.POSTGRESQL},
+    "sqlite_only": {engine.SQLITE},
+}
 # What a test stands on is marked here, so that `make test-fast` can choose by it.
 STARTING_PROCESSES = frozenset({"orbit_site", "fresh_site", "world_database", "start_node"})
-# These pass on what the domain says, which is tried on both engines.
+# These pass on what the domain says, which is tried on every engine.
 EDGES = tuple(
     Path(__file__).parent / name
     for name in (
@@ -42,8 +47,17 @@ def is_on_the_edge(path: Path) -> bool:
     return any(edge in (path, *path.parents) for edge in EDGES)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    for marker in (
+        "server_only(reason): needs a database server; runs on MariaDB and PostgreSQL",
+        "postgresql_only(reason): shows something that only PostgreSQL has",
+        "on_postgresql: `make test-all` runs it on PostgreSQL (put on by tests/conftest.py)",
+    ):
+        config.addinivalue_line("markers", marker)
+
+
 def pytest_report_header() -> str:
-    where = "a file of its own" if engine.chosen_engine() == engine.SQLITE else str(engine.mysql_server())
+    where = "a file of its own" if engine.chosen_engine() == engine.SQLITE else str(engine.database_server())
     return f"orbit: engine {engine.chosen_engine()} ({where})"
 
 
@@ -67,8 +81,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 continue
             if not found.args:
                 raise pytest.UsageError(f"{item.nodeid}: @pytest.mark.{marker} needs its reason")
-            if engine.chosen_engine() != wanted:
+            if engine.chosen_engine() not in wanted:
                 item.add_marker(pytest.mark.skip(reason=f"{marker.replace('_', ' ')}: {found.args[0]}"))
+    selection.mark_on_postgresql(items)
     selection.mark_extended(items, engine.chosen_engine())
 
 

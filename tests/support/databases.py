@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
-from tests.support import engine
+from tests.support import engine, postgres_databases
 
 T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[2]
@@ -51,7 +51,7 @@ def once_for(files: Iterable[Path], name: str, make: Callable[[], T]) -> T:
 @contextlib.contextmanager
 def private_database(purpose: str) -> Iterator[str]:
     """The URL of an empty database that nobody else uses, on the engine of this run. Schema not applied."""
-    assert engine.is_expected, "mark the test with `database`: without it, it is left out on MariaDB"
+    assert engine.is_expected, "mark the test with `database`: without it, it is left out on database servers"
     url = engine.database_url(f"{purpose}_{engine.worker_name()}")
     read = parse_database_url(url)
     if read.engine == engine.SQLITE:
@@ -60,6 +60,10 @@ def private_database(purpose: str) -> Iterator[str]:
             yield url
         finally:
             _remove_files(Path(read.name))
+        return
+    if read.engine == engine.POSTGRESQL:
+        with postgres_databases.owned_database(read.name, read.password):
+            yield url
         return
     _on_server(f"DROP DATABASE IF EXISTS `{read.name}`")  # of a process of this run that was killed
     _on_server(f"CREATE DATABASE `{read.name}` CHARACTER SET utf8mb4")
@@ -74,6 +78,8 @@ def connect(url: str) -> Any:
     read = parse_database_url(url)
     if read.engine == engine.SQLITE:
         return sqlite3.connect(read.name, timeout=20, isolation_level=None)
+    if read.engine == engine.POSTGRESQL:
+        return postgres_databases.connect(url)
     return _connect_mysql(read, read.name)
 
 
@@ -82,12 +88,15 @@ class Copy:
     """What a database holds, to make others like it: applying the schema anew takes many times as long."""
 
     file: bytes = b""
+    script: str = ""
     tables: tuple[
         tuple[str, str, list[tuple[Any, ...]]], ...
     ] = ()  # how to create one, how to insert into it, its rows
 
     @classmethod
     def of(cls, url: str) -> Self:
+        if parse_database_url(url).engine == engine.POSTGRESQL:
+            return cls(script=postgres_databases.dump(url))
         with contextlib.closing(connect(url)) as connection:
             if parse_database_url(url).engine == engine.SQLITE:
                 return cls(file=connection.serialize())
@@ -117,6 +126,9 @@ class Copy:
             return
         with contextlib.closing(connect(url)) as connection:
             cursor = connection.cursor()
+            if self.script:
+                cursor.execute(self.script)
+                return
             cursor.execute("SET foreign_key_checks = 0")
             for create, insert, rows in self.tables:
                 cursor.execute(create)
@@ -141,6 +153,9 @@ def server_version() -> str:
     """The engine of this run with its version."""
     if engine.chosen_engine() == engine.SQLITE:
         return f"sqlite-{sqlite3.sqlite_version}"
+    if engine.chosen_engine() == engine.POSTGRESQL:
+        with postgres_databases.connect(engine.postgres_admin_url()) as admin:
+            return f"postgresql-{admin.info.server_version}"
     with contextlib.closing(_connect_mysql(engine.mysql_server(), None)) as connection:
         return str(connection.get_server_info())
 

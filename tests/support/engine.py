@@ -1,29 +1,34 @@
 """Which database engine this test run uses, and how its databases are named.
 
-`ORBIT_TEST_ENGINE` is `sqlite` (default) or `mysql`. For mysql, `ORBIT_TEST_MYSQL_URL` names a server; without it a
-private MariaDB is started for this run. Every database that the tests make carries this run's token in its name, so
-that nothing which was there before is ever opened, let alone dropped. Imported by the settings, before Django is ready.
+`ORBIT_TEST_ENGINE` is `sqlite` (default), `mysql` or `postgresql`. `ORBIT_TEST_MYSQL_URL` or `ORBIT_TEST_POSTGRES_URL`
+names a server; without it a private one is started for this run. Every database and role that the tests make carries
+this run's token in its name, so that nothing which was there before is changed. Imported by the settings, before Django
+is ready.
 """
 
 import atexit
+import hashlib
 import os
 import shutil
+from contextlib import ExitStack
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
 from tests.support.mariadb import start_private_mariadb
+from tests.support.postgres import private_postgres
 from tests.support.scratch import one_run
 
-SQLITE, MYSQL = "sqlite", "mysql"
+SQLITE, MYSQL, POSTGRESQL = "sqlite", "mysql", "postgresql"
 # Whether the test that runs is marked as one that stands on a database (tests/conftest.py).
 is_expected = True
 
 
 def chosen_engine() -> str:
-    """`sqlite` or `mysql`, from the environment."""
+    """`sqlite`, `mysql` or `postgresql`, from the environment."""
     engine = os.environ.get("ORBIT_TEST_ENGINE", SQLITE)
-    if engine not in (SQLITE, MYSQL):
-        raise SystemExit(f"ORBIT_TEST_ENGINE: expected sqlite or mysql; found {engine!r}")
+    if engine not in (SQLITE, MYSQL, POSTGRESQL):
+        raise SystemExit(f"ORBIT_TEST_ENGINE: expected sqlite, mysql or postgresql; found {engine!r}")
     return engine
 
 
@@ -36,6 +41,10 @@ def _prepare() -> None:
         server = start_private_mariadb(scratch=True)
         atexit.register(server.stop)
         os.environ["ORBIT_TEST_MYSQL_URL"] = server.url
+    if chosen_engine() == POSTGRESQL and not os.environ.get("ORBIT_TEST_POSTGRES_URL"):
+        stack = ExitStack()
+        atexit.register(stack.close)
+        os.environ["ORBIT_TEST_POSTGRES_URL"] = stack.enter_context(private_postgres()).url
 
 
 def worker_name() -> str:
@@ -59,6 +68,12 @@ def database_url(purpose: str) -> str:
     """The URL of such a database (or file), for a process of its own. It is not created here."""
     if chosen_engine() == SQLITE:
         return f"sqlite:///{directory()}/{database_name(purpose)}.sqlite3"
+    if chosen_engine() == POSTGRESQL:
+        # Each database belongs to an unprivileged role of the same name.
+        name = database_name(purpose)
+        admin = urlsplit(postgres_admin_url(name))
+        password = hashlib.sha256(admin.geturl().encode()).hexdigest()[:24]
+        return admin._replace(netloc=f"{name}:{password}@{admin.netloc.rpartition('@')[2]}").geturl()
     server = mysql_server()
     login = server.user + (f":{server.password}" if server.password else "")
     query = "&".join(f"{key}={value}" for key, value in server.options)
@@ -70,6 +85,17 @@ def database_url(purpose: str) -> str:
 def mysql_server() -> DatabaseUrl:
     """The server of `ORBIT_TEST_MYSQL_URL`; the database named in it is never touched."""
     return parse_database_url(os.environ["ORBIT_TEST_MYSQL_URL"])
+
+
+def postgres_admin_url(database: str | None = None) -> str:
+    """The superuser's URL, `ORBIT_TEST_POSTGRES_URL`, optionally for another database on that server."""
+    url = os.environ["ORBIT_TEST_POSTGRES_URL"]
+    return url if database is None else urlsplit(url)._replace(path=f"/{database}").geturl()
+
+
+def database_server() -> DatabaseUrl:
+    """This run's MariaDB or PostgreSQL server."""
+    return parse_database_url(postgres_admin_url()) if chosen_engine() == POSTGRESQL else mysql_server()
 
 
 _prepare()

@@ -1,4 +1,4 @@
-"""A private PostgreSQL server, for tests of Django projects that keep their own data in PostgreSQL.
+"""A private PostgreSQL server, for Orbit and for the Django projects under test.
 
 Standard library only. As a program, `python -m tests.support.postgres` prints a URL and runs until its input ends.
 """
@@ -34,6 +34,21 @@ def find_programs() -> Path | None:
     return None if newest is None else newest.parent
 
 
+def server_directory(purpose: str) -> Path:
+    """Create a scratch directory that root does not own, because PostgreSQL and PgBouncer refuse to run as root."""
+    home = scratch_directory(purpose)
+    if os.geteuid() == 0:
+        nobody = pwd.getpwnam("nobody")
+        os.chown(home, nobody.pw_uid, nobody.pw_gid)
+    return home
+
+
+def as_owner_of(home: Path) -> dict[str, Any]:
+    """Return the arguments of `subprocess.Popen` that run a program as the directory's owner."""
+    owner = home.stat()
+    return {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": []} if os.geteuid() == 0 else {}
+
+
 @dataclass(frozen=True)
 class PrivatePostgres:
     """A server on a loopback port. The user `orbit` is a superuser and needs no password."""
@@ -41,6 +56,11 @@ class PrivatePostgres:
     programs: Path
     home: Path
     port: int
+
+    @property
+    def url(self) -> str:
+        """The superuser's URL for the maintenance database."""
+        return f"postgresql://{USER}@127.0.0.1:{self.port}/postgres"
 
     def create_database(self, name: str, *, icu_locale: str | None = None) -> str:
         """Create a database and return its URL. `icu_locale="da-DK"` gives it the Danish collation."""
@@ -51,10 +71,6 @@ class PrivatePostgres:
 
     def run(self, program: str, *arguments: str) -> None:
         """Run one of PostgreSQL's programs as the owner of the data. Raises PostgresUnavailable."""
-        owner = self.home.stat()
-        account: dict[str, Any] = {}
-        if os.geteuid() == 0:
-            account = {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": []}
         log = self.home / "server.log"
         with log.open("ab") as output:
             done = subprocess.run(
@@ -65,7 +81,7 @@ class PrivatePostgres:
                 stderr=subprocess.STDOUT,
                 timeout=COMMAND_SECONDS_MAX,
                 check=False,
-                **account,
+                **as_owner_of(self.home),
             )
         if done.returncode != 0:
             tail = "\n".join(log.read_text(errors="replace").splitlines()[-8:])
@@ -78,18 +94,16 @@ def private_postgres() -> Iterator[PrivatePostgres]:
     programs = find_programs()
     if programs is None:
         raise PostgresUnavailable("PostgreSQL is not installed (Debian: apt-get install postgresql)")
-    home = scratch_directory("postgres")
+    home = server_directory("postgres")
     try:
-        if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
-            nobody = pwd.getpwnam("nobody")
-            os.chown(home, nobody.pw_uid, nobody.pw_gid)
         server = PrivatePostgres(programs, home, free_port())
         data = f"--pgdata={home / 'data'}"
         server.run("initdb", data, f"--username={USER}", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync")
         with (home / "data" / "postgresql.conf").open("a") as configuration:
             configuration.write(
                 f"listen_addresses = '127.0.0.1'\nport = {server.port}\nunix_socket_directories = ''\n"
-                f"external_pid_file = '{home / PID_FILE}'\nfsync = off\n"
+                f"external_pid_file = '{home / PID_FILE}'\nmax_connections = 400\n"
+                "max_wal_size = 256MB\n"
             )
         server.run("pg_ctl", "start", data, "--wait")
         try:

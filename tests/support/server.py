@@ -54,7 +54,7 @@ def command(database_url: str, *arguments: str) -> None:
     from django.core.management import call_command
     from django.db import connections
 
-    if not apps.ready or database_url.startswith("sqlite") != (connections["default"].vendor == "sqlite"):
+    if not apps.ready or parse_database_url(database_url).engine != connections["default"].vendor:
         manage(database_url, *arguments)
         return
     own = connections["default"]

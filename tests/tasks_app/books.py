@@ -24,6 +24,10 @@ def assert_balanced(checks: Sequence[Callable[[], list[str]]] = ()) -> None:
     assert not found, "the books do not balance:\n" + "\n".join(found)
 
 
+def _count(condition: str) -> str:
+    return f"COUNT(CASE WHEN {condition} THEN 1 END)"
+
+
 def _rows(sql: str) -> list[tuple[Any, ...]]:
     with connection.cursor() as cursor:
         cursor.execute(sql)
@@ -35,7 +39,7 @@ def _counters() -> list[str]:
     found = []
     for table, key in (("orbit_queue", "queue_id"), ("orbit_application", "application_id")):
         for identity, unfinished, running, counted_unfinished, counted_running in _rows(
-            f"SELECT c.{key}, c.unfinished, c.running, COALESCE(SUM({_UNFINISHED}), 0), COALESCE(SUM({_LEASED}), 0)"
+            f"SELECT c.{key}, c.unfinished, c.running, {_count(_UNFINISHED)}, {_count(_LEASED)}"
             f" FROM {table} c LEFT JOIN orbit_task t ON t.{key} = c.{key} GROUP BY c.{key}, c.unfinished, c.running"
         ):
             if (unfinished, running) != (counted_unfinished, counted_running):
@@ -50,7 +54,7 @@ def _permits() -> list[str]:
     """Permits held are the tasks that hold them, and never more than the namespace allows."""
     found = []
     for ref, held, limit, counted in _rows(
-        f"SELECT k.resource_ref, k.held, n.resource_limit, COALESCE(SUM({_KEEPS_KEY}), 0) FROM orbit_resource_key k"
+        f"SELECT k.resource_ref, k.held, n.resource_limit, {_count(_KEEPS_KEY)} FROM orbit_resource_key k"
         " JOIN orbit_namespace n ON n.namespace_id = k.namespace_id"
         " LEFT JOIN orbit_task t ON t.resource_ref = k.resource_ref GROUP BY k.resource_ref, k.held, n.resource_limit"
     ):

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from django.db import connection, connections
 
+from tests.support import postgres_databases
 from tests.support.waiting import DEFAULT_TIMEOUT_SECONDS, eventually
 
 T = TypeVar("T")
@@ -66,7 +67,11 @@ def together(actions: Sequence[Callable[[], T]]) -> list[T | BaseException]:
 
 
 def connect_outside() -> Any:
-    """A plain connection of somebody else to the same server database: autocommit, READ COMMITTED (MariaDB)."""
+    """A plain connection of somebody else to the same server database: autocommit, READ COMMITTED."""
+    if connection.vendor == "postgresql":
+        return postgres_databases.connect(
+            "postgresql://{USER}:{PASSWORD}@{HOST}:{PORT}/{NAME}".format_map(connection.settings_dict)
+        )
     import MySQLdb
 
     other = MySQLdb.connect(**connection.get_connection_params())
@@ -77,7 +82,7 @@ def connect_outside() -> Any:
 
 @contextmanager
 def holding(table: str, where: str, params: Sequence[Any] | None = None) -> Iterator[Any]:
-    """Another connection locks these rows until the block ends, or until it is rolled back (MariaDB)."""
+    """Another connection locks these rows until the block ends, or until it is rolled back."""
     with connect_outside() as other, other.cursor() as cursor:
         cursor.execute("START TRANSACTION")
         cursor.execute(f"SELECT 1 FROM {table} WHERE {where} FOR UPDATE", params)
@@ -85,12 +90,17 @@ def holding(table: str, where: str, params: Sequence[Any] | None = None) -> Iter
         other.rollback()
 
 
-# The server refreshes its table of transactions only when nobody has looked at it for a tenth of a second.
+# MariaDB refreshes its table of transactions only when nobody has looked at it for a tenth of a second.
 _SECONDS_BETWEEN_LOOKS = 0.11
 
 
 def await_lock_wait(*, at_least: int = 1) -> None:
-    """Waits until so many transactions of this test's database wait for a row lock (MariaDB)."""
+    """Waits until so many transactions of this test's database wait for a lock."""
+    if connection.vendor == "postgresql":
+        count = "SELECT COUNT(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        with connect_outside() as other:  # Within a transaction, the view would not change.
+            eventually(lambda: other.execute(count).fetchone()[0] >= at_least)
+        return
 
     def waiting() -> bool:
         time.sleep(_SECONDS_BETWEEN_LOOKS)

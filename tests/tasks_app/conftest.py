@@ -14,7 +14,8 @@ from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.runtime import hints
 from tasks_app.runtime.hints import Hint
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
-from tests.support.mysql_proxy import MysqlProxy
+from tests.support.database_proxy import DatabaseProxy
+from tests.support.proxies import proxy_to
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, beside
 
@@ -94,7 +95,9 @@ def proxy_certificate(tmp_path_factory: pytest.TempPathFactory) -> IssuedCertifi
 
 
 @pytest.fixture(params=["clear text", "TLS"])
-def proxy(database: None, request: pytest.FixtureRequest, proxy_certificate: IssuedCertificate) -> Iterator[MysqlProxy]:
+def proxy(
+    database: None, request: pytest.FixtureRequest, proxy_certificate: IssuedCertificate
+) -> Iterator[DatabaseProxy]:
     """A proxy between this process and the server; the verbs of the test go through it, its looks at rows too.
 
     Each test runs with and without TLS, because the driver reports a lost connection with different error codes.
@@ -106,9 +109,11 @@ def proxy(database: None, request: pytest.FixtureRequest, proxy_certificate: Iss
     if request.param == "TLS":
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(proxy_certificate.certificate, proxy_certificate.key)
-        options.update(ssl={"ca": str(proxy_certificate.authority)}, ssl_mode="VERIFY_IDENTITY")
-    unix_socket = real["HOST"] if real["HOST"].startswith("/") else None
-    with MysqlProxy(real["HOST"], int(real["PORT"] or 3306), unix_socket=unix_socket, tls=tls) as between:
+        if connection.vendor == "postgresql":
+            options.update(sslrootcert=str(proxy_certificate.authority), sslmode="verify-full")
+        else:
+            options.update(ssl={"ca": str(proxy_certificate.authority)}, ssl_mode="VERIFY_IDENTITY")
+    with proxy_to(tls=tls) as between:
         connection.close()
         settings.update(HOST=between.host, PORT=str(between.port), OPTIONS=options)
         try:

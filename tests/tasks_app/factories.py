@@ -577,7 +577,11 @@ def backlog(task_id: str, count: int) -> None:
     assert count == 10**places
     number = " + ".join(f"d{place}.n * {10**place}" for place in range(places))
     numbers = ", ".join(f"{_DIGITS} d{place}" for place in range(places))
-    copy_id = f"LPAD(HEX({number}), 32, '0')" if connection.vendor == "mysql" else f"printf('%%032x', {number})"
+    copy_id = {
+        "mysql": f"LPAD(HEX({number}), 32, '0')",
+        "postgresql": f"LPAD(TO_HEX({number}), 32, '0')",
+        "sqlite": f"printf('%%032x', {number})",
+    }[connection.vendor]
     with connection.cursor() as cursor:
         cursor.execute("SELECT * FROM orbit_task WHERE task_id = %s", [task_id])
         columns = [column[0] for column in cursor.description if column[0] not in _GENERATED]

@@ -15,7 +15,7 @@ from tests.tasks_app.concurrency import Actor, beside
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant
 
-SERVER = pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
+SERVER = pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 
 
 def kind(outcome: Any) -> str:

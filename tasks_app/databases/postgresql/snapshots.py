@@ -1,0 +1,69 @@
+"""Finds what keeps vacuum from removing the old row versions that every claim has to step over.
+
+Without a privilege, PostgreSQL shows each session's horizon (the oldest transaction id that it needs), but not when
+another user's transaction began. Standbys and replication slots have no such time at all. These are dated by the audit
+log, whose rows have both a time and a transaction id.
+"""
+
+from bisect import bisect_left
+from typing import Final
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import CursorWrapper
+
+from tasks_app.ids import id_floor
+from tasks_app.instants import US_PER_SECOND
+
+DATED_SECONDS_MAX: Final = 7 * 86_400  # transaction ids wrap around, so much older ones cannot be compared
+
+# A writer in any database is the horizon of every later snapshot, so only the writer is reported. A snapshot matters
+# in this database, or in a standby's session, which has no database. Vacuum ignores the snapshots of other vacuums.
+_HOLDERS: Final = """
+    WITH sessions AS (
+        SELECT *, concat_ws(', ', 'pid ' || pid, NULLIF(application_name, ''), usename) AS name FROM pg_stat_activity
+        WHERE usesysid IS NOT NULL AND pid <> pg_backend_pid() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
+    ), writers (name, horizon, began) AS (
+        SELECT name, backend_xid, xact_start FROM sessions WHERE backend_xid IS NOT NULL
+        UNION ALL SELECT 'prepared transaction ' || gid, transaction, prepared FROM pg_prepared_xacts
+    ), readers (name, horizon, began) AS (
+        SELECT name, backend_xmin, xact_start FROM sessions WHERE datname IS NULL OR datname = current_database()
+        UNION ALL SELECT 'replication slot ' || slot_name, xmin, NULL FROM pg_replication_slots
+    )
+    SELECT name, horizon::text, (EXTRACT(EPOCH FROM began) * 1000000)::bigint FROM (
+        SELECT * FROM writers
+        UNION ALL SELECT * FROM readers WHERE horizon IS NOT NULL AND horizon NOT IN (SELECT horizon FROM writers)
+    ) holders
+"""
+_LAST_ENTRY_IS_NEWER: Final = (
+    "SELECT age(xmin) <= age(%s::xid) FROM orbit_audit_entry WHERE audit_id >= %s AND audit_id < %s"
+    " ORDER BY audit_id DESC LIMIT 1"
+)
+
+
+def held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int]:
+    """Returns the holders that are older than `before_us`, each with the time since which it is known to exist."""
+    found: dict[str, int] = {}
+    dates: dict[str, int | None] = {}  # by horizon, which many sessions can share
+    with connection.cursor() as cursor:
+        cursor.execute(_HOLDERS)
+        for name, horizon, began_us in cursor.fetchall():
+            if began_us is None and horizon not in dates:
+                dates[horizon] = _date(cursor, horizon, before_us)
+            since_us = began_us or dates[horizon]
+            if since_us is not None and since_us <= before_us:
+                found[name] = min(since_us, found.get(name, since_us))
+    return found
+
+
+def _date(cursor: CursorWrapper, horizon: str, before_us: int) -> int | None:
+    """Returns when the first audit entry after `horizon` was written, or None if that was after `before_us`."""
+    seconds = range(before_us - DATED_SECONDS_MAX * US_PER_SECOND, before_us + 1, US_PER_SECOND)
+
+    def existed_at(at_us: int) -> bool:
+        cursor.execute(_LAST_ENTRY_IS_NEWER, [horizon, id_floor(seconds.start), id_floor(at_us)])
+        row = cursor.fetchone()
+        return row is not None and bool(row[0])
+
+    if not existed_at(before_us):
+        return None
+    return seconds[bisect_left(seconds, True, hi=len(seconds) - 1, key=existed_at)]

@@ -280,3 +280,12 @@ def test_a_failure_that_a_step_returns_is_final(orbit):
     orbit.run_pending(app)
 
     assert (handle.get(0), charged) == ("wallet", ["wallet"])
+
+
+def test_the_exception_that_leaves_a_once_step_unknown_is_logged(caplog):
+    def charge(ctx, payload):
+        ctx.step("card", Bank({"card": 1}), "card", once=True)
+
+    run_handler(charge, {}, steps={})
+
+    assert "Declined: declined 1" in caplog.text

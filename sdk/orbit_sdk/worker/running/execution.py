@@ -53,6 +53,8 @@ def _report_of_error(error: BaseException, context: Context, *, with_traceback: 
     error = context._failure_of(_exception_to_report(error))
     if not isinstance(error, HandlerExit | Unknown | Suspended | Died):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
+    elif isinstance(error, Unknown) and isinstance(error.__cause__, Exception):
+        context.log.error("%s left the outcome unknown", type(error.__cause__).__name__, exc_info=error)
     report = outcomes.report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
     return report if context._may_retry else replace(report, retryable=False)
 

@@ -1,6 +1,13 @@
-"""Returns connections to Django's PostgreSQL pool, which Orbit's own threads share with the project's tasks."""
+"""Frees the database connections of Orbit's own threads, so that the project's tasks can use them."""
 
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+
+def release_connections() -> None:
+    """Close this thread's connections, except those in a transaction. Call it before a long wait."""
+    for connection in connections.all(initialized_only=True):
+        _close_if_idle(connection)
 
 
 def release_pooled_connections() -> None:
@@ -9,6 +16,10 @@ def release_pooled_connections() -> None:
     A connection without a pool stays open, because every poll would otherwise have to connect.
     """
     for connection in connections.all(initialized_only=True):
-        is_borrowed = connection.connection is not None and connection.settings_dict["OPTIONS"].get("pool")
-        if is_borrowed and not connection.in_atomic_block and connection.get_autocommit():
-            connection.close()
+        if connection.settings_dict["OPTIONS"].get("pool"):
+            _close_if_idle(connection)
+
+
+def _close_if_idle(connection: BaseDatabaseWrapper) -> None:
+    if connection.connection is not None and not connection.in_atomic_block and connection.get_autocommit():
+        connection.close()

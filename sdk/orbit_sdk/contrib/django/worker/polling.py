@@ -7,7 +7,7 @@ from collections.abc import Callable
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
 
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.errors import OrbitError, PermissionDenied
 
 _log = logging.getLogger("orbit_sdk.tasks")
@@ -15,10 +15,16 @@ FAILURE_SECONDS = 5.0
 DENIED_SECONDS = 300.0
 
 
-def poll(stopping: threading.Event, check: Callable[[], float], purpose: str) -> None:
+def poll(
+    stopping: threading.Event,
+    check: Callable[[], float],
+    purpose: str,
+    *,
+    release: Callable[[], None] = release_connections,
+) -> None:
     """Call `check` until `stopping` is set. It returns the seconds to wait before the next call.
 
-    `purpose` completes the log message "This worker cannot …".
+    `purpose` completes the log message "This worker cannot …". `release` frees connections after each check.
     """
     pause = 0.0
     last_failure: type[Exception] | None = None
@@ -38,4 +44,4 @@ def poll(stopping: threading.Event, check: Callable[[], float], purpose: str) ->
             close_old_connections()
             pause, last_failure = FAILURE_SECONDS, type(error)
         finally:
-            release_pooled_connections()
+            release()

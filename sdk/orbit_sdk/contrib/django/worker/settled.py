@@ -60,7 +60,7 @@ class SettledTasks:
                 return IDLE_SECONDS
             return pause_after(self.run_once(wait_ms=WAIT_MS))
 
-        poll(stopping, read, "enqueue on_settled tasks")
+        poll(stopping, read, "enqueue on_settled tasks", release=release_pooled_connections)
 
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""

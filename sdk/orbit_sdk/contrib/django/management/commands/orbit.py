@@ -14,7 +14,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.utils.autoreload import get_child_arguments
 
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, list_queues_in_credentials
 from orbit_sdk.contrib.django.server.production import production_node
@@ -124,7 +124,7 @@ class Command(BaseCommand):
                 self._list_queues(service)
             has_relay = not options["no_relay"] and service.may_relay()
             jobs = service.background_jobs(health, has_relay=has_relay)
-            release_pooled_connections()
+            release_connections()
             with health.watching(worker=True, relay=has_relay):
                 if processes.need_supervisor:
                     log = EventLog(quiet=False, as_json=options["json"])
@@ -147,7 +147,7 @@ class Command(BaseCommand):
         service = ProjectService(options["backend"], self._warn)
         with service.client:
             worker = _create_worker(service, options)
-            release_pooled_connections()
+            release_connections()
             with service.discovering_tasks(worker):
                 _require_finished(supervised.run(worker, json=options["json"]))
 

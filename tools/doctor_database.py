@@ -11,6 +11,7 @@ from django.db import DatabaseError, connection
 from django.db.migrations.executor import MigrationExecutor
 
 from tasks_app.databases.assertions import server_faults
+from tasks_app.databases.backend import backend_of
 from tools.doctor import Findings
 
 SKEW_SECONDS_MAX = 1.0
@@ -39,15 +40,13 @@ def _check_server(findings: Findings) -> None:
     faults = server_faults(connection)
     for fault in faults:
         findings.line("server", False, fault, "docs/reference/settings.md, Databases")
-    if connection.vendor == "sqlite":
-        seen = f"SQLite {_ask('SELECT sqlite_version()')}, WAL, synchronous"
-    else:
-        seen = f"{_ask('SELECT VERSION()')}, READ COMMITTED, UTC, strict, durable"
-        skew = float(_ask("SELECT UNIX_TIMESTAMP(NOW(6))")) - time.time()
+    backend = backend_of(connection)
+    if clock := backend.dialect.now_us_sql:
+        skew = _ask(f"SELECT {clock}") / 1_000_000 - time.time()
         off = f"the database clock differs from this machine's by {skew:+.3f} s"
         findings.line("clock", abs(skew) < SKEW_SECONDS_MAX, off, "run NTP on both")
     if not faults:
-        findings.line("server", True, seen)
+        findings.line("server", True, backend.upkeep.summary())
 
 
 def _ask(statement: str) -> Any:

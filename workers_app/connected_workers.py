@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from django.db.models import Count, Min
 
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, AttentionSummary, Tenants, filter_by_tenants
@@ -84,7 +83,7 @@ def _waiting_handlers(tx: Tx, queue: Queue) -> list[int]:
         groups = ready_groups(tx, queue.pk)
         return sorted({handler_ref for lane, handler_ref, _tier in groups if lane in (Lane.OPEN, Lane.KEYED)})
     rows = tx.rows(
-        f"SELECT DISTINCT handler_ref FROM orbit_task{dialect.force_index(tx.connection, 'task_to_claim')}"  # noqa: S608
+        f"SELECT DISTINCT handler_ref FROM orbit_task{tx.dialect.force_index('task_to_claim')}"  # noqa: S608
         f" WHERE queue_id = %s AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})",
         [queue.pk],
     )

@@ -5,7 +5,7 @@ from datetime import timedelta
 from lifecycle_app.models import LifecycleTask, OperationIntent, UsageEntry, WeeklyUsage
 from lifecycle_app.states import NOT_CERTAIN
 from tasks_app import ids
-from tasks_app.databases import crash_points, dialect
+from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.errors import QuotaExceeded
 from tasks_app.instants import to_datetime
@@ -68,7 +68,7 @@ def check_weekly_limit(tx: Tx, namespace_id: str, requester: str) -> None:
 
 def _add_to_week(tx: Tx, key: list[str], quantity: int) -> None:
     unique = ("namespace_id", "requester", "week")
-    tx.execute(*dialect.insert_or_add(tx.connection, "orbit_weekly_usage", unique, ["quantity"], [[*key, quantity]]))
+    tx.execute(*tx.dialect.insert_or_add("orbit_weekly_usage", unique, ["quantity"], [[*key, quantity]]))
 
 
 def iso_week(at_us: int) -> str:

@@ -141,7 +141,7 @@ for _counter, _values in (
     (telemetry.ACCEPTED, ["true", "false"]),
     (telemetry.REJECTED, list(STATUS)),
     (telemetry.API_REFUSALS, list(STATUS)),
-    (telemetry.DATABASE_RETRIES, [str(code) for code in sorted(ROLLED_BACK_CODES)]),
+    (telemetry.DATABASE_RETRIES, sorted(map(str, ROLLED_BACK_CODES))),
     (telemetry.DUE_FAILURES, ["task", "application", "resource_key", "plan", "queue"]),
     (telemetry.PLAN_FIRINGS, FiringStatus.values),
 ):

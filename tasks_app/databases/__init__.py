@@ -1,1 +1,1 @@
-"""Django database backends for MySQL, MariaDB and SQLite, and checks of the server's configuration."""
+"""Transactions, and a package for each database engine behind the interface in `backend.py`."""

@@ -1,102 +1,149 @@
-"""The few places where the SQL of the database engines differs."""
+"""The places where the SQL of the database engines differs, and builders for statements that they share."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence, Sized
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-# UNIX_TIMESTAMP is exact because the session's zone is +00:00.
-MYSQL_NOW_US = "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED)"
-_SQLITE_ARMS_MAX = 500  # of one UNION: SQLITE_MAX_COMPOUND_SELECT
+Query = tuple[str, Sequence[Any]]  # a statement and its parameters
+Rows = Sequence[Sequence[Any]]
 
 
-def is_mysql(connection: BaseDatabaseWrapper) -> bool:
-    return connection.vendor == "mysql"
+class Dialect(ABC):
+    """The SQL of one engine. A transaction has it as `tx.dialect`."""
+
+    @property
+    @abstractmethod
+    def now_us_sql(self) -> str | None:
+        """The server's current time in microseconds, or None if the process's clock is the database's."""
+
+    @property
+    @abstractmethod
+    def has_single_writer(self) -> bool:
+        """Whether a transaction locks the whole database."""
+
+    @property
+    @abstractmethod
+    def has_loose_index_scan(self) -> bool:
+        """Whether GROUP BY and DISTINCT on the first columns of an index read only one entry per group."""
+
+    @property
+    @abstractmethod
+    def ordered_join(self) -> str:
+        """An inner join that reads its left table first, if the engine can be told to."""
+
+    @property
+    @abstractmethod
+    def digest_type(self) -> str:
+        """The column type for 32 bytes that can be indexed."""
+
+    @abstractmethod
+    def for_update(self, *, skip_locked: bool = False) -> str:
+        """The clause that locks the selected rows."""
+
+    @abstractmethod
+    def insert_ignore(self, insert: Query) -> Query:
+        """Makes an INSERT skip the rows whose unique key exists."""
+
+    @abstractmethod
+    def insert_or_replace(self, table: str, key: str, columns: Sequence[str], rows: Rows) -> Query:
+        """Inserts whole rows, or overwrites those with the same primary `key`."""
+
+    @abstractmethod
+    def on_conflict(self, table: str, key: Sequence[str], changes: Mapping[str, str]) -> str:
+        """The clause that makes an INSERT update the row with the same unique `key`.
+
+        `changes` maps columns to expressions, in which `{old}` is the stored value and `{new}` the inserted one.
+        """
+
+    @abstractmethod
+    def force_index(self, name: str) -> str:
+        """The hint to read a table through this index."""
+
+    @abstractmethod
+    def force_unique_index(self, name: str) -> str:
+        """Like `force_index`, for an index that may belong to a unique constraint."""
+
+    @abstractmethod
+    def union_all(self, selects: Sequence[str]) -> str:
+        """Combines SELECTs that each have their own ORDER BY and LIMIT."""
+
+    @abstractmethod
+    def min_and_max(self, column: str, rows: str, params: Sequence[object]) -> Query:
+        """Selects both ends of an index range, by two seeks."""
+
+    @abstractmethod
+    def row_list(self, rows: str) -> str:
+        """The list in `(a, b) IN (…)`."""
+
+    @abstractmethod
+    def byte_length(self, text: str) -> str:
+        """The length of a text expression in UTF-8."""
+
+    @abstractmethod
+    def character(self, code: int) -> str:
+        """The ASCII character with this code."""
+
+    @abstractmethod
+    def exact_text_type(self, column: str, connection: BaseDatabaseWrapper, *, ascii_only: bool = False) -> str:
+        """Extends a text column type so that it compares byte for byte."""
+
+    @abstractmethod
+    def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
+        """The column type for up to 16 MiB of exact text."""
+
+    @abstractmethod
+    def drop_index(self, table: str, name: str) -> str:
+        """The statement that removes an index."""
+
+    def force_primary_key(self) -> str:
+        """The hint for `WHERE id IN (…)`. Without it, InnoDB scans a table that its statistics describe as small."""
+        return self.force_unique_index("PRIMARY")
+
+    def insert_or_add(self, table: str, key: Sequence[str], numbers: Sequence[str], rows: Rows) -> Query:
+        """Inserts rows (key, then numbers), or adds their numbers to the rows that have the same (unique) key."""
+        sql, params = insert_statement(table, [*key, *numbers], rows)
+        sums = dict.fromkeys(numbers, "{old} + {new}")
+        return f"{sql} {self.on_conflict(table, key, sums)}", params
+
+    def update_by_id(
+        self, table: str, key: str, row_ids: Sequence[Any], rows: Sequence[Mapping[str, Any]]
+    ) -> tuple[str, list[Any]]:
+        """Builds one UPDATE that sets the same columns of several rows, each to its own values."""
+        changes: list[str] = []
+        params: list[Any] = []
+        for name in rows[0]:
+            value, value_params = value_by_id(key, row_ids, [columns[name] for columns in rows])
+            changes.append(f"{name} = {value}")
+            params += value_params
+        update = f"UPDATE {table}{self.force_primary_key()} SET {', '.join(changes)}"
+        return f"{update} WHERE {key} IN ({placeholders(row_ids)})", [*params, *row_ids]
 
 
-def for_update(connection: BaseDatabaseWrapper, *, skip_locked: bool = False) -> str:
-    """Row locks. SQLite has none and needs none: BEGIN IMMEDIATE admits one writer."""
-    if not is_mysql(connection):
-        return ""
-    return " FOR UPDATE SKIP LOCKED" if skip_locked else " FOR UPDATE"
-
-
-def insert_ignore(connection: BaseDatabaseWrapper) -> str:
-    """Insert unless a row with the same unique key exists."""
-    return "INSERT IGNORE INTO" if is_mysql(connection) else "INSERT OR IGNORE INTO"
-
-
-def insert_or_add(
-    connection: BaseDatabaseWrapper,
-    table: str,
-    key: Sequence[str],
-    numbers: Sequence[str],
-    rows: Sequence[Sequence[Any]],
+def insert_statement(
+    table: str, columns: Sequence[str], rows: Rows, *, verb: str = "INSERT INTO"
 ) -> tuple[str, list[Any]]:
-    """Inserts rows (key, then numbers), or adds their numbers to the rows that have the same (unique) key."""
-    if is_mysql(connection):
-        clause = "ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = {name} + VALUES({name})" for name in numbers)
-    else:
-        sums = ", ".join(f"{name} = {name} + excluded.{name}" for name in numbers)
-        clause = f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {sums}"
-    one = f"({placeholders([*key, *numbers])})"
-    sql = f"INSERT INTO {table} ({', '.join([*key, *numbers])}) VALUES {', '.join([one] * len(rows))} {clause}"
+    one = f"({placeholders(columns)})"
+    sql = f"{verb} {table} ({', '.join(columns)}) VALUES {', '.join([one] * len(rows))}"
     return sql, [value for row in rows for value in row]
-
-
-def force_index(connection: BaseDatabaseWrapper, name: str) -> str:
-    return f" FORCE INDEX ({name})" if is_mysql(connection) else f" INDEXED BY {name}"
-
-
-def force_unique_index(connection: BaseDatabaseWrapper, name: str) -> str:
-    """Like `force_index`, for a unique constraint. SQLite names such an index itself, and uses it without a hint."""
-    return force_index(connection, name) if is_mysql(connection) else ""
-
-
-def force_primary_key(connection: BaseDatabaseWrapper) -> str:
-    """The hint for `WHERE id IN (…)`. Without it, InnoDB scans a table that its statistics still describe as small."""
-    return force_unique_index(connection, "PRIMARY")
 
 
 def placeholders(values: Sized) -> str:
     return ", ".join(["%s"] * len(values))
 
 
-def union_all(connection: BaseDatabaseWrapper, selects: Sequence[str]) -> str:
-    """Combines SELECTs that each have their own ORDER BY and LIMIT."""
-    if is_mysql(connection):
-        return " UNION ALL ".join(f"({select})" for select in selects)
-    if len(selects) > _SQLITE_ARMS_MAX:
-        middle = len(selects) // 2
-        selects = [union_all(connection, selects[:middle]), union_all(connection, selects[middle:])]
-    return " UNION ALL ".join(f"SELECT * FROM ({select})" for select in selects)
-
-
-def min_and_max(connection: BaseDatabaseWrapper, column: str, rows: str, params: list[Any]) -> tuple[str, list[Any]]:
-    """Both ends of an index range, by two seeks. SQLite would read the whole range for two aggregates in one SELECT."""
-    if is_mysql(connection):
-        return f"SELECT MIN({column}), MAX({column}) FROM {rows}", params
-    return f"SELECT (SELECT MIN({column}) FROM {rows}), (SELECT MAX({column}) FROM {rows})", params * 2
+def assignments(changes: Mapping[str, str], *, old: str, new: str) -> str:
+    """Builds the SET list of `Dialect.on_conflict`. `old` and `new` are templates for a column's name."""
+    return ", ".join(
+        f"{name} = {value.format(old=old.format(name), new=new.format(name))}" for name, value in changes.items()
+    )
 
 
 def case_by_id(column: str, keyed: Sequence[tuple[Any, Any]]) -> tuple[str, list[Any]]:
     """`CASE column WHEN id THEN value …`: a different value for each row of one UPDATE."""
     arms = " ".join(["WHEN %s THEN %s"] * len(keyed))
     return f"CASE {column} {arms} END", [part for pair in keyed for part in pair]
-
-
-def update_by_id(
-    connection: BaseDatabaseWrapper, table: str, key: str, row_ids: Sequence[Any], rows: Sequence[Mapping[str, Any]]
-) -> tuple[str, list[Any]]:
-    """Builds one UPDATE that sets the same columns of several rows, each to its own values."""
-    assignments: list[str] = []
-    params: list[Any] = []
-    for name in rows[0]:
-        value, value_params = value_by_id(key, row_ids, [columns[name] for columns in rows])
-        assignments.append(f"{name} = {value}")
-        params += value_params
-    update = f"UPDATE {table}{force_primary_key(connection)} SET {', '.join(assignments)}"
-    return f"{update} WHERE {key} IN ({placeholders(row_ids)})", [*params, *row_ids]
 
 
 def value_by_id(key: str, row_ids: Sequence[Any], values: Sequence[Any]) -> tuple[str, list[Any]]:

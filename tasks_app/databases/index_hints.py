@@ -6,7 +6,7 @@ from typing import Any, Final, TypeVar
 from django.db.models import Model, QuerySet
 from django.db.models.sql.datastructures import BaseTable
 
-from tasks_app.databases import dialect
+from tasks_app.databases.backend import backend_of
 
 PRIMARY: Final = "PRIMARY"
 
@@ -14,7 +14,7 @@ M = TypeVar("M", bound=Model)
 
 
 def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
-    """Makes MariaDB and MySQL read the model's table through `index`. With None, or on SQLite, nothing changes."""
+    """Makes MariaDB and MySQL read the model's table through `index`. With None, or elsewhere, nothing changes."""
     if index is None:
         return rows
     hinted = rows.all()
@@ -36,7 +36,7 @@ class _HintedTable(BaseTable):
 
     def as_sql(self, compiler: Any, connection: Any) -> Any:
         sql, params = super().as_sql(compiler, connection)
-        hint = dialect.force_index(connection, self.index) if dialect.is_mysql(connection) else ""
+        hint = backend_of(connection).dialect.force_unique_index(self.index)
         return sql + hint, params
 
     def relabeled_clone(self, change_map: Any) -> "_HintedTable":

@@ -1,18 +1,8 @@
-"""Makes the query planner use current index statistics (docs/internals/decisions/statistics.md).
+"""Makes the query planner use current index statistics (docs/internals/decisions/statistics.md)."""
 
-InnoDB samples a growing table again by itself, but the planner keeps the figures from when the table was last opened.
-On a new installation those describe an empty table, and some queries would scan every row.
-"""
+from django.db import connection
 
-from collections.abc import Sequence
-from typing import Any, Final
-
-from django.db import DatabaseError, connection
-
-from tasks_app.databases import dialect
-
-SMALL_TABLE_ROWS: Final = 500  # MySQL's tables are first analyzed at twice this size
-_MYSQL_ANALYZES_WITHOUT_BLOCKING: Final = (8, 0, 24)
+from tasks_app.databases.backend import backend_of
 
 
 class StatisticsRefresh:
@@ -23,35 +13,5 @@ class StatisticsRefresh:
         self._rows_when_analyzed: dict[tuple[str, str], int] = {}
 
     def step(self) -> None:
-        if not dialect.is_mysql(connection):
-            return
-        server: Any = connection
         tables = sorted(name for name in connection.introspection.django_table_names() if name.startswith("orbit_"))
-        with connection.cursor() as cursor:
-            if server.mysql_is_mariadb:
-                for table in tables:
-                    cursor.execute(f"SHOW INDEX FROM {table}")  # also passes InnoDB's latest sample to the planner
-            elif server.mysql_version >= _MYSQL_ANALYZES_WITHOUT_BLOCKING:
-                self._analyze_doubled(cursor, tables)
-
-    def _analyze_doubled(self, cursor: Any, tables: Sequence[str]) -> None:
-        cursor.execute("SELECT @@server_uuid")
-        (server_id,) = cursor.fetchone()
-        for table in tables:
-            rows = _estimated_rows(cursor, table)
-            if rows >= 2 * self._rows_when_analyzed.get((server_id, table), SMALL_TABLE_ROWS):
-                _analyze(cursor, table)
-                self._rows_when_analyzed[server_id, table] = rows
-
-
-def _estimated_rows(cursor: Any, table: str) -> int:
-    """MySQL caches the row counts in information_schema for a day, but EXPLAIN shows InnoDB's current estimate."""
-    cursor.execute(f"EXPLAIN FORMAT=TRADITIONAL SELECT 1 FROM {table}")  # noqa: S608
-    plan = dict(zip([column[0] for column in cursor.description], cursor.fetchone(), strict=True))
-    return int(plan["rows"] or 0)
-
-
-def _analyze(cursor: Any, table: str) -> None:
-    cursor.execute(f"ANALYZE NO_WRITE_TO_BINLOG TABLE {table}")
-    if errors := [text for _, _, kind, text in cursor.fetchall() if kind.lower() == "error"]:
-        raise DatabaseError(f"ANALYZE TABLE {table} failed: {errors[0]}")
+        backend_of(connection).upkeep.refresh_statistics(tables, self._rows_when_analyzed)

@@ -8,11 +8,7 @@ each other.
 import math
 import socket
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
-
-from django.db.backends.base.base import BaseDatabaseWrapper
 
 MYSQL_LOCK_SECONDS: Final = 5  # for each row lock
 SQLITE_LOCK_SECONDS: Final = 20  # for the write lock
@@ -56,16 +52,3 @@ def enable_keepalive(descriptor: int) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_SILENCE_SECONDS * 1000)
     finally:
         sock.detach()
-
-
-@contextmanager
-def long_statements(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Raises the read and write timeouts of sessions opened inside, for commands that change or read whole tables."""
-    default = connection.settings_dict["OPTIONS"]
-    if connection.vendor == "mysql":
-        limits = {"read_timeout": STATEMENT_SECONDS_MAX, "write_timeout": STATEMENT_SECONDS_MAX}
-        connection.settings_dict["OPTIONS"] = {**default, **limits}
-    try:
-        yield
-    finally:
-        connection.settings_dict["OPTIONS"] = default

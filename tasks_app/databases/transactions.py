@@ -17,26 +17,23 @@ statement, and a partial transaction must never commit.
 import logging
 import math
 import random
-import re
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
 from typing import Any, Final, TypeVar
 
-from django.apps import apps
 from django.db import DatabaseError, Error, IntegrityError, InterfaceError, OperationalError, connections, transaction
-from django.db.models import UniqueConstraint
 
-from tasks_app.databases import dialect, time_limits
-from tasks_app.databases.error_codes import LOST_CODES, ROLLED_BACK_CODES
+from tasks_app.databases import time_limits
+from tasks_app.databases.backend import ErrorCode, backend_of
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.error_codes import ENGINES, ROLLED_BACK_CODES
 from tasks_app.instants import process_now_us
 from tasks_app.observability import telemetry
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-Query = tuple[str, Sequence[Any]]  # a statement and its parameters
 
 DATABASE = "default"
 TRIES_MAX = 8
@@ -63,19 +60,22 @@ class Tx:
         self._after_commit: list[Callable[[], None]] = []
         self._failure: Error | None = None
         self._rolls_back = False
-        self.is_mysql = dialect.is_mysql(self.connection)
+        backend = backend_of(self.connection)
+        self._sends_batches = backend.sends_batches
+        self.dialect = backend.dialect
 
     @property
     def now_us(self) -> int:
         """The database's clock, read once per transaction (SQLite: the process's clock)."""
         if self._now_us is None:
-            self._now_us = int(self.rows(f"SELECT {dialect.MYSQL_NOW_US}")[0][0]) if self.is_mysql else process_now_us()
+            clock = self.dialect.now_us_sql
+            self._now_us = int(self.rows(f"SELECT {clock}")[0][0]) if clock else process_now_us()
         return self._now_us
 
     @property
     def now_sql(self) -> str:
         """Returns an SQL expression for `now_us` to add to another SELECT. Pass the value to `set_now`."""
-        return dialect.MYSQL_NOW_US if self.is_mysql else str(self.now_us)
+        return self.dialect.now_us_sql or str(self.now_us)
 
     def now_query(self) -> Query:
         """Returns a SELECT of the clock to send with other queries. Pass the value to `set_now`."""
@@ -91,7 +91,7 @@ class Tx:
         return self._one(sql, params, lambda: self._cursor.rowcount)
 
     def rows(self, sql: str, params: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
-        return self._one(sql, params, lambda: list(self._cursor.fetchall()))
+        return self._one(sql, params, self._rows_if_any)
 
     def row(self, sql: str, params: Sequence[Any] = ()) -> tuple[Any, ...] | None:
         return self._one(sql, params, lambda: self._cursor.fetchone())
@@ -106,7 +106,7 @@ class Tx:
 
     def queries(self, *queries: Query) -> list[list[tuple[Any, ...]]]:
         """Returns the rows of several SELECTs, in one round trip if the driver supports it."""
-        if not self.is_mysql:
+        if not self._sends_batches:
             return [self.rows(sql, params) for sql, params in queries]
         return self._send(queries, lambda: list(self._cursor.fetchall()))
 
@@ -115,7 +115,7 @@ class Tx:
 
         Stops at the first statement that fails, and raises its error.
         """
-        if not self.is_mysql or len(statements) <= 1:
+        if not self._sends_batches or len(statements) <= 1:
             return [self.execute(sql, params) for sql, params in statements]
         return self._send(statements, lambda: self._cursor.rowcount)
 
@@ -123,10 +123,13 @@ class Tx:
         self, statements: Sequence[Query], queries: Sequence[Query]
     ) -> tuple[list[int], list[list[tuple[Any, ...]]]]:
         """Returns the results of `script(statements)` and `queries(*queries)`, in one round trip if possible."""
-        if not self.is_mysql:
+        if not self._sends_batches:
             return self.script(statements), self.queries(*queries)
-        results = self._send([*statements, *queries], lambda: (self._cursor.rowcount, list(self._cursor.fetchall())))
+        results = self._send([*statements, *queries], lambda: (self._cursor.rowcount, self._rows_if_any()))
         return [count for count, _ in results[: len(statements)]], [rows for _, rows in results[len(statements) :]]
+
+    def _rows_if_any(self) -> list[tuple[Any, ...]]:
+        return list(self._cursor.fetchall()) if self._cursor.description else []
 
     def _send(self, statements: Sequence[Query], read: Callable[[], T]) -> list[T]:
         """Sends the statements as one packet and calls `read` for the result of each."""
@@ -161,18 +164,6 @@ class Tx:
             raise transaction.TransactionManagementError("a statement failed, so the transaction is rolled back")
 
 
-def insert_statement(
-    table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, verb: str = "INSERT INTO"
-) -> tuple[str, list[Any]]:
-    one = f"({dialect.placeholders(columns)})"
-    sql = f"{verb} {table} ({', '.join(columns)}) VALUES {', '.join([one] * len(rows))}"
-    return sql, [value for row in rows for value in row]
-
-
-# SQLite allows one writer and makes the others poll, so this lock serializes the threads of this process. It is
-# reentrant, so that a nested transaction is rejected by `durable` instead of deadlocking.
-_sqlite_writer = threading.RLock()
-
 _deadline = threading.local()
 
 
@@ -205,22 +196,25 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
     or the time for them are used up, and whatever `fn` raises.
     """
     connection = connections[DATABASE]
+    backend = backend_of(connection)
     ends_at = time.monotonic() + seconds_left()
     for attempt in range(1, TRIES_MAX + 1):
         committing = False
+        end_sql = None
         tx: Tx | None = None
         try:
-            with _writer(connection, ends_at), transaction.atomic(using=DATABASE, durable=True):
+            with backend.writing(ends_at - time.monotonic()), transaction.atomic(using=DATABASE, durable=True):
                 tx = Tx()
                 result = fn(tx)
                 if tx._rolls_back:
                     transaction.set_rollback(True, using=DATABASE)
                     return result
                 tx.raise_if_failed()
+                end_sql = backend.transaction_end_sql()
                 committing = True
         except (OperationalError, InterfaceError) as error:
             code = error_code(error)
-            if code in ROLLED_BACK_CODES or (connection.vendor == "sqlite" and "locked" in str(error)):
+            if code in ROLLED_BACK_CODES or any(engine.is_busy(error) for engine in ENGINES):
                 telemetry.database_retried(code)
                 if attempt == TRIES_MAX or time.monotonic() >= ends_at:
                     raise
@@ -230,7 +224,7 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
                     # This includes errors 1180 and 3100 from a server that lost its cluster: other members may have
                     # committed.
                     telemetry.commit_outcome_unknown()
-                    return _resolve(on_unknown, error)
+                    return _resolve(on_unknown, error, end_sql)
                 telemetry.database_retried(code)
                 # Do not wait here for a database that is down: the caller has its own timeout.
                 if attempt >= 2:
@@ -262,28 +256,21 @@ def run_verified_transaction(fn: Callable[[Tx], T], *, on_unknown_commit: Callab
     return run_transaction(run, on_unknown=lambda: on_unknown_commit(results[-1]))
 
 
-def _resolve(on_unknown: Callable[[], T] | None, cause: Exception) -> T:
+def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str | None) -> T:
     if on_unknown is None:
         raise CommitOutcomeUnknown(str(cause)) from cause
     try:
+        if end_sql is not None:
+            # Until the lost transaction ends, a lookup would miss rows that it may still commit.
+            run_transaction(lambda tx: tx.execute(end_sql))
         return on_unknown()
     except (OperationalError, InterfaceError) as error:
         raise CommitOutcomeUnknown(str(error)) from error
 
 
-def error_code(error: Exception) -> int:
-    """Returns the error number from the server or client library, or 0 if there is none."""
-    return error.args[0] if error.args and isinstance(error.args[0], int) else 0
-
-
-# Anchored, so that a row's value cannot pass for the name: MariaDB and MySQL quote the duplicate value before it.
-# The messages are English on every server, because each session sets lc_messages.
-_VIOLATED_CONSTRAINT = re.compile(
-    r"for key '(?:\w+\.)?(\w+)'$"  # 1062, with the table's name on MySQL
-    r"|^CONSTRAINT `(\w+)` failed"  # 4025, MariaDB
-    r"|^Check constraint '(\w+)' is violated"  # 3819, MySQL
-    r"|^CHECK constraint failed: (\w+)$"  # SQLite
-)
+def error_code(error: Exception) -> ErrorCode:
+    """Returns the error code from the server or client library, or 0 if there is none."""
+    return next(filter(None, (engine.code(error) for engine in ENGINES)), 0)
 
 
 def run_insert_transaction(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
@@ -307,32 +294,12 @@ def violated(error: Exception, *constraints: str) -> bool:
     """
     if not isinstance(error, IntegrityError):
         return False
-    text = str(error.args[-1]) if error.args else ""
-    found = _VIOLATED_CONSTRAINT.search(text)
-    name = found[found.lastindex or 0] if found else _unique_by_columns().get(text)
+    name = next(filter(None, (engine.constraint(error) for engine in ENGINES)), None)
     return name is not None and (not constraints or name in constraints)
 
 
-@cache
-def _unique_by_columns() -> dict[str, str]:
-    """Maps SQLite's messages to unique constraints: it names the columns, not the constraint."""
-    found: dict[str, str] = {}
-    for model in apps.get_models():
-        table, fields = model._meta.db_table, model._meta.local_fields
-        columns = {field.name: field.column for field in fields}
-        named: list[tuple[str, Sequence[str]]] = [
-            ("PRIMARY" if field.primary_key else str(field.column), [field.name]) for field in fields if field.unique
-        ]
-        for constraint in model._meta.constraints:
-            if isinstance(constraint, UniqueConstraint):
-                named.append((str(constraint.name), constraint.fields))
-        for name, parts in named:
-            found["UNIQUE constraint failed: " + ", ".join(f"{table}.{columns[part]}" for part in parts)] = name
-    return found
-
-
 def is_lost(error: Exception) -> bool:
-    return isinstance(error, InterfaceError) or error_code(error) in LOST_CODES
+    return isinstance(error, InterfaceError) or any(engine.is_lost(error) for engine in ENGINES)
 
 
 # The errors raised while the database is unavailable. InterfaceError is not a subclass of DatabaseError.
@@ -342,22 +309,6 @@ UNAVAILABLE_ERRORS: Final = (OperationalError, InterfaceError, CommitOutcomeUnkn
 def is_database_unavailable(error: BaseException) -> bool:
     """Whether the database is unreachable: the response is UNAVAILABLE, not INTERNAL, and may be retried."""
     return isinstance(error, UNAVAILABLE_ERRORS)
-
-
-@contextmanager
-def _writer(connection: Any, ends_at: float) -> Iterator[None]:
-    """Holds this process's write lock on SQLite, and sets the connection's lock wait timeout."""
-    if connection.vendor != "sqlite":
-        connection.wait_for_locks(ends_at - time.monotonic())
-        yield
-        return
-    if not _sqlite_writer.acquire(timeout=max(1.0, ends_at - time.monotonic())):
-        raise OperationalError("database is locked by another thread of this process")
-    try:
-        connection.wait_for_locks(ends_at - time.monotonic())
-        yield
-    finally:
-        _sqlite_writer.release()
 
 
 def _drop(connection: Any) -> None:

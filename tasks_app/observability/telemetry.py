@@ -69,7 +69,7 @@ def should_log(*failure: str) -> bool:
     return True
 
 
-def database_retried(code: int) -> None:
+def database_retried(code: int | str) -> None:
     DATABASE_RETRIES.labels(code=str(code)).inc()
     if should_log("transaction", str(code)):  # the metric still counts every retry
         logger.info("transaction retried", extra={"code": code})

@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from django.db import DataError, Error, IntegrityError, connections
 
+from tasks_app.databases.backend import backend_of
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.transactions import DATABASE, CommitOutcomeUnknown, error_code, transaction_deadline
 from tasks_app.observability import telemetry
@@ -58,7 +59,7 @@ class FailureBackoff(Generic[T]):
 
 def short_lock_timeout() -> AbstractContextManager[None]:
     """Shortens lock waits, so that one tenant's held lock does not delay the others. SQLite has one lock for all."""
-    if connections[DATABASE].vendor == "sqlite":
+    if backend_of(connections[DATABASE]).dialect.has_single_writer:
         return nullcontext()
     return transaction_deadline(time.monotonic() + LOCK_SECONDS_MAX)
 

@@ -4,19 +4,13 @@ import threading
 from collections.abc import Callable
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import ProgrammingError, connections
+from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 
 from tasks_app.databases.assertions import require_supported_database
-from tasks_app.databases.error_codes import NO_SUCH_TABLE, WRITES_REFUSED_CODES
-from tasks_app.databases.transactions import (
-    DATABASE,
-    UNAVAILABLE_ERRORS,
-    Tx,
-    error_code,
-    reading,
-    run_idempotent_transaction,
-)
+from tasks_app.databases.backend import backend_of
+from tasks_app.databases.error_codes import WRITES_REFUSED_CODES
+from tasks_app.databases.transactions import DATABASE, UNAVAILABLE_ERRORS, error_code, run_idempotent_transaction
 
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
 
@@ -50,32 +44,8 @@ def _database() -> str | None:
     The probe retries on a new connection. A connection that was lost since the last probe says nothing about the
     database, and would make every node unready at once after a failover.
     """
-    if connections[DATABASE].vendor == "mysql":
-        _close_outdated_session()
-        try:
-            run_idempotent_transaction(_try_writing)
-        except ProgrammingError as error:
-            if error_code(error) != NO_SUCH_TABLE:  # the check of the migrations reports a missing table
-                raise
-    else:
-        with reading() as tx:
-            tx.row("SELECT 1")
+    backend_of(connections[DATABASE]).upkeep.probe(lambda sql: run_idempotent_transaction(lambda tx: tx.rows(sql)))
     return None
-
-
-def _try_writing(tx: Tx) -> None:
-    """The UPDATE matches no row, but is refused whenever a submit would be. START TRANSACTION READ WRITE is not:
-    it overrides a read-only session, and never reaches the storage engine."""
-    tx.execute("UPDATE orbit_application SET running = running WHERE application_id = ''")
-
-
-def _close_outdated_session() -> None:
-    """A global `transaction_read_only` affects only new sessions, so an older one would hide it."""
-    # MariaDB calls it tx_read_only before 11.1.
-    sql = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('transaction_read_only', 'tx_read_only')"
-    variables = run_idempotent_transaction(lambda tx: tx.rows(sql))
-    if any(value == "ON" for _, value in variables):
-        connections[DATABASE].close()
 
 
 def _server() -> str | None:

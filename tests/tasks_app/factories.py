@@ -15,7 +15,8 @@ import pytest
 from django.db import connection
 
 from tasks_app import ids
-from tasks_app.databases.transactions import Tx, insert_statement, reading, run_transaction
+from tasks_app.databases.dialect import insert_statement
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.fairness import key_settings
 from tasks_app.domain.limits.key_gates import KeySettings

@@ -13,7 +13,8 @@ import pytest
 from django.db import InterfaceError, OperationalError, close_old_connections, connection
 
 from tasks_app.databases import transactions
-from tasks_app.databases.time_limits import enable_keepalive, long_statements
+from tasks_app.databases.backend import backend_of
+from tasks_app.databases.time_limits import enable_keepalive
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, run_transaction, transaction_deadline
 from tasks_app.models import Queue
 from tasks_app.observability.telemetry import COMMITS_UNKNOWN, DATABASE_RETRIES
@@ -456,7 +457,7 @@ def test_a_commit_whose_answer_was_lost_is_never_run_again_blindly(
 @SERVER
 def test_a_long_running_command_detects_a_silent_network(tenant, proxy, monkeypatch):
     monkeypatch.setattr("tasks_app.databases.time_limits.PEER_SILENCE_SECONDS", 2)
-    with long_statements(connection):
+    with backend_of(connection).long_statements():
         proxy.lose(Loss(When.AFTER, How.SILENCE))
         with pytest.raises(CommitOutcomeUnknown):
             run_transaction(lambda tx: add_key(tx, tenant, "a"))

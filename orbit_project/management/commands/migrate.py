@@ -12,10 +12,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.signals import pre_migrate
 
 from tasks_app.databases.assertions import require_supported_database
-from tasks_app.databases.migration_lock import MigrationLockTimeout, migration_lock
+from tasks_app.databases.backend import backend_of
+from tasks_app.databases.migration_lock import MigrationLockTimeout
 from tasks_app.databases.migration_records import record_atomically
-from tasks_app.databases.storage_engines import convert_to_innodb, tables_without_innodb
-from tasks_app.databases.time_limits import long_statements
+from tasks_app.databases.mysql.storage_engines import convert_to_innodb, tables_without_innodb
 
 
 class Command(DjangoMigrate):
@@ -35,11 +35,11 @@ class Command(DjangoMigrate):
         )
         # Taking the lock creates its table or file. Django applies `--prune` even with `--plan` or `--check`.
         is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
-        lock = nullcontext() if is_read_only else migration_lock(connection, waiting=print_waiting)
+        lock = nullcontext() if is_read_only else backend_of(connection).upkeep.migration_lock(print_waiting)
         if connection.features.can_rollback_ddl:
             pre_migrate.connect(record_atomically)
         try:
-            with long_statements(connection), lock:
+            with backend_of(connection).long_statements(), lock:
                 self._convert_tables(connection, options)
                 super().handle(*args, **options)
         except MigrationLockTimeout:

@@ -89,8 +89,6 @@ class Children:
 
     def _select(self, columns: str, rest: str, *params: object) -> Any:
         with reading() as tx:
-            join = (
-                "STRAIGHT_JOIN" if tx.is_mysql else "CROSS JOIN"
-            )  # Start from the parent's index, not from all tasks.
+            join = tx.dialect.ordered_join  # Start from the parent's index, not from all tasks.
             tables = f"orbit_child c {join} orbit_task t ON t.task_id = c.child_id"
             return tx.rows(f"SELECT {columns} FROM {tables} WHERE c.parent_id = %s {rest}", [self.parent.pk, *params])

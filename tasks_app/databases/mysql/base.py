@@ -22,16 +22,21 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from django.db import IntegrityError
 from django.db.backends.mysql import base as mysql_base
 from MySQLdb import OperationalError
 
-from tasks_app.databases import session, time_limits
-from tasks_app.databases.error_codes import LOST_CODES
+from tasks_app.databases import time_limits
+from tasks_app.databases.backend import Backend
+from tasks_app.databases.mysql import session
+from tasks_app.databases.mysql.dialect import MySQLDialect
+from tasks_app.databases.mysql.errors import LOST_CODES
 from tasks_app.databases.mysql.schema import DatabaseSchemaEditor
+from tasks_app.databases.mysql.upkeep import MySQLUpkeep
 from tasks_app.databases.time_limits import MYSQL_LOCK_SECONDS
 
 IDLE_SECONDS_BEFORE_PING = 3.0
@@ -124,7 +129,9 @@ class CursorWrapper(mysql_base.CursorWrapper):
             raise
 
 
-class DatabaseWrapper(mysql_base.DatabaseWrapper):
+class DatabaseWrapper(mysql_base.DatabaseWrapper, Backend):
+    dialect = MySQLDialect()
+    sends_batches = True
     SchemaEditorClass = DatabaseSchemaEditor
     _used_at = 0.0
     is_lost = False  # if set, the connection is discarded when the current transaction ends
@@ -144,9 +151,26 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
         time_limits.enable_keepalive(connection.fileno())
         return connection
 
-    def wait_for_locks(self, seconds: float) -> None:
-        """Limits each lock wait of the next transaction to `seconds`, or to the default timeout if that is shorter."""
+    @property
+    def upkeep(self) -> MySQLUpkeep:
+        return MySQLUpkeep(self)
+
+    def writing(self, seconds: float) -> AbstractContextManager[None]:
         self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=MYSQL_LOCK_SECONDS)
+        return nullcontext()
+
+    def transaction_end_sql(self) -> None:
+        return None
+
+    @contextmanager
+    def long_statements(self) -> Iterator[None]:
+        default = self.settings_dict["OPTIONS"]
+        seconds = time_limits.STATEMENT_SECONDS_MAX
+        self.settings_dict["OPTIONS"] = {**default, "read_timeout": seconds, "write_timeout": seconds}
+        try:
+            yield
+        finally:
+            self.settings_dict["OPTIONS"] = default
 
     def _set_autocommit(self, autocommit: bool) -> None:
         """Deferred to the next statement; see `take_preamble`."""

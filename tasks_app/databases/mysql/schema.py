@@ -14,7 +14,7 @@ from django.db import DatabaseError
 from django.db.backends.mysql import schema as mysql_schema
 from django.db.models import Model
 
-from tasks_app.databases.storage_engines import TABLE_OPTIONS
+from tasks_app.databases.mysql.storage_engines import TABLE_OPTIONS
 
 logger = logging.getLogger(__name__)
 

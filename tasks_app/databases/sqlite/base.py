@@ -1,14 +1,28 @@
 """The SQLite back end: Django's own with an adjustable lock time-out."""
 
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from django.db import OperationalError
 from django.db.backends.sqlite3 import base as sqlite_base
 
+from tasks_app.databases.backend import Backend
+from tasks_app.databases.sqlite.dialect import SQLiteDialect
+from tasks_app.databases.sqlite.upkeep import SQLiteUpkeep
 from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 
+# SQLite allows one writer and makes the others poll, so this lock serializes the threads of this process. It is
+# reentrant, so that a nested transaction is rejected by `durable` instead of deadlocking.
+_writer = threading.RLock()
 
-class DatabaseWrapper(sqlite_base.DatabaseWrapper):
+
+class DatabaseWrapper(sqlite_base.DatabaseWrapper, Backend):
+    dialect = SQLiteDialect()
+    sends_batches = False
     _lock_wait = SQLITE_LOCK_SECONDS  # the value currently set on the connection
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
@@ -16,7 +30,28 @@ class DatabaseWrapper(sqlite_base.DatabaseWrapper):
         Path(conn_params["database"]).parent.mkdir(parents=True, exist_ok=True)
         return super().get_new_connection(conn_params)
 
-    def wait_for_locks(self, seconds: float) -> None:
+    @property
+    def upkeep(self) -> SQLiteUpkeep:
+        return SQLiteUpkeep(self)
+
+    @contextmanager
+    def writing(self, seconds: float) -> Iterator[None]:
+        ends_at = time.monotonic() + seconds
+        if not _writer.acquire(timeout=max(1.0, seconds)):
+            raise OperationalError("database is locked by another thread of this process")
+        try:
+            self._wait_for_locks(ends_at - time.monotonic())
+            yield
+        finally:
+            _writer.release()
+
+    def transaction_end_sql(self) -> None:
+        return None
+
+    def long_statements(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def _wait_for_locks(self, seconds: float) -> None:
         """Limits the next transaction's wait for the write lock to `seconds`, or to the default if that is shorter."""
         wanted = lock_seconds(seconds, default=SQLITE_LOCK_SECONDS)
         if wanted != self._lock_wait:

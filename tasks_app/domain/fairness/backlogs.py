@@ -13,7 +13,8 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx, insert_statement
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.fairness import key_tokens
 from tasks_app.domain.fairness.changes import Group, KeyChange, KeyChanges, QueueChanges
 from tasks_app.domain.limits import key_gates
@@ -97,7 +98,7 @@ def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
     for key in keys:
         sql = (
             "SELECT DISTINCT lane, handler_ref, tier FROM orbit_task"
-            f"{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
+            f"{tx.dialect.force_index('task_of_fairness_key')}"
             " WHERE queue_id = %s AND state = 'READY' AND fairness_key = %s"
             f" AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
         )
@@ -114,7 +115,7 @@ def _queries(tx: Tx, changes: KeyChanges, queue_ids: Collection[str], *, lock: b
         (
             f"SELECT q.queue_id, q.has_fairness_keys, q.key_clock, q.keyless_turn, {key_gates.DEFAULT_COLUMNS}"
             f" FROM orbit_queue q WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) ORDER BY q.queue_id"
-            f"{dialect.for_update(tx.connection) if lock else ''}",
+            f"{tx.dialect.for_update() if lock else ''}",
             sorted(queue_ids),
         )
     ]
@@ -172,13 +173,13 @@ def gates_with_slots(
 
 def by_key_index(tx: Tx) -> str:
     """The hint for finding rows by queue and key."""
-    return dialect.force_unique_index(tx.connection, "key_backlog_unique")
+    return tx.dialect.force_unique_index("key_backlog_unique")
 
 
 def _rows_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
     """Selects the rows of the keys, each with whether it still has a task."""
     has_tasks = (
-        f"SELECT 1 FROM orbit_task t{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
+        f"SELECT 1 FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE t.queue_id = b.queue_id AND t.state = 'READY' AND t.fairness_key = b.fairness_key AND t.lane = b.lane"
         " AND t.handler_ref = b.handler_ref AND t.tier = b.tier LIMIT 1"
     )
@@ -281,7 +282,7 @@ def _row_statements(
         statements.append((sql, deletes))
     if updates:
         refs, columns = list(updates), [state._asdict() for state in updates.values()]
-        statements.append(dialect.update_by_id(tx.connection, "orbit_key_backlog", "backlog_ref", refs, columns))
+        statements.append(tx.dialect.update_by_id("orbit_key_backlog", "backlog_ref", refs, columns))
     if inserts:
         names = ("queue_id", "fairness_key", *Group._fields, *_KeyState._fields)
         statements.append(insert_statement("orbit_key_backlog", names, inserts))

@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import KeyChange, KeyChanges
 from tasks_app.domain.limits import key_gates
@@ -69,4 +70,4 @@ def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Seque
             updates[backlog_ref] = {"share": share, "opens_at": opens_at}
     if updates:
         refs, columns = list(updates), list(updates.values())
-        tx.execute(*dialect.update_by_id(tx.connection, "orbit_key_backlog", "backlog_ref", refs, columns))
+        tx.execute(*tx.dialect.update_by_id("orbit_key_backlog", "backlog_ref", refs, columns))

@@ -2,7 +2,8 @@
 
 from collections.abc import Mapping
 
-from tasks_app.databases.transactions import Query, Tx, insert_statement
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits.key_gates import TOKENS_PER_START
 from tasks_app.domain.limits.quotas import StartBudget
 
@@ -18,15 +19,9 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
         for key, budget in sorted(budgets.items())
     ]
     sql, params = insert_statement("orbit_fairness_key", _COLUMNS, rows)
-    if tx.is_mysql:
-        clause, new = "ON DUPLICATE KEY UPDATE", "VALUES({})"
-    else:
-        clause, new = "ON CONFLICT (queue_id, fairness_key) DO UPDATE SET", "excluded.{}"
-    assignments = (
-        f"tokens = {new.format('tokens')}, tokens_at = {new.format('tokens_at')},"
-        f" expires_at = CASE WHEN expires_at IS NOT NULL THEN {new.format('expires_at')} END"
-    )
-    return [(f"{sql} {clause} {assignments}", params)]
+    changes = {"tokens": "{new}", "tokens_at": "{new}", "expires_at": "CASE WHEN {old} IS NOT NULL THEN {new} END"}
+    clause = tx.dialect.on_conflict("orbit_fairness_key", ("queue_id", "fairness_key"), changes)
+    return [(f"{sql} {clause}", params)]
 
 
 def tokens_of(budget: StartBudget, now_us: int) -> int:

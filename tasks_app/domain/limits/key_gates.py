@@ -9,7 +9,8 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits.quotas import StartBudget
 from tasks_app.instants import US_PER_MS
 from tasks_app.states import TaskState
@@ -157,10 +158,10 @@ def counts_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
     """Counts the reserved and the running tasks of each key."""
     in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
         "SELECT state, fairness_key, COUNT(*)"
-        f" FROM orbit_task{dialect.force_index(tx.connection, 'task_of_fairness_key')} WHERE queue_id = %s"
+        f" FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')} WHERE queue_id = %s"
         f" AND state = %s AND fairness_key IN ({dialect.placeholders(keys)}) GROUP BY state, fairness_key"
     )
-    sql = dialect.union_all(tx.connection, [in_state, in_state])
+    sql = tx.dialect.union_all([in_state, in_state])
     return sql, [queue_id, "RESERVED", *keys, queue_id, "RUNNING", *keys]
 
 

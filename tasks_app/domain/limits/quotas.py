@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
-from tasks_app.databases.transactions import Query
+from tasks_app.databases.dialect import Query
 from tasks_app.errors import ApplicationFull, QueueFull
 
 

@@ -148,7 +148,7 @@ def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> _KeyRow
     row = tx.row(
         "SELECT held, (SELECT resource_limit FROM orbit_namespace n WHERE n.namespace_id = k.namespace_id)"
         " FROM orbit_resource_key k WHERE resource_ref = %s"
-        f"{dialect.for_update(tx.connection, skip_locked=skip_locked)}",
+        f"{tx.dialect.for_update(skip_locked=skip_locked)}",
         [resource_ref],
     )
     if row is None:
@@ -159,7 +159,7 @@ def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> _KeyRow
 
 def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
     """Returns the (queue, handler) pairs with HELD tasks, using one index seek per group regardless of its size."""
-    index = dialect.force_index(tx.connection, "task_waiting_for_resource")
+    index = tx.dialect.force_index("task_waiting_for_resource")
     sql = (
         f"SELECT queue_id, handler_ref FROM orbit_task{index} WHERE resource_ref = %s AND state = %s AND lane = %s"
         " AND {after} ORDER BY queue_id, handler_ref LIMIT 1"
@@ -199,7 +199,7 @@ def _open_first_waiters(tx: Tx, resource_ref: int, groups: Iterable[Group], free
 
 def _first_waiters(tx: Tx, resource_ref: int, group: Group, count: int) -> list[_Waiter]:
     """Returns at least the first `count` waiters of a group, in order, and a few more if they are KEYED."""
-    index = dialect.force_index(tx.connection, "task_waiting_for_resource")
+    index = tx.dialect.force_index("task_waiting_for_resource")
     arm = (
         f"SELECT task_id, lane, fairness_key, tier, dispatch_at, available_at FROM orbit_task{index}"
         " WHERE resource_ref = %s AND state = %s AND lane = %s AND queue_id = %s AND handler_ref = %s"
@@ -208,7 +208,7 @@ def _first_waiters(tx: Tx, resource_ref: int, group: Group, count: int) -> list[
     params: list[object] = []
     for lane, limit in ((Lane.KEYED, count + 8), (Lane.HELD, count)):
         params += [resource_ref, _READY, lane.value, *group, limit]
-    rows = tx.rows(f"{dialect.union_all(tx.connection, [arm, arm])} ORDER BY {_ORDER}", params)
+    rows = tx.rows(f"{tx.dialect.union_all([arm, arm])} ORDER BY {_ORDER}", params)
     return [_Waiter(task_id, lane, fairness_key) for task_id, lane, fairness_key, *_ in rows]
 
 
@@ -221,7 +221,7 @@ def _not_held_back(tx: Tx, queue_id: str, waiters: Sequence[_Waiter]) -> list[_W
 
 def _hold_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
     """A permit was taken: in each group only the first `free` waiters may stay KEYED."""
-    index = dialect.force_index(tx.connection, "task_waiting_for_resource")
+    index = tx.dialect.force_index("task_waiting_for_resource")
     rows = tx.rows(
         f"SELECT task_id, queue_id, handler_ref FROM orbit_task{index}"
         f" WHERE resource_ref = %s AND state = %s AND lane = %s ORDER BY queue_id, handler_ref, {_ORDER}",
@@ -242,9 +242,9 @@ def _move_unlocked(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -
     if not task_ids:
         return _Moved([], is_complete=True)
     rows = tx.rows(
-        f"SELECT task_id, {', '.join(Opened._fields)} FROM orbit_task{dialect.force_primary_key(tx.connection)}"
+        f"SELECT task_id, {', '.join(Opened._fields)} FROM orbit_task{tx.dialect.force_primary_key()}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = %s"
-        f" AND lane = %s ORDER BY task_id{dialect.for_update(tx.connection, skip_locked=True)}",
+        f" AND lane = %s ORDER BY task_id{tx.dialect.for_update(skip_locked=True)}",
         [*sorted(task_ids), _READY, before.value],
     )
     _set_lane(tx, [task_id for task_id, *_ in rows], before, after)
@@ -254,7 +254,7 @@ def _move_unlocked(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -
 def _set_lane(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -> None:
     if task_ids:
         tx.execute(
-            f"UPDATE orbit_task{dialect.force_primary_key(tx.connection)} SET lane = %s"
+            f"UPDATE orbit_task{tx.dialect.force_primary_key()} SET lane = %s"
             f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = %s AND lane = %s",
             [after.value, *task_ids, _READY, before.value],
         )

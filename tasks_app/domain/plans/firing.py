@@ -19,7 +19,8 @@ from typing import Any, Final
 from django.db import IntegrityError
 
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, insert_statement, reading, run_transaction, violated
+from tasks_app.databases.dialect import insert_statement
+from tasks_app.databases.transactions import Tx, reading, run_transaction, violated
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
@@ -239,7 +240,7 @@ def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | N
 
 def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
     """Locks a plan and returns its active version and next fire time. Uses raw SQL because it runs for every firing."""
-    sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{dialect.for_update(tx.connection)}"
+    sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{tx.dialect.for_update()}"
     return tx.row(sql, [plan_id]) or (None, None)
 
 
@@ -277,7 +278,7 @@ def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> i
     for firing in firings:
         error = None if firing.error is None else json.dumps(firing.error.as_json(), ensure_ascii=False)
         rows.append((plan.plan_id, plan.version, firing.at, firing.status.value, error, tx.now_us))
-    return tx.execute(*insert_statement("orbit_plan_firing", columns, rows, verb=dialect.insert_ignore(tx.connection)))
+    return tx.execute(*tx.dialect.insert_ignore(insert_statement("orbit_plan_firing", columns, rows)))
 
 
 def trigger(

@@ -12,7 +12,6 @@ from typing import Any, Final, TypeVar
 
 from django.db.models import F, Min, Model, Q, QuerySet
 
-from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.reports import statistics
@@ -75,7 +74,7 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
     latest: list[int] = []
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)
     with reading() as tx:
-        index = dialect.force_index(tx.connection, "task_needing_attention")
+        index = tx.dialect.force_index("task_needing_attention")
         needing = f"FROM orbit_task{index} WHERE namespace_id = %s AND attention = %s"
         for namespace_id, application in namespaces.values_list("namespace_id", "application__name"):
             params = [namespace_id, kind]

@@ -182,7 +182,7 @@ def _keys_in_state(tx: Tx, queue_id: str, state: str, *, after: str, count: int)
 
 
 def _tasks_of_queue(tx: Tx) -> str:
-    return f"orbit_task{dialect.force_index(tx.connection, 'task_of_fairness_key')} WHERE queue_id = %s"
+    return f"orbit_task{tx.dialect.force_index('task_of_fairness_key')} WHERE queue_id = %s"
 
 
 def _exceptions(queue_id: str) -> QuerySet[FairnessKey]:

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 
 
@@ -28,4 +27,4 @@ def ready_groups(tx: Tx, queue_id: str) -> Iterator[tuple[int, int, int]]:
 
 
 def ready_tasks_sql(tx: Tx) -> str:
-    return f"orbit_task{dialect.force_index(tx.connection, 'task_to_claim')} WHERE queue_id = %s AND state = 'READY'"
+    return f"orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id = %s AND state = 'READY'"

@@ -8,7 +8,6 @@ from typing import Final
 
 from django.conf import settings
 
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
@@ -62,7 +61,7 @@ def _is_oldest_not_held(
 
 
 def _has_task_not_held(tx: Tx, queue_id: str, priority: int, due_by: int) -> bool:
-    index = dialect.force_index(tx.connection, "task_of_fairness_key")
+    index = tx.dialect.force_index("task_of_fairness_key")
     # The priority is computed from the columns of the index, so that no row is read.
     overdue = (
         f"SELECT fairness_key FROM orbit_task{index} WHERE queue_id = %s AND state = 'READY' AND available_at <= %s"

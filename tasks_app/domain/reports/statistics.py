@@ -79,7 +79,7 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
         if began_at < cached.valid_until:
             return cached
         cached.valid_until = began_at + CACHE_FACTOR * cached.seconds  # others use the old count while this call counts
-    index = dialect.force_index(tx.connection, "task_to_claim")
+    index = tx.dialect.force_index("task_to_claim")
     others = states - {TaskState.READY}  # READY tasks are counted with the backlog, so that they are read only once.
     sql = (
         f"SELECT state, lane, COUNT(*) FROM orbit_task{index}"
@@ -105,7 +105,7 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
 
 def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
     """(delayed on purpose, in back-off): tasks of a queue that are not due, among at most `rows_max` index entries."""
-    index = dialect.force_index(tx.connection, "task_to_claim")
+    index = tx.dialect.force_index("task_to_claim")
     rows = tx.rows(
         f"SELECT lane, COUNT(*) FROM (SELECT lane FROM orbit_task{index} WHERE queue_id = %s AND state = 'SCHEDULED'"
         f" LIMIT {rows_max}) waiting GROUP BY lane",
@@ -128,7 +128,7 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
     advantage of the priority, `tier` is minus the priority in a STRICT namespace), so that no row of a long backlog is
     read.
     """
-    to_claim, to_wake = (dialect.force_index(tx.connection, name) for name in ("task_to_claim", "task_to_wake"))
+    to_claim, to_wake = (tx.dialect.force_index(name) for name in ("task_to_claim", "task_to_wake"))
     # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
     ready_tasks = f"orbit_task{to_claim} WHERE queue_id = %s AND state = 'READY'"
     if rows_max is not None:
@@ -177,7 +177,7 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
 
 def _head(tx: Tx, queue_id: str) -> str | None:
     """Returns the first READY task in claim order, even if it is blocked. Uses one seek per lane and handler."""
-    index = dialect.force_index(tx.connection, "task_to_claim")
+    index = tx.dialect.force_index("task_to_claim")
     heads = []
     for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):
         handler_ref = 0

@@ -76,7 +76,7 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
     values = [(*key, *rows[key]) for key in sorted(rows)]
     for start in range(0, len(values), BATCH_ROWS):
         batch = values[start : start + BATCH_ROWS]
-        tx.execute(*dialect.insert_or_add(tx.connection, "orbit_throughput", _KEY, COUNTER_COLUMNS, batch))
+        tx.execute(*tx.dialect.insert_or_add("orbit_throughput", _KEY, COUNTER_COLUMNS, batch))
 
 
 @dataclass(frozen=True, slots=True)

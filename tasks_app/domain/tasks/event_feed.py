@@ -105,7 +105,7 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
     if not placed:
         return 0
     positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
-    table = f"orbit_event{dialect.force_primary_key(tx.connection)}"
+    table = f"orbit_event{tx.dialect.force_primary_key()}"
     updates = []
     for first in range(0, len(positions), _STATEMENT_ROWS):
         some = positions[first : first + _STATEMENT_ROWS]
@@ -124,7 +124,7 @@ def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
     ORDER BY would sort the whole backlog for each batch. In practice the index returns the oldest rows first, but no
     engine guarantees that. Another order would skip no event.
     """
-    index = dialect.force_unique_index(tx.connection, "event_position_unique")
+    index = tx.dialect.force_unique_index("event_position_unique")
     sql = f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL LIMIT {limit}"
     return [event_id for (event_id,) in tx.rows(sql, [namespace_id])]
 
@@ -136,7 +136,7 @@ def _unsequenced(tx: Tx, namespace_id: str, limit: int) -> set[_Unsequenced]:
     if not event_ids:
         return set()
     select = "SELECT created_at, event_id, task_id, revision FROM orbit_event"
-    by_id, by_task = dialect.force_primary_key(tx.connection), dialect.force_index(tx.connection, "event_of_task")
+    by_id, by_task = tx.dialect.force_primary_key(), tx.dialect.force_index("event_of_task")
     of_batch = f"event_id IN ({dialect.placeholders(event_ids)})"
     rows = tx.rows(f"{select}{by_id} WHERE position IS NULL AND {of_batch}", event_ids)
     task_ids = sorted({task_id for _, _, task_id, _ in rows})

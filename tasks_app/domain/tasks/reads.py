@@ -10,7 +10,8 @@ from typing import Any, Final, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx, reading
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tasks.references import NEWEST_TASK_SQL
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
@@ -142,7 +143,7 @@ def page(
             return [], last
         where, params = _where([_in_condition("t.task_id", found)])
         columns = _COLUMNS.format(payload="NULL", result="t.result" if wanted.with_results else "NULL")
-        tasks = f"orbit_task t{dialect.force_primary_key(tx.connection)}{_JOINS}"
+        tasks = f"orbit_task t{tx.dialect.force_primary_key()}{_JOINS}"
         rows = tx.rows(f"SELECT {columns} FROM {tasks} WHERE {where} ORDER BY t.task_id DESC", params)
     return [_view(row) for row in rows], last
 
@@ -190,7 +191,7 @@ class _Plan:
 
 def children_sql(tx: Tx) -> str:
     """The tables for reading the children of given parents: the links as `c`, and the children's tasks as `t`."""
-    by_parent, by_id = dialect.force_index(tx.connection, "child_of_parent"), dialect.force_primary_key(tx.connection)
+    by_parent, by_id = tx.dialect.force_index("child_of_parent"), tx.dialect.force_primary_key()
     return f"orbit_child c{by_parent} JOIN orbit_task t{by_id} ON t.task_id = c.child_id"
 
 
@@ -227,7 +228,7 @@ def _search(
     scan = plan.scan if start is None else [*plan.scan, (beyond, [start])]
     if plan.indexed:
         where, params = _where(plan.indexed)
-        index = dialect.force_index(tx.connection, plan.index)
+        index = tx.dialect.force_index(plan.index)
         few = f"SELECT 1 FROM orbit_task t{index} WHERE {where} LIMIT {LIST_SCAN_ROWS + 1}"
         if tx.rows(f"SELECT COUNT(*) FROM ({few}) few", params)[0][0] <= LIST_SCAN_ROWS:
             return _ids(tx, plan.index, scan + plan.rest, order, count), None
@@ -250,7 +251,7 @@ def _search(
 def _ids(tx: Tx, index: str, conditions: list[Query], order: _Order, count: int, *, offset: int = 0) -> list[str]:
     """Returns ids in order. Without the index hint, the optimizers scan a whole namespace for a short range."""
     where, params = _where(conditions)
-    sql = f"SELECT t.task_id FROM orbit_task t{dialect.force_index(tx.connection, index)} WHERE {where}"
+    sql = f"SELECT t.task_id FROM orbit_task t{tx.dialect.force_index(index)} WHERE {where}"
     rows = tx.rows(f"{sql} ORDER BY t.task_id {order.keyword} LIMIT {count} OFFSET {offset}", params)
     return [task_id for (task_id,) in rows]
 
@@ -319,7 +320,7 @@ def _queues_with_key(principal: Principal, wanted: TaskFilter, states: Sequence[
     if wanted.queue_id is not None:
         return [wanted.queue_id]
     with reading() as tx:
-        index = dialect.force_index(tx.connection, "task_of_fairness_key")
+        index = tx.dialect.force_index("task_of_fairness_key")
         # MariaDB may turn EXISTS into a scan of the whole index. A subquery with LIMIT stays a seek.
         seek = f"SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = %s AND fairness_key = %s"
         has_task = " OR ".join([f"({seek} LIMIT 1) IS NOT NULL"] * len(states))

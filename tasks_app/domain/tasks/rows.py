@@ -5,7 +5,8 @@ from dataclasses import dataclass, fields
 from operator import attrgetter
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, NotFound, RevisionConflict, first_or_not_found
 from tasks_app.instants import US_PER_MS
@@ -112,9 +113,9 @@ def lock(tx: Tx, task_ids: Collection[str], *, skip_locked: bool = False) -> dic
 
 def _lock_query(tx: Tx, task_ids: Collection[str], skip_locked: bool) -> Query:
     sql = (
-        f"SELECT {TASK_COLUMNS} FROM orbit_task{dialect.force_primary_key(tx.connection)}"
+        f"SELECT {TASK_COLUMNS} FROM orbit_task{tx.dialect.force_primary_key()}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)}) ORDER BY task_id"
-        f"{dialect.for_update(tx.connection, skip_locked=skip_locked)}"
+        f"{tx.dialect.for_update(skip_locked=skip_locked)}"
     )
     return sql, sorted(task_ids)
 
@@ -133,7 +134,7 @@ class LockedTasks:
         self.rows: dict[str, TaskRow] = {values[0]: from_columns(values) for values in locked}
         self.busy: set[str] = set()
         if not wait and (missing := [task_id for task_id in task_ids if task_id and task_id not in self.rows]):
-            index = dialect.force_primary_key(tx.connection)
+            index = tx.dialect.force_primary_key()
             sql = f"SELECT task_id FROM orbit_task{index} WHERE task_id IN ({dialect.placeholders(missing)})"
             self.busy = {task_id for (task_id,) in tx.rows(sql, missing)}
 
@@ -150,26 +151,26 @@ class LockedTasks:
 
 def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
     """Returns the session's unexpired attempts in those queues, oldest reservation first."""
-    index = dialect.force_index(tx.connection, "task_to_claim")
+    index = tx.dialect.force_index("task_to_claim")
     in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
         f"SELECT {TASK_COLUMNS} FROM orbit_task{index} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"
         " AND state = %s AND session_id = %s AND lease_until > %s"
     )
     params = [value for state in ("RESERVED", "RUNNING") for value in (*queue_ids, state, session_id, tx.now_us)]
-    rows = tx.rows(dialect.union_all(tx.connection, [in_state, in_state]), params)
+    rows = tx.rows(tx.dialect.union_all([in_state, in_state]), params)
     return tuple(sorted(map(from_columns, rows), key=attrgetter("attempt_id")))
 
 
 def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
     """Returns (application_id, oldest `wake_at`) for applications with due tasks, using one index seek for each."""
-    index = dialect.force_index(tx.connection, "task_to_wake")
-    if tx.is_mysql:  # a loose scan of the index; a subquery for each application would read all of its tasks
+    index = tx.dialect.force_index("task_to_wake")
+    if tx.dialect.has_loose_index_scan:  # a subquery for each application would read all of its tasks
         sql = f"SELECT application_id, MIN(wake_at) FROM orbit_task{index} WHERE wake_at <= %s GROUP BY application_id"
     else:
         sql = (
             "SELECT application_id, at FROM (SELECT a.application_id, (SELECT MIN(t.wake_at) FROM orbit_task t"
             f"{index} WHERE t.application_id = a.application_id AND t.wake_at <= %s) AS at FROM orbit_application a)"
-            " WHERE at IS NOT NULL"
+            " AS due WHERE at IS NOT NULL"
         )
     return [(application_id, int(at)) for application_id, at in tx.rows(sql, [now_us])]
 

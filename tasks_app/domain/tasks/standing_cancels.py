@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple, Self
 
 from tasks_app import ids
-from tasks_app.databases.transactions import Query, Tx, database_now_us, run_idempotent_transaction
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.instants import US_PER_SECOND, to_datetime

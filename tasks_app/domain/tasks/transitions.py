@@ -22,7 +22,8 @@ from django.conf import settings
 from tasks_app import ids, states
 from tasks_app.databases import dialect
 from tasks_app.databases.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS
-from tasks_app.databases.transactions import Query, Tx, insert_statement
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.fairness import backlogs, ended_attempts
@@ -359,7 +360,7 @@ def _permit_freed(application_id: str, namespace_id: str, queue_id: str, resourc
 
 def _update_tasks(tx: Tx, before: TaskState, rows: list[_TaskUpdate]) -> Query:
     task_ids, tokens, columns = zip(*sorted(rows, key=lambda row: row.task_id), strict=True)
-    sql, params = dialect.update_by_id(tx.connection, "orbit_task", "task_id", task_ids, columns)
+    sql, params = tx.dialect.update_by_id("orbit_task", "task_id", task_ids, columns)
     guard, guard_params = dialect.value_by_id("task_id", task_ids, tokens)
     return f"{sql} AND state = %s AND fencing_token = {guard}", [*params, before.value, *guard_params]
 
@@ -367,5 +368,5 @@ def _update_tasks(tx: Tx, before: TaskState, rows: list[_TaskUpdate]) -> Query:
 def _update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:
     attempt_ids = sorted(rows)
     columns = [rows[attempt_id] for attempt_id in attempt_ids]
-    sql, params = dialect.update_by_id(tx.connection, "orbit_attempt", "attempt_id", attempt_ids, columns)
+    sql, params = tx.dialect.update_by_id("orbit_attempt", "attempt_id", attempt_ids, columns)
     return f"{sql} AND state = %s", [*params, AttemptState.RUNNING.value]

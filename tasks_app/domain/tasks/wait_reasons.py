@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from django.db.models import Count, Q
 
-from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.limits import key_gates
@@ -207,7 +206,7 @@ def _ahead(tx: Tx, task: Task) -> int:
         index, same_key, keys = "task_of_fairness_key", " AND fairness_key = %s", [task.fairness_key]
     elif task.queue.has_fairness_keys:
         index, same_key = "task_of_fairness_key", " AND fairness_key IS NULL"
-    hint = dialect.force_index(tx.connection, index)
+    hint = tx.dialect.force_index(index)
     in_lane = f"orbit_task{hint} WHERE queue_id = %s AND state = %s{same_key} AND lane = %s"
     before = (
         "(tier < %s OR (tier = %s AND (dispatch_at < %s OR (dispatch_at = %s"

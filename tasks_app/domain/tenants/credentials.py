@@ -11,14 +11,8 @@ from typing import Any, Final, NamedTuple
 from django.db.models import QuerySet
 
 from tasks_app import ids
-from tasks_app.databases.transactions import (
-    UNAVAILABLE_ERRORS,
-    Query,
-    Tx,
-    reading,
-    run_transaction,
-    transaction_deadline,
-)
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, Tx, reading, run_transaction, transaction_deadline
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.applications import queues_by_name

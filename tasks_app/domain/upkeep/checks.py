@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -111,7 +110,7 @@ def counters() -> Iterator[Finding]:
 
 def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
     """Compares the counters of one row with its tasks; None if they agree or the row is gone."""
-    index = dialect.force_index(tx.connection, "task_to_claim")
+    index = tx.dialect.force_index("task_to_claim")
     tasks = {
         "application": f"{index} WHERE queue_id IN (SELECT queue_id FROM orbit_queue WHERE application_id = %s)",
         "queue": f"{index} WHERE queue_id = %s",
@@ -147,7 +146,7 @@ def repair(drift: CounterDrift, *, actor: Actor) -> bool:
     table, where = f"orbit_{drift.kind}", f"WHERE {_PRIMARY_KEYS[drift.kind]} = %s"
 
     def run(tx: Tx) -> bool:
-        tx.row(f"SELECT 1 FROM {table} {where}{dialect.for_update(tx.connection)}", [drift.identity])
+        tx.row(f"SELECT 1 FROM {table} {where}{tx.dialect.for_update()}", [drift.identity])
         current = drift_of(tx, drift.kind, drift.identity)
         if current is None:
             return False

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from django.db.models import Exists, OuterRef, QuerySet
 
-from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
 from tasks_app.domain.fairness import backlogs
@@ -147,7 +146,7 @@ def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | Non
 def _groups_of(tx: Tx, queue_id: str, key: str) -> Iterator[Group]:
     """Yields the groups of a key's claimable tasks, with a few index seeks for each, however many tasks it has."""
     sql = (
-        f"SELECT lane, handler_ref, tier FROM orbit_task{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
+        f"SELECT lane, handler_ref, tier FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = %s AND state = 'READY' AND fairness_key = %s AND lane = %s AND {}"
         " ORDER BY handler_ref, tier LIMIT 1"
     )

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.upkeep.checks import Finding, register, sql_list, walk, walk_resource_keys
 from tasks_app.domain.upkeep.retention import cutoff_of
@@ -216,7 +215,7 @@ def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
     )
     arms = [arm.format(lane=Lane.KEYED.value, way="DESC"), arm.format(lane=Lane.HELD.value, way="ASC")]
     with reading() as tx:
-        rows = tx.rows(dialect.union_all(tx.connection, arms), [ref, queue_id, handler_ref] * 2)
+        rows = tx.rows(tx.dialect.union_all(arms), [ref, queue_id, handler_ref] * 2)
     if len(rows) < 2:
         return None
     last_open, first_held = sorted(map(_Waiter._make, rows), key=attrgetter("lane"))

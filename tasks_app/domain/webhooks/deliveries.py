@@ -25,7 +25,7 @@ from typing import Any, Final
 from django.conf import settings
 
 from tasks_app import instants
-from tasks_app.databases import crash_points, dialect
+from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.event_feed import read_feed
@@ -121,7 +121,7 @@ class Due:
 def due() -> list[Due]:
     """Webhooks that are due and whose feed has new events, with or without a position yet."""
     with reading() as tx:
-        index = dialect.force_unique_index(tx.connection, "event_position_unique")
+        index = tx.dialect.force_unique_index("event_position_unique")
         rows = tx.rows(
             "SELECT w.webhook_id, n.application_id, w.next_at FROM orbit_webhook w"
             " JOIN orbit_namespace n ON n.namespace_id = w.namespace_id"

@@ -7,7 +7,7 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection
 
-from tasks_app.databases.time_limits import long_statements
+from tasks_app.databases.backend import backend_of
 from tasks_app.domain import audit
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.domain.upkeep.checks import Finding
@@ -39,7 +39,7 @@ class Command(BaseCommand):
         began = time.monotonic()
         found: dict[str, list[Finding]] = {}
         repaired: list[Finding] = []
-        with arguments.as_command_errors(), long_statements(connection):
+        with arguments.as_command_errors(), backend_of(connection).long_statements():
             for name in options["only"] or checks.names():
                 found[name] = list(checks.run_check(name))
                 if not options["json"]:

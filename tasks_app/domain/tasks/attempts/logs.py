@@ -11,7 +11,6 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
@@ -39,9 +38,9 @@ def append(items: Sequence[Lines]) -> None:
 
 
 def _append(tx: Tx, more: Lines) -> None:
-    insert = f"{dialect.insert_ignore(tx.connection)} orbit_task_log (attempt_id, content, dropped, written_at)"
-    tx.execute(f"{insert} VALUES (%s, '', 0, %s)", [more.attempt_id, tx.now_us])
-    select = f"SELECT content, dropped FROM orbit_task_log WHERE attempt_id = %s{dialect.for_update(tx.connection)}"
+    insert = "INSERT INTO orbit_task_log (attempt_id, content, dropped, written_at) VALUES (%s, '', 0, %s)"
+    tx.execute(*tx.dialect.insert_ignore((insert, [more.attempt_id, tx.now_us])))
+    select = f"SELECT content, dropped FROM orbit_task_log WHERE attempt_id = %s{tx.dialect.for_update()}"
     (stored,) = tx.rows(select, [more.attempt_id])
     log = joined(Lines(more.attempt_id, *stored), more)
     update = "UPDATE orbit_task_log SET content = %s, dropped = %s, written_at = %s WHERE attempt_id = %s"

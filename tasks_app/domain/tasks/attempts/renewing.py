@@ -55,7 +55,7 @@ def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str
     """Returns the tasks whose attempt had fewer than `PROGRESS_EVENTS_PER_LEASE` events in the last lease period."""
     if not task_ids:
         return set()
-    index = dialect.force_index(tx.connection, "event_of_task")
+    index = tx.dialect.force_index("event_of_task")
     found = tx.rows(
         f"SELECT task_id, event_id FROM orbit_event{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"
         " AND event_id > %s AND type = %s",

@@ -6,7 +6,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 from tasks_app.domain.limits.key_gates import KeyGate
@@ -116,7 +117,7 @@ def _limits_query(tx: Tx, task_ids: Sequence[str]) -> Query:
     """Selects the gates of the queues and applications of these tasks."""
     sql = (
         f"SELECT DISTINCT q.queue_id, a.application_id, q.paused, {key_gates.HAS_KEY_LIMITS_SQL}, {GATE_COLUMNS}"
-        f" FROM orbit_task{dialect.force_primary_key(tx.connection)}"
+        f" FROM orbit_task{tx.dialect.force_primary_key()}"
         " JOIN orbit_queue q ON q.queue_id = orbit_task.queue_id"
         " JOIN orbit_application a ON a.application_id = q.application_id"
         f" WHERE orbit_task.task_id IN ({dialect.placeholders(task_ids)})"

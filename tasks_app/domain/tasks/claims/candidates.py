@@ -114,7 +114,7 @@ def queues_with_work(queue_ids: Collection[str]) -> list[str]:
     if not wanted:
         return []
     with reading() as tx:
-        index = dialect.force_index(tx.connection, "task_to_claim")
+        index = tx.dialect.force_index("task_to_claim")
         # A scalar subquery: as an EXISTS it may be turned into a join that reads the whole queue.
         has_work = " OR ".join(
             f"(SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = %s AND lane = %s LIMIT 1) = 1"

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 from tasks_app.domain.limits.key_gates import KeyGate
 from tasks_app.domain.limits.quotas import StartBudget
@@ -181,7 +182,7 @@ def _next_start_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:
 
 def _count_reservations(tx: Tx, request: ClaimRequest) -> dict[str, int]:
     """Counts the reserved tasks in each queue of the application. Each will use one start of the budget."""
-    index = dialect.force_index(tx.connection, "task_to_claim")
+    index = tx.dialect.force_index("task_to_claim")
     sql = (
         f"SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t{index} ON t.queue_id = q.queue_id"
         " WHERE q.application_id = %s AND t.state = 'RESERVED' GROUP BY t.queue_id"

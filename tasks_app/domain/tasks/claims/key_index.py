@@ -4,7 +4,8 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChange
 from tasks_app.domain.limits import key_gates
@@ -100,12 +101,12 @@ def read_first_keys(
 def _queue_query(tx: Tx, queue_id: str) -> Query:
     """Selects the queue's round robin, when the next held key opens, the slots held without a key, and the defaults."""
     keyless_in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
-        f"(SELECT COUNT(*) FROM orbit_task{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
+        f"(SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = %s AND state = %s AND fairness_key IS NULL)"
     )
     sql = (
         "SELECT q.key_clock, q.keyless_turn,"
-        f" (SELECT opens_at FROM orbit_key_backlog{dialect.force_index(tx.connection, 'key_backlog_in_order')}"
+        f" (SELECT opens_at FROM orbit_key_backlog{tx.dialect.force_index('key_backlog_in_order')}"
         " WHERE queue_id = %s AND opens_at > %s ORDER BY opens_at LIMIT 1),"
         f" {keyless_in_state} + {keyless_in_state},"
         f" {key_gates.DEFAULT_COLUMNS} FROM orbit_queue q WHERE q.queue_id = %s"
@@ -122,7 +123,7 @@ def _backlogs_query(
         f" {key_gates.KEY_COLUMNS} FROM orbit_key_backlog b{{}} LEFT JOIN orbit_fairness_key k"
         " ON k.queue_id = b.queue_id AND k.fairness_key = b.fairness_key WHERE b.queue_id = %s"
     )
-    in_order = select.format(dialect.force_index(tx.connection, "key_backlog_in_order"))
+    in_order = select.format(tx.dialect.force_index("key_backlog_in_order"))
     arms = [f"{in_order} AND opens_at BETWEEN %s AND %s ORDER BY opens_at LIMIT %s"]
     params: list[Any] = [queue_id, backlogs.OPEN + 1, tx.now_us, _DUE_KEYS_MAX]
     for _, lane, handler_ref in seeks:
@@ -138,7 +139,7 @@ def _backlogs_query(
         by_key = select.format(backlogs.by_key_index(tx))
         arms.append(f"{by_key} AND b.fairness_key IN ({dialect.placeholders(changed)})")
         params += [queue_id, *changed]
-    return dialect.union_all(tx.connection, arms), params
+    return tx.dialect.union_all(arms), params
 
 
 def _backlog_row(row: Sequence[Any]) -> _BacklogRow:

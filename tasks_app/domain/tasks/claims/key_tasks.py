@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.fairness.changes import Group
 from tasks_app.domain.tasks.claims.key_index import Backlog
 from tasks_app.domain.tasks.claims.values import Candidate
@@ -39,12 +40,12 @@ def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]
 def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
     """Selects one task of each backlog. The server plans this once, but it plans each part of a UNION separately."""
     first_task = (
-        f"SELECT f.task_id FROM orbit_task f{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
+        f"SELECT f.task_id FROM orbit_task f{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE f.queue_id = b.queue_id AND f.state = 'READY' AND f.fairness_key = b.fairness_key AND f.lane = b.lane"
         " AND f.handler_ref = b.handler_ref AND f.tier = b.tier"
         " ORDER BY f.dispatch_at, f.available_at, f.task_id LIMIT 1"
     )
-    by_id = dialect.force_primary_key(tx.connection)
+    by_id = tx.dialect.force_primary_key()
     sql = (
         f"SELECT {_COLUMNS} FROM orbit_key_backlog b{by_id} JOIN orbit_task t{by_id} ON t.task_id = ({first_task})"
         f" WHERE b.backlog_ref IN ({dialect.placeholders(backlog_refs)})"
@@ -54,11 +55,11 @@ def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
 
 def _several_query(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Query:
     select = (
-        f"SELECT {_COLUMNS} FROM orbit_task t{dialect.force_index(tx.connection, 'task_of_fairness_key')}"
+        f"SELECT {_COLUMNS} FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = %s AND state = 'READY' AND fairness_key = %s AND lane = %s AND handler_ref = %s"
         " AND tier = %s ORDER BY dispatch_at, available_at, task_id LIMIT %s"
     )
     params: list[Any] = []
     for backlog, count in wanted:
         params += [queue_id, backlog.key, *backlog.group, count]
-    return dialect.union_all(tx.connection, [select] * len(wanted)), params
+    return tx.dialect.union_all([select] * len(wanted)), params

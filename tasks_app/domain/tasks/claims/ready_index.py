@@ -11,8 +11,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
-from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Lane
 
@@ -51,7 +51,7 @@ def rows_query(
 
     With `keyless`, it selects only tasks without a fairness key.
     """
-    index = dialect.force_index(tx.connection, "task_of_fairness_key" if keyless else "task_to_claim")
+    index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     select = (
         f"SELECT tier, dispatch_at, available_at, task_id, queue_id FROM orbit_task{index}"
         f" WHERE queue_id = %s AND state = 'READY'{' AND fairness_key IS NULL' if keyless else ''}"
@@ -64,7 +64,7 @@ def rows_query(
         for urgency, limit in urgency_limits(wanted, urgent_left):
             selects.append(select.format(urgency=urgency))
             params += [*seek, limit + tried]
-    return dialect.union_all(tx.connection, selects) if len(selects) > 1 else selects[0], params
+    return tx.dialect.union_all(selects) if len(selects) > 1 else selects[0], params
 
 
 def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
@@ -80,7 +80,7 @@ def bounds_queries(tx: Tx, ranges: Ranges) -> list[Query]:
     """For each range, the lowest and the highest handler with READY rows."""
     rows = "orbit_task WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
     return [
-        dialect.min_and_max(tx.connection, "handler_ref", rows, [*queue_lane, handler_refs[0], handler_refs[-1]])
+        tx.dialect.min_and_max("handler_ref", rows, [*queue_lane, handler_refs[0], handler_refs[-1]])
         for queue_lane, handler_refs in ranges.items()
     ]
 

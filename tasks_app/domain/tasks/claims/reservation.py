@@ -37,9 +37,9 @@ def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> Lo
         f"SELECT {TASK_COLUMNS}, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
         " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
-        f" FROM orbit_task{dialect.force_primary_key(tx.connection)} WHERE task_id IN ({dialect.placeholders(chosen)})"
+        f" FROM orbit_task{tx.dialect.force_primary_key()} WHERE task_id IN ({dialect.placeholders(chosen)})"
         f" AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value}) ORDER BY task_id"
-        f"{dialect.for_update(tx.connection, skip_locked=True)}"
+        f"{tx.dialect.for_update(skip_locked=True)}"
     )
     credential_queries = [] if request.starter is None else [principal_query(tx, request.starter.credential_id)]
     # Read the clock again: since the gates were read, an attempt may have ended or a deadline may have passed.

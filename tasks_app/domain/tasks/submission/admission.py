@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from tasks_app import errors, ids
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks import standing_cancels
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
@@ -300,7 +301,7 @@ def _queues_query(namespace_id: str, queue_ids: Collection[str]) -> Query:
 
 
 def _resource_refs_query(tx: Tx, namespace_id: str, resource_keys: Collection[str]) -> Query:
-    index = dialect.force_unique_index(tx.connection, "resource_key_unique")
+    index = tx.dialect.force_unique_index("resource_key_unique")
     return (
         f"SELECT resource_key, resource_ref FROM orbit_resource_key{index}"
         f" WHERE namespace_id = %s AND resource_key IN ({dialect.placeholders(resource_keys)})",

@@ -11,7 +11,8 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, insert_statement
+from tasks_app.databases.dialect import insert_statement
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.submission.values import KeyTaken, NewTask
@@ -69,9 +70,7 @@ class Bursts:
         changed = sorted(self._changed.values())
         absent = [row for row in changed if row.burst_id not in self._stored]
         if absent:
-            insert = insert_statement(
-                "orbit_burst", BurstRow._fields, absent, verb=dialect.insert_ignore(tx.connection)
-            )
+            insert = tx.dialect.insert_ignore(insert_statement("orbit_burst", BurstRow._fields, absent))
             if tx.execute(*insert) != len(absent):
                 raise KeyTaken
         update = "UPDATE orbit_burst SET task_id = %s, began_at = %s WHERE burst_id = %s"
@@ -95,10 +94,10 @@ def lock_bursts(tx: Tx, requests: Iterable[SubmitRequest]) -> list[BurstRow]:
     if not burst_ids:
         return []
     # A scan of a small table would wait for unrelated bursts.
-    index = dialect.force_primary_key(tx.connection)
+    index = tx.dialect.force_primary_key()
     rows = tx.rows(
         f"SELECT burst_id, task_id, began_at FROM orbit_burst{index} WHERE burst_id IN"
-        f" ({dialect.placeholders(burst_ids)}) ORDER BY burst_id{dialect.for_update(tx.connection)}",
+        f" ({dialect.placeholders(burst_ids)}) ORDER BY burst_id{tx.dialect.for_update()}",
         burst_ids,
     )
     return [BurstRow(*row) for row in rows]

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Query, Tx, run_transaction
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.models import IdempotencyRecord, Operation
@@ -45,11 +46,11 @@ def find_receipt(
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
     """Selects idempotency records with a lock, and so waits for a transaction that is writing one of the keys."""
     # Through any other index it would wait for unrelated keys.
-    index = dialect.force_unique_index(tx.connection, "idempotency_key_unique")
+    index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (
         f"SELECT idempotency_key, digest, task_id, queue_id, created_at FROM orbit_idempotency_record{index}"
         f" WHERE namespace_id = %s AND operation = %s AND idempotency_key IN ({dialect.placeholders(keys)})"
-        f"{dialect.for_update(tx.connection)}",
+        f"{tx.dialect.for_update()}",
         [namespace_id, operation.value, *keys],
     )
 
@@ -59,7 +60,7 @@ def any_committed(tx: Tx, namespace_id: str, submissions: Sequence[Submission]) 
 
     This can happen because a locking read of an absent key locks nothing.
     """
-    if not submissions or not tx.is_mysql:  # SQLite has one writer at a time.
+    if not submissions or tx.dialect.has_single_writer:
         return False
     records = IdempotencyRecord.objects.filter(namespace_id=namespace_id, operation=submissions[0].operation)
     return records.filter(idempotency_key__in=[submission.key for submission in submissions]).exists()

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
-from tasks_app.databases.transactions import Query, Tx, insert_statement
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChanges

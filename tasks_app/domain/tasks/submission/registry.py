@@ -6,8 +6,8 @@ Their rows are created on first use, in a transaction of their own, never in the
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, insert_statement, run_transaction
+from tasks_app.databases.dialect import insert_statement
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.reads import TaskView
 
 Handler = tuple[str, str]  # name, version
@@ -70,7 +70,7 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
         pairs = ", ".join(["(%s, %s)"] * len(handlers))
         rows = tx.rows(
             "SELECT handler, handler_version, handler_ref FROM orbit_handler WHERE namespace_id = %s"
-            f" AND with_steps = %s AND (handler, handler_version) IN ({'' if tx.is_mysql else 'VALUES '}{pairs})",
+            f" AND with_steps = %s AND (handler, handler_version) IN ({tx.dialect.row_list(pairs)})",
             [namespace_id, with_steps, *(part for handler in handlers for part in handler)],
         )
         return {(handler, version): int(ref) for handler, version, ref in rows}
@@ -88,6 +88,4 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
 
 def _insert_absent(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     """Inserts the rows, except those that another request has inserted in the meantime."""
-    run_transaction(
-        lambda tx: tx.execute(*insert_statement(table, columns, rows, verb=dialect.insert_ignore(tx.connection)))
-    )
+    run_transaction(lambda tx: tx.execute(*tx.dialect.insert_ignore(insert_statement(table, columns, rows))))

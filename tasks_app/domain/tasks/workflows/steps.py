@@ -18,7 +18,7 @@ from typing import Any
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, insert_statement, run_idempotent_transaction
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
@@ -33,8 +33,6 @@ CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
 STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # per response to `start`; the steps of a single task always fit
 _ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and result
 _ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX  # with the longest name
-_ESCAPES_SQL = "LENGTH(name) - LENGTH(REPLACE(REPLACE(name, CHAR(34), ''), CHAR(92), ''))"  # quotes and backslashes
-ENTRY_BYTES_SQL = f"size + LENGTH(HEX(name)) / 2 + {_ESCAPES_SQL} + {_ENTRY_BYTES}"  # of a step in a message
 FINISHED = (StepState.DONE, StepState.SIGNAL)
 FRAME_FULL = f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including their names"
 
@@ -170,7 +168,7 @@ class TaskSteps:
     def _require_room_in_frame(self, added_bytes: int) -> None:
         # The names are read only if the longest possible ones would fill the frame.
         if added_bytes and self.sizes.total() + _ENTRY_BYTES_MAX * self.counts.total() + added_bytes > STEPS_BYTES_MAX:
-            sql = f"SELECT COALESCE(SUM({ENTRY_BYTES_SQL}), 0) FROM orbit_step WHERE task_id = %s"
+            sql = f"SELECT COALESCE(SUM({_entry_bytes_sql(self.tx)}), 0) FROM orbit_step WHERE task_id = %s"
             ((taken,),) = self.tx.rows(sql, [self.row.task_id])
             if int(taken) + added_bytes + self._unwritten_bytes() > STEPS_BYTES_MAX:
                 raise StepRefused(LIMIT, FRAME_FULL)
@@ -183,14 +181,21 @@ def result_bytes(result: str | None) -> int:
     return 0 if result is None or result == "null" else len(result.encode())
 
 
+def _entry_bytes_sql(tx: Tx) -> str:
+    """Returns an expression for the size of a step in a message."""
+    quote, backslash = tx.dialect.character(34), tx.dialect.character(92)
+    escapes = f"LENGTH(name) - LENGTH(REPLACE(REPLACE(name, {quote}, ''), {backslash}, ''))"
+    return f"size + {tx.dialect.byte_length('name')} + {escapes} + {_ENTRY_BYTES}"
+
+
 def entry_bytes(name: str, size: int) -> int:
-    """What `ENTRY_BYTES_SQL` gives for a step whose result has `size` bytes."""
+    """What `_entry_bytes_sql` gives for a step whose result has `size` bytes."""
     return size + len(name.encode()) + name.count('"') + name.count("\\") + _ENTRY_BYTES
 
 
 def bytes_of_signals(tx: Tx, task_id: str) -> int:
     """Returns the number of bytes that a task's signals occupy in a message to a worker."""
-    sql = f"SELECT COALESCE(SUM({ENTRY_BYTES_SQL}), 0) FROM orbit_step WHERE task_id = %s AND state = 'SIGNAL'"
+    sql = f"SELECT COALESCE(SUM({_entry_bytes_sql(tx)}), 0) FROM orbit_step WHERE task_id = %s AND state = 'SIGNAL'"
     return int(tx.rows(sql, [task_id])[0][0])
 
 
@@ -219,7 +224,7 @@ def write(ledger: Ledger, tasks: Iterable[TaskSteps]) -> dict[str, dict[str, Any
     """Adds the changed steps to the ledger as one statement. Returns the columns of each task that change with them."""
     changed = [task for task in tasks if task.changed]
     if rows := [attrgetter(*_COLUMNS)(task.steps[name]) for task in changed for name in sorted(task.changed)]:
-        ledger.also(*insert_statement("orbit_step", _COLUMNS, rows, verb="REPLACE INTO"))
+        ledger.also(*ledger.tx.dialect.insert_or_replace("orbit_step", "step_id", _COLUMNS, rows))
     return {task.row.task_id: _task_changes(ledger.tx, task.row, status_of(+task.counts)) for task in changed}
 
 
@@ -250,11 +255,12 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
     )
     found = tx.rows(find, [with_steps, handler_ref])
     if not found:  # rare: normally the first worker that supports steps has created it
-        tx.execute(
-            f"{dialect.insert_ignore(tx.connection)} orbit_handler (namespace_id, handler, handler_version, with_steps)"
+        insert = (
+            "INSERT INTO orbit_handler (namespace_id, handler, handler_version, with_steps)"
             " SELECT namespace_id, handler, handler_version, %s FROM orbit_handler WHERE handler_ref = %s",
             [with_steps, handler_ref],
         )
+        tx.execute(*tx.dialect.insert_ignore(insert))
         found = tx.rows(find, [with_steps, handler_ref])
     return int(found[0][0])
 
@@ -276,7 +282,7 @@ def of_task(principal: Principal, task_id: str) -> list[Step]:
 def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
     """Returns the tasks in `sessions` (task -> session) whose steps do not fit into one response to their session."""
     sizes = tx.rows(
-        f"SELECT task_id, SUM({ENTRY_BYTES_SQL}) {_of_tasks(tx, sessions)} AND state <> 'UNDONE' GROUP BY task_id",
+        f"SELECT task_id, SUM({_entry_bytes_sql(tx)}) {_of_tasks(tx, sessions)} AND state <> 'UNDONE' GROUP BY task_id",
         list(sessions),
     )
     taken: Counter[str] = Counter()
@@ -304,9 +310,9 @@ def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedSt
 def _of_tasks(tx: Tx, task_ids: Collection[str], *, by_name: bool = False) -> str:
     """Returns the FROM and WHERE clauses that select the steps of these tasks."""
     if by_name:
-        index = dialect.force_unique_index(tx.connection, "step_name_unique")
+        index = tx.dialect.force_unique_index("step_name_unique")
     else:
-        index = dialect.force_index(tx.connection, "step_in_order")
+        index = tx.dialect.force_index("step_in_order")
     return f"FROM orbit_step{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from tasks_app import models
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, insert_statement
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS, format_rfc3339
@@ -47,7 +47,7 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
         ledger.hint(Hint(HintKind.CHILD_ENDED, namespace_id=row.namespace_id, task_id=row.task_id))
     signals = json.dumps(wait.signals, ensure_ascii=False)
     values = (row.task_id, row.attempts, wait.until, signals, child_id)
-    ledger.also(*insert_statement("orbit_wait", _COLUMNS, [values], verb="REPLACE INTO"))
+    ledger.also(*tx.dialect.insert_or_replace("orbit_wait", "task_id", _COLUMNS, [values]))
     tx.after_commit(telemetry.WAITS.inc)
     # Reaching a wait shows that the task does not crash its workers. A task that polls for a month must survive their
     # restarts.
@@ -61,7 +61,7 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
 def count(tx: Tx, task_id: str) -> int:
     """Returns how often the task was suspended. Each time added one to its `attempts` and `max_attempts`."""
     # An attempt can also report a wait after a cancellation or the deadline. That one is not suspended.
-    index = dialect.force_unique_index(tx.connection, "attempt_number_unique")
+    index = tx.dialect.force_unique_index("attempt_number_unique")
     ((waits,),) = tx.rows(
         f"SELECT COUNT(*) FROM orbit_attempt{index} WHERE task_id = %s AND state = %s"
         " AND number <= (SELECT attempt FROM orbit_wait WHERE task_id = %s)",
@@ -112,7 +112,7 @@ def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | Non
     Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
     next search can start here. A replay is newer, and becomes the watched child.
     """
-    join = "STRAIGHT_JOIN" if tx.is_mysql else "CROSS JOIN"  # forces the join order: one lookup per child
+    join = tx.dialect.ordered_join  # one lookup per child
     found = tx.row(
         f"SELECT c.child_id FROM orbit_child c {join} orbit_task t ON t.task_id = c.child_id"
         " WHERE c.parent_id = %s AND c.child_id <= %s AND t.finished_at IS NULL ORDER BY c.child_id DESC LIMIT 1",

@@ -1,0 +1,118 @@
+"""The interface that each database engine's package implements (docs/internals/decisions/engines.md).
+
+The classes have no defaults, so that an engine cannot silently inherit the behavior of another.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from typing import cast
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from tasks_app.databases.dialect import Dialect, Rows
+
+ErrorCode = int | str  # an error number or an SQLSTATE
+
+
+class Backend(ABC):
+    """What an engine's `DatabaseWrapper` adds to Django's."""
+
+    @property
+    @abstractmethod
+    def dialect(self) -> Dialect: ...
+
+    @property
+    @abstractmethod
+    def upkeep(self) -> "Upkeep": ...
+
+    @property
+    @abstractmethod
+    def sends_batches(self) -> bool:
+        """Whether a cursor accepts statements joined by semicolons, and `nextset` advances through their results."""
+
+    @abstractmethod
+    def writing(self, seconds: float) -> AbstractContextManager[None]:
+        """Surrounds a transaction. Limits its lock waits to `seconds`, or to the default if that is shorter."""
+
+    @abstractmethod
+    def transaction_end_sql(self) -> str | None:
+        """Returns a statement with which another connection waits for the current transaction to end.
+
+        Returns None if locking reads wait for the transaction's uncommitted inserts anyway.
+        """
+
+    @abstractmethod
+    def long_statements(self) -> AbstractContextManager[None]:
+        """Raises the timeouts of sessions opened inside, for commands that change or read whole tables."""
+
+
+class Upkeep(ABC):
+    """Checks and maintains the database behind one connection."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self.connection = connection
+
+    @abstractmethod
+    def faults(self, *, before_migration: bool) -> list[str]:
+        """Returns a message for each version, setting or table that would break a guarantee.
+
+        `before_migration` leaves out the faults that `migrate` fixes.
+        """
+
+    @abstractmethod
+    def summary(self) -> str:
+        """Describes the version and settings of a server without faults."""
+
+    @abstractmethod
+    def probe(self, run: Callable[[str], Rows]) -> None:
+        """Raises a database error if the server is unreachable or refuses writes. Missing tables are no error.
+
+        `run` executes a statement in a transaction, with retries, and returns its rows.
+        """
+
+    @abstractmethod
+    def migration_lock(self, waiting: Callable[[], None]) -> AbstractContextManager[None]:
+        """Lets one process migrate. Calls `waiting` once if another has the lock. Raises MigrationLockTimeout."""
+
+    @abstractmethod
+    def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
+        """Updates the planner's statistics. The caller keeps `rows_when_analyzed`, by (server, table), across calls."""
+
+    @abstractmethod
+    def old_snapshots(self, before_us: int) -> dict[str, int]:
+        """Returns what has kept the server from removing old rows since `before_us` or longer, and since when."""
+
+
+class Errors(ABC):
+    """Interprets the errors of one engine. It needs no driver, and ignores the errors of other engines."""
+
+    @property
+    @abstractmethod
+    def rolled_back_codes(self) -> Collection[ErrorCode]:
+        """The transaction met another one, and is rolled back and retried."""
+
+    @property
+    @abstractmethod
+    def writes_refused_codes(self) -> Collection[ErrorCode]:
+        """The server responds but refuses writes."""
+
+    @abstractmethod
+    def code(self, error: Exception) -> ErrorCode | None:
+        """Returns the code from the server or the client library."""
+
+    @abstractmethod
+    def is_busy(self, error: Exception) -> bool:
+        """Whether a lock on the whole database was not granted in time."""
+
+    @abstractmethod
+    def is_lost(self, error: Exception) -> bool:
+        """Whether only a new connection can recover. This includes refused writes."""
+
+    @abstractmethod
+    def constraint(self, error: Exception) -> str | None:
+        """Returns the name of the constraint behind an IntegrityError, as `transactions.violated` defines it."""
+
+
+def backend_of(connection: BaseDatabaseWrapper) -> Backend:
+    return cast("Backend", connection)

@@ -1,0 +1,65 @@
+"""The SQL of MariaDB and MySQL."""
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, cast
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from tasks_app.databases.dialect import Dialect, Query, Rows, assignments, insert_statement
+
+if TYPE_CHECKING:
+    from tasks_app.databases.mysql.base import DatabaseWrapper
+
+
+class MySQLDialect(Dialect):
+    # UNIX_TIMESTAMP is exact because the session's zone is +00:00.
+    now_us_sql = "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED)"
+    has_single_writer = False
+    has_loose_index_scan = True
+    ordered_join = "STRAIGHT_JOIN"
+    digest_type = "binary(32)"
+
+    def for_update(self, *, skip_locked: bool = False) -> str:
+        return " FOR UPDATE SKIP LOCKED" if skip_locked else " FOR UPDATE"
+
+    def insert_ignore(self, insert: Query) -> Query:
+        sql, params = insert
+        return sql.replace("INSERT", "INSERT IGNORE", 1), params
+
+    def insert_or_replace(self, table: str, key: str, columns: Sequence[str], rows: Rows) -> Query:
+        return insert_statement(table, columns, rows, verb="REPLACE INTO")
+
+    def on_conflict(self, table: str, key: Sequence[str], changes: Mapping[str, str]) -> str:
+        return "ON DUPLICATE KEY UPDATE " + assignments(changes, old="{}", new="VALUES({})")
+
+    def force_index(self, name: str) -> str:
+        return f" FORCE INDEX ({name})"
+
+    def force_unique_index(self, name: str) -> str:
+        return self.force_index(name)
+
+    def union_all(self, selects: Sequence[str]) -> str:
+        return " UNION ALL ".join(f"({select})" for select in selects)
+
+    def min_and_max(self, column: str, rows: str, params: Sequence[object]) -> Query:
+        return f"SELECT MIN({column}), MAX({column}) FROM {rows}", params
+
+    def row_list(self, rows: str) -> str:
+        return rows
+
+    def byte_length(self, text: str) -> str:
+        return f"LENGTH(HEX({text})) / 2"
+
+    def character(self, code: int) -> str:
+        return f"CHAR({code})"
+
+    def exact_text_type(self, column: str, connection: BaseDatabaseWrapper, *, ascii_only: bool = False) -> str:
+        if ascii_only:
+            return f"{column} CHARACTER SET ascii COLLATE ascii_bin"
+        return f"{column} CHARACTER SET utf8mb4 COLLATE {cast('DatabaseWrapper', connection).collation_exact}"
+
+    def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
+        return self.exact_text_type("mediumtext", connection)
+
+    def drop_index(self, table: str, name: str) -> str:
+        return f"DROP INDEX {name} ON {table}"

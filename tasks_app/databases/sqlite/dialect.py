@@ -1,0 +1,65 @@
+"""The SQL of SQLite."""
+
+from collections.abc import Mapping, Sequence
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from tasks_app.databases.dialect import Dialect, Query, Rows, assignments, insert_statement
+
+_ARMS_MAX = 500  # of one UNION: SQLITE_MAX_COMPOUND_SELECT
+
+
+class SQLiteDialect(Dialect):
+    now_us_sql = None
+    has_single_writer = True
+    has_loose_index_scan = False
+    ordered_join = "CROSS JOIN"
+    digest_type = "BLOB"
+
+    def for_update(self, *, skip_locked: bool = False) -> str:
+        return ""  # BEGIN IMMEDIATE admits one writer.
+
+    def insert_ignore(self, insert: Query) -> Query:
+        sql, params = insert
+        return sql.replace("INSERT", "INSERT OR IGNORE", 1), params
+
+    def insert_or_replace(self, table: str, key: str, columns: Sequence[str], rows: Rows) -> Query:
+        return insert_statement(table, columns, rows, verb="REPLACE INTO")
+
+    def on_conflict(self, table: str, key: Sequence[str], changes: Mapping[str, str]) -> str:
+        changed = assignments(changes, old="{}", new="excluded.{}")
+        return f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}"
+
+    def force_index(self, name: str) -> str:
+        return f" INDEXED BY {name}"
+
+    def force_unique_index(self, name: str) -> str:
+        return ""  # SQLite names such an index itself, and uses it without a hint.
+
+    def union_all(self, selects: Sequence[str]) -> str:
+        if len(selects) > _ARMS_MAX:
+            middle = len(selects) // 2
+            selects = [self.union_all(selects[:middle]), self.union_all(selects[middle:])]
+        return " UNION ALL ".join(f"SELECT * FROM ({select})" for select in selects)
+
+    def min_and_max(self, column: str, rows: str, params: Sequence[object]) -> Query:
+        # Two aggregates in one SELECT would read the whole range.
+        return f"SELECT (SELECT MIN({column}) FROM {rows}), (SELECT MAX({column}) FROM {rows})", [*params, *params]
+
+    def row_list(self, rows: str) -> str:
+        return f"VALUES {rows}"
+
+    def byte_length(self, text: str) -> str:
+        return f"LENGTH(HEX({text})) / 2"
+
+    def character(self, code: int) -> str:
+        return f"CHAR({code})"
+
+    def exact_text_type(self, column: str, connection: BaseDatabaseWrapper, *, ascii_only: bool = False) -> str:
+        return column
+
+    def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
+        return "text"
+
+    def drop_index(self, table: str, name: str) -> str:
+        return f"DROP INDEX {name}"

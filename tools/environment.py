@@ -23,7 +23,7 @@ INSTALL_LOG = LOGS / "install.txt"
 PYTHON_MIN = (3, 11)
 
 RUN_GROUPS = ("build", "server", "sdk", "cli")
-TEST_GROUPS = (*RUN_GROUPS, "mysql", "otel", "dev")
+TEST_GROUPS = (*RUN_GROUPS, "mysql", "postgresql", "otel", "dev")
 BROWSER_GROUP = "browser"  # of use where Chromium is installed
 SDK = ROOT / "sdk"
 

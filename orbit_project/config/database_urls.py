@@ -8,11 +8,33 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 from orbit_project.config.setting_text import InvalidValue, host_and_port
 
 MYSQL_SCHEMES: Final = ("mysql", "mariadb")
-TLS_FILE_OPTIONS: Final = ("ssl_ca", "ssl_cert", "ssl_key")
-MYSQL_OPTIONS: Final = (*TLS_FILE_OPTIONS, "ssl_mode", "unix_socket")
+TLS_FILE_OPTIONS: Final = ("ssl_ca", "ssl_capath", "ssl_cert", "ssl_key")
+OPTION_FILE_OPTIONS: Final = ("read_default_file", "read_default_group")
+MYSQL_OPTIONS: Final = (*TLS_FILE_OPTIONS, "ssl_mode", "ssl_cipher", "unix_socket", *OPTION_FILE_OPTIONS)
 VERIFYING_SSL_MODES: Final = ("VERIFY_IDENTITY", "VERIFY_CA")
 # MySQL's REQUIRED is left out: MariaDB Connector/C accepts it, and then logs in to a server without TLS in clear text.
 SSL_MODES: Final = (*VERIFYING_SSL_MODES, "PREFERRED", "DISABLED")
+
+POSTGRESQL_SCHEMES: Final = ("postgresql", "postgres")
+# libpq's connection parameters, and Django's `assume_role`.
+POSTGRESQL_OPTIONS: Final = (
+    *("host", "hostaddr", "port", "dbname", "user", "password", "passfile", "service", "assume_role", "options"),
+    *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcertmode", "sslcrl", "sslcrldir", "sslsni"),
+    *("sslnegotiation", "sslcompression", "ssl_min_protocol_version", "ssl_max_protocol_version", "channel_binding"),
+    *("require_auth", "requirepeer", "gssencmode", "gsslib", "gssdelegation", "krbsrvname", "client_encoding"),
+    *("connect_timeout", "keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count"),
+    *("tcp_user_timeout", "target_session_attrs", "load_balance_hosts", "min_protocol_version"),
+    *("max_protocol_version", "application_name", "fallback_application_name"),
+)
+POSTGRESQL_SSL_MODES: Final = ("verify-full", "verify-ca", "require", "prefer", "allow", "disable")
+_POOLER_HINTS: Final = ("pgbouncer", "supa")  # Providers add these for other clients. Orbit needs no such hint.
+_POSTGRESQL_URL: Final = re.compile(
+    r"(?:(?P<user>[^:/?#]*)(?::(?P<password>[^/?#]*))?@)?(?P<hosts>[^/?#@]*)"
+    r"(?:/(?P<name>[^/?#@]*))?(?:\?(?P<query>[^#]*))?"
+)
+_POSTGRESQL_HOST: Final = re.compile(r"(\[[^\[\]]+\]|[^:\[\]\s]*)(?::([0-9]{0,5}))?")
+
+_PORT_ADVICE: Final = "The port must be a number up to 65535; put an IPv6 address in brackets."
 _ENCODING_ADVICE: Final = (
     "You must percent-encode special characters in the user and password: # as %23, / as %2F, ? as %3F, @ as %40,"
     " [ as %5B, ] as %5D."
@@ -24,7 +46,7 @@ _URL_DELIMITER: Final = re.compile(r"[#/?\[\]]")
 
 @dataclass(frozen=True, slots=True)
 class DatabaseUrl:
-    """Which database: `engine` is "sqlite" (`name` is its path) or "mysql" (MySQL and MariaDB)."""
+    """Which database: `engine` is "sqlite" (`name` is its path), "postgresql" or "mysql" (MySQL and MariaDB)."""
 
     engine: str
     name: str
@@ -50,8 +72,9 @@ class DatabaseUrl:
             return f"sqlite:///{self.name}"
         login = quote(self.user, safe="") + (":***" if self.password else "")
         host_port = host_and_port(self.host, self.port)
-        query = "&".join(f"{key}={quote(value, safe='/')}" for key, value in self.options)
-        return f"mysql://{login}@{host_port}/{quote(self.name, safe='')}" + (f"?{query}" if query else "")
+        shown = {key: "***" if key == "sslpassword" else quote(value, safe="/") for key, value in self.options}
+        query = "&".join(f"{key}={value}" for key, value in shown.items())
+        return f"{self.engine}://{login}@{host_port}/{quote(self.name, safe='')}" + (f"?{query}" if query else "")
 
     def __repr__(self) -> str:
         return f"DatabaseUrl({self})"
@@ -60,13 +83,16 @@ class DatabaseUrl:
 def parse_database_url(value: str) -> DatabaseUrl:
     """`sqlite:///relative`, `sqlite:////absolute` or `mysql://user[:password]@host[:port]/name[?option=…]`.
 
-    `mariadb://` means the same as `mysql://`. Raises InvalidValue for anything else.
+    `mariadb://` means the same as `mysql://`. `postgresql://` and `postgres://` URLs have the form that libpq reads.
+    Raises InvalidValue for anything else.
     """
     scheme, _, rest = value.partition("://")
     if scheme.lower() == "sqlite":
         return _parse_sqlite(rest)
+    if scheme.lower() in POSTGRESQL_SCHEMES:
+        return _parse_postgresql(rest)
     if scheme.lower() not in MYSQL_SCHEMES:
-        raise InvalidValue("The URL must start with sqlite:///, mysql:// or mariadb://.")
+        raise InvalidValue("The URL must start with sqlite:///, postgresql://, postgres://, mysql:// or mariadb://.")
     try:
         return _parse_mysql(value)
     except InvalidValue:
@@ -94,21 +120,22 @@ def _parse_mysql(value: str) -> DatabaseUrl:
         parts = urlsplit(value)
     except ValueError:
         raise InvalidValue("The host is malformed, or the password must be percent-encoded.") from None
-    if not parts.username:
+    has_option_file = "read_default_file" in dict(parse_qsl(parts.query))
+    if not parts.username and not has_option_file:
         raise InvalidValue("The user is missing.")
     try:
         port = parts.port
     except ValueError:
-        raise InvalidValue("The port must be a number up to 65535; put an IPv6 address in brackets.") from None
+        raise InvalidValue(_PORT_ADVICE) from None
     if parts.fragment:
         raise InvalidValue("Remove the comment, or write # as %23.")
     name = unquote(parts.path.removeprefix("/"))
     if not re.fullmatch(r"[^/\x00-\x1f`]{1,64}", name):
         raise InvalidValue("The database name must have 1 to 64 characters, without slashes or backticks.")
     options = _parse_options(parts.query)
-    if not parts.hostname and "unix_socket" not in options:
+    if not parts.hostname and "unix_socket" not in options and not has_option_file:
         raise InvalidValue("The host is missing.")
-    user, password = unquote(parts.username), unquote(parts.password or "")
+    user, password = unquote(parts.username or ""), unquote(parts.password or "")
     return DatabaseUrl("mysql", name, user, password, parts.hostname or "", port, tuple(options.items()))
 
 
@@ -136,3 +163,53 @@ def _check_tls_options(options: dict[str, str]) -> None:
         raise InvalidValue(f"ssl_mode must be one of {', '.join(SSL_MODES)}.")
     if mode == "DISABLED" and not options.keys().isdisjoint(TLS_FILE_OPTIONS):
         raise InvalidValue("ssl_mode=DISABLED cannot be combined with ssl_ca, ssl_cert or ssl_key.")
+
+
+def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
+    parts = _POSTGRESQL_URL.fullmatch(after_scheme)
+    if parts is None:
+        raise InvalidValue(f"The URL is malformed. {_ENCODING_ADVICE}")
+    if "\x00" in unquote(after_scheme):
+        raise InvalidValue("The URL must not contain %00.")
+    options = _parse_postgresql_options(parts["query"] or "")
+    user = options.pop("user", unquote(parts["user"] or ""))
+    password = options.pop("password", unquote(parts["password"] or ""))
+    name = options.pop("dbname", unquote(parts["name"] or ""))
+    if len(name.encode()) > 63 or not (name or "service" in options):
+        raise InvalidValue("The database name must have 1 to 63 bytes.")
+    hosts, ports = _parse_postgresql_hosts(parts["hosts"])
+    hosts, ports = options.pop("host", hosts), options.pop("port", ports)
+    if not all(re.fullmatch(r"[0-9]{0,5}", port) and int(port or 0) <= 65535 for port in ports.split(",")):
+        raise InvalidValue(_PORT_ADVICE)
+    if re.search(r"[,/@]", hosts + ports):  # several hosts, or a socket
+        address = [(key, text) for key, text in (("host", hosts), ("port", ports)) if text.strip(",")]
+        return DatabaseUrl("postgresql", name, user, password, options=(*address, *options.items()))
+    return DatabaseUrl("postgresql", name, user, password, hosts, int(ports) if ports else None, tuple(options.items()))
+
+
+def _parse_postgresql_hosts(text: str) -> tuple[str, str]:
+    """Turns `a:1,b:2` into libpq's parameters `a,b` and `1,2`."""
+    hosts, ports = [], []
+    for address in text.split(","):
+        parts = _POSTGRESQL_HOST.fullmatch(address)
+        if parts is None:
+            raise InvalidValue(_PORT_ADVICE)
+        hosts.append(unquote(parts[1].strip("[]")))
+        ports.append(parts[2] or "")
+    return ",".join(hosts), ",".join(ports)
+
+
+def _parse_postgresql_options(query: str) -> dict[str, str]:
+    options: dict[str, str] = {}
+    for pair in parse_qsl(query.replace("+", "%2B"), keep_blank_values=True):  # For libpq, + is not a space.
+        name, text = ("sslmode", "require") if pair == ("ssl", "true") else pair
+        if name in _POOLER_HINTS:
+            continue
+        if name not in POSTGRESQL_OPTIONS:
+            raise InvalidValue("The only options are assume_role and libpq's parameters, such as sslmode.")
+        if name in options or not text:
+            raise InvalidValue(f"{name} must be given once, with a value.")
+        options[name] = text
+    if options.get("sslmode") not in (None, *POSTGRESQL_SSL_MODES):
+        raise InvalidValue(f"sslmode must be one of {', '.join(POSTGRESQL_SSL_MODES)}.")
+    return options

@@ -4,10 +4,11 @@ import shlex
 import ssl
 import sys
 from collections.abc import Iterable
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-from orbit_project.config.database_urls import TLS_FILE_OPTIONS, VERIFYING_SSL_MODES, DatabaseUrl
+from orbit_project.config.database_urls import OPTION_FILE_OPTIONS, TLS_FILE_OPTIONS, VERIFYING_SSL_MODES, DatabaseUrl
 from tasks_app.databases import time_limits
 
 CONNECT_SECONDS: Final = 5
@@ -17,8 +18,29 @@ SQL_MODE: Final = "STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBS
 
 def driver_problem(urls: Iterable[DatabaseUrl]) -> str | None:
     """Explains how to install the driver that the databases need. Returns None if the driver can be imported."""
-    if all(url.engine == "sqlite" for url in urls):
-        return None
+    engines = {url.engine for url in urls}
+    if "postgresql" in engines and (problem := _postgresql_driver_problem()):
+        return problem
+    return _mysql_driver_problem() if "mysql" in engines else None
+
+
+def _postgresql_driver_problem() -> str | None:
+    failures = []
+    for driver in ("psycopg", "psycopg2"):
+        try:
+            import_module(driver)
+        except ImportError as error:
+            failures.append(str(error))
+        else:
+            return None
+    return (
+        f"PostgreSQL needs psycopg or psycopg2, but neither can be imported ({'; '.join(failures)}).\n"
+        "Install the server's [postgresql] extra, or the driver itself:\n"
+        f'    {shlex.quote(sys.executable)} -m pip install "psycopg[binary]"'
+    )
+
+
+def _mysql_driver_problem() -> str | None:
     try:
         import MySQLdb  # noqa: F401, PLC0415  (an optional dependency)
     except ImportError as error:
@@ -51,6 +73,8 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
                 "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; PRAGMA foreign_keys=OFF",
             },
         }
+    if url.engine == "postgresql":
+        return {**common, **_postgresql_settings(url)}
     option = url.option
     return {
         **common,
@@ -70,22 +94,48 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
                 f"SET time_zone = '+00:00', sql_mode = '{SQL_MODE}',"
                 f" innodb_lock_wait_timeout = {time_limits.MYSQL_LOCK_SECONDS}, {time_limits.SESSION}"
             ),
+            **{name: value for name, value in url.options if name in OPTION_FILE_OPTIONS},
             **_tls_options(url),
+        },
+    }
+
+
+def _postgresql_settings(url: DatabaseUrl) -> dict[str, Any]:
+    option = url.option
+    return {
+        "ENGINE": "tasks_app.databases.postgresql",
+        "NAME": url.name,
+        "USER": url.user,
+        "PASSWORD": url.password,
+        "HOST": option.pop("host", url.host),
+        "PORT": option.pop("port", "" if url.port is None else str(url.port)),
+        "DISABLE_SERVER_SIDE_CURSORS": True,
+        "OPTIONS": {
+            "fallback_application_name": "orbit",
+            "connect_timeout": CONNECT_SECONDS,
+            "read_timeout": time_limits.RESPONSE_TIMEOUT_SECONDS,
+            "keepalives_idle": time_limits.PEER_SILENCE_SECONDS // 2,
+            "keepalives_interval": 1,
+            "tcp_user_timeout": time_limits.PEER_SILENCE_SECONDS * 1000,
+            # Of several hosts, libpq would otherwise take the first that answers, even if it is a standby.
+            **({"target_session_attrs": "read-write"} if "," in url.option.get("host", "") else {}),
+            **option,
         },
     }
 
 
 def _tls_options(url: DatabaseUrl) -> dict[str, Any]:
     """The arguments of mysqlclient for the TLS options of the URL."""
+    cipher = {"cipher": url.option["ssl_cipher"]} if "ssl_cipher" in url.option else {}
     if url.ssl_mode is None:
-        return {}
+        return {"ssl": cipher} if cipher else {}
     files = {name.removeprefix("ssl_"): path for name, path in url.options if name in TLS_FILE_OPTIONS}
-    if url.ssl_mode in VERIFYING_SSL_MODES and "ca" not in files:
+    if url.ssl_mode in VERIFYING_SSL_MODES and files.keys().isdisjoint({"ca", "capath"}):
         files |= _system_authorities()
     # With MariaDB Connector/C, mysqlclient passes PREFERRED on as "no TLS" unless a file is given. That library's
     # REQUIRED is what PREFERRED means elsewhere: it uses TLS if the server offers it.
     mode = "REQUIRED" if url.ssl_mode == "PREFERRED" and _uses_mariadb_connector() else url.ssl_mode
-    return {"ssl_mode": mode, **({"ssl": files} if files else {})}
+    return {"ssl_mode": mode, **({"ssl": files | cipher} if files or cipher else {})}
 
 
 def _system_authorities() -> dict[str, str]:

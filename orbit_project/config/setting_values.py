@@ -201,7 +201,8 @@ def _clean_database_url(text: str) -> str:
 
 
 DATABASE_URL: Final = Kind(
-    "sqlite:///path or mysql://user:password@host:port/name[?ssl_ca=…&ssl_cert=…&ssl_key=…&ssl_mode=…&unix_socket=…]",
+    "sqlite:///path, postgresql://user:password@host:port/name[?sslmode=…]"
+    " or mysql://user:password@host:port/name[?ssl_ca=…&ssl_cert=…&ssl_key=…&ssl_mode=…&unix_socket=…]",
     parse_database_url,
     found=without_password,
     clean=_clean_database_url,
@@ -224,9 +225,14 @@ def _parse_outbox(value: str) -> OutboxConfig:
     if not re.fullmatch(r"[^/]+/[^/]+", namespace):
         raise InvalidValue(f"Each entry must start with application/namespace=. {_ENCODE_COMMAS}")
     try:
-        return OutboxConfig(trimmed(namespace), parse_database_url(unquoted(url)))
+        database = parse_database_url(unquoted(url))
     except InvalidValue as error:
         raise InvalidValue(f"{error} {_ENCODE_COMMAS}") from None
+    if database.engine == "postgresql":
+        raise InvalidValue(
+            "A node cannot collect from PostgreSQL. Remove the entry: the project's relay sends the tasks."
+        )
+    return OutboxConfig(trimmed(namespace), database)
 
 
 _ENCODE_COMMAS: Final = "Write a comma in a password as %2C."

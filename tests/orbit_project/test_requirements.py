@@ -40,7 +40,7 @@ def test_groups_agree_on_the_versions_that_they_share(group):
         assert clashes == set()
 
 
-@pytest.mark.parametrize("group", ["build", "server", "sdk", "cli", "mysql", "dev"])
+@pytest.mark.parametrize("group", ["build", "server", "sdk", "cli", "mysql", "postgresql", "dev"])
 def test_the_environment_of_the_tests_is_the_pinned_one(group):
     django = os.environ.get("ORBIT_TEST_DJANGO")
     replaced = pins(f"django/{django}") if django else {}

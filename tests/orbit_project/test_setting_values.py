@@ -45,7 +45,7 @@ def test_database_urls_are_read(text, read):
         "sqlite:///:memory:",
         "sqlite:///x?mode=ro",
         "sqlite:///dir/",
-        "postgres://u@h/x",
+        "oracle://u@h/x",
         "mysql://h/x",
         "mysql://u@h",
         "mysql://u@h/",

@@ -1,0 +1,189 @@
+"""The PostgreSQL backend. Unlike Django's, it keeps no state in a session, so it works behind PgBouncer.
+
+The driver is always in autocommit mode. BEGIN and the transaction's settings (`session`) travel in the packet of the
+first statement. A statement outside a transaction gets the same settings, because the server runs a packet as one
+transaction. There are no prepared statements and no server-side cursors.
+
+A connection that has been idle is pinged before its next use outside a transaction. It is discarded if its server is
+gone or refuses writes, and the next one may reach another server.
+"""
+
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any, Final
+
+from django.db import Error, OperationalError
+from django.db.backends.postgresql import base as postgresql_base
+from django.db.backends.postgresql import operations
+from django.db.transaction import TransactionManagementError
+
+from tasks_app.databases import time_limits
+from tasks_app.databases.backend import Backend
+from tasks_app.databases.pooled_wrapper import PooledWrapper
+from tasks_app.databases.postgresql import drivers, errors, session
+from tasks_app.databases.postgresql.cursors import CursorWrapper
+from tasks_app.databases.postgresql.dialect import PostgreSQLDialect
+from tasks_app.databases.postgresql.schema import DatabaseSchemaEditor
+from tasks_app.databases.postgresql.upkeep import PostgreSQLUpkeep
+from tasks_app.databases.postgresql.watchdog import watchdog
+from tasks_app.databases.time_limits import MYSQL_LOCK_SECONDS
+
+IDLE_SECONDS_BEFORE_PING: Final = 3.0
+
+
+class DatabaseOperations(operations.DatabaseOperations):
+    connection: "DatabaseWrapper"
+
+    def last_executed_query(self, cursor: Any, sql: str, params: Any) -> str:
+        """The statement without the settings that were sent along with it."""
+        return str(session.without_preamble(super().last_executed_query(cursor, sql, params) or sql))
+
+    def compose_sql(self, sql: str, params: Any) -> str:
+        with self.connection.borrowed(), self.connection.connection.cursor() as cursor:
+            composed = cursor.mogrify(sql, params)
+        return composed.decode() if isinstance(composed, bytes) else str(composed)
+
+
+class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
+    SchemaEditorClass = DatabaseSchemaEditor
+    ops_class = DatabaseOperations
+    dialect = PostgreSQLDialect()
+    sends_batches = not drivers.IS_PSYCOPG2
+    has_result_sets = not drivers.IS_PSYCOPG2
+    session_attributes = ("_used_at",)
+    _used_at = 0.0
+    _lock_wait = MYSQL_LOCK_SECONDS
+    _transaction_lock = ""  # locks a random number until the current transaction ends
+
+    @property
+    def upkeep(self) -> PostgreSQLUpkeep:
+        return PostgreSQLUpkeep(self)
+
+    def get_connection_params(self) -> dict[str, Any]:
+        params = super().get_connection_params()
+        del params["read_timeout"]
+        return params
+
+    def get_new_connection(self, conn_params: dict[str, Any]) -> drivers.Connection:
+        self.is_lost = False
+        connection = super().get_new_connection(conn_params)
+        connection.autocommit = True
+        drivers.return_bytes(connection)
+        return connection
+
+    def _configure_timezone(self, connection: drivers.Connection) -> bool:
+        """Left to `preamble`."""
+        return False
+
+    def _configure_role(self, connection: drivers.Connection) -> bool:
+        """Left to `preamble`."""
+        return False
+
+    def _set_autocommit(self, autocommit: bool) -> None:
+        """Left to `preamble`."""
+
+    @contextmanager
+    def writing(self, seconds: float) -> Iterator[None]:
+        self._lock_wait = time_limits.lock_seconds(seconds, default=MYSQL_LOCK_SECONDS)
+        try:
+            yield
+        finally:
+            self._lock_wait = MYSQL_LOCK_SECONDS
+
+    def transaction_end_sql(self) -> str:
+        """A wait for a standby that is canceled or terminated leaves the commit visible but unreplicated.
+        Locking any row writes to the log, so the waiter's own COMMIT returns only once the standby has both."""
+        return f"SELECT {self._transaction_lock}; SELECT FROM django_migrations LIMIT 1 FOR KEY SHARE"
+
+    @contextmanager
+    def long_statements(self) -> Iterator[None]:
+        default = self.settings_dict["OPTIONS"]
+        self.settings_dict["OPTIONS"] = {**default, "read_timeout": time_limits.STATEMENT_SECONDS_MAX}
+        try:
+            yield
+        finally:
+            self.settings_dict["OPTIONS"] = default
+
+    def preamble(self) -> list[str]:
+        """The statements that the caller must send ahead of its own, in the same packet."""
+        if drivers.transaction_status(self.connection) != drivers.IDLE:
+            return []
+        options = self.settings_dict["OPTIONS"]
+        settings = session.local_settings(
+            role=options.get("assume_role"),
+            lock_seconds=self._lock_wait,
+            response_seconds=options["read_timeout"],
+            server_version=self.connection.info.server_version,
+        )
+        if self.autocommit:
+            return [session.STANDALONE, settings]
+        self._transaction_lock = f"pg_advisory_xact_lock({secrets.randbits(63)})"
+        return [session.BEGIN, f"{settings}, {self._transaction_lock}"]
+
+    @contextmanager
+    def round_trip(self, *, commits: bool = False) -> Iterator[None]:
+        """Wraps one request: limits its time, notes a lost connection, and raises transient errors as operational."""
+        connection = self.connection
+        collector = drivers.collected_warnings(connection) if commits else nullcontext(list[str]())
+        try:
+            with watchdog.limit(connection, self.settings_dict["OPTIONS"]["read_timeout"]), collector as warnings:
+                yield
+        except drivers.driver.Error as error:
+            state = errors.sqlstate(error)
+            if connection.closed or errors.ends_connection(state):
+                self.is_lost = True
+            elif state not in errors.ROLLED_BACK_STATES:
+                raise
+            raise OperationalError(*error.args) from error
+        # The warning about a canceled wait for a standby has no SQLSTATE of its own, and its text is translated.
+        if warnings:
+            raise OperationalError(f"the commit may not be replicated: {warnings[0].strip()}")
+
+    def create_cursor(self, name: str | None = None) -> CursorWrapper:
+        return CursorWrapper(super().create_cursor(), self)
+
+    def _commit(self) -> None:
+        if self.connection is not None and drivers.transaction_status(self.connection) == drivers.FAILED:
+            # The server would roll back and report success.
+            raise TransactionManagementError("a statement failed, so the transaction is rolled back")
+        self._end_transaction("COMMIT")
+
+    def _rollback(self) -> None:
+        self._end_transaction("ROLLBACK")
+
+    def _end_transaction(self, statement: str) -> None:
+        if self.connection is not None and drivers.transaction_status(self.connection) != drivers.IDLE:
+            self._send(statement)
+
+    def _send(self, statement: str) -> None:
+        with self.wrap_database_errors, self.round_trip(commits=statement == "COMMIT"):
+            with self.connection.cursor() as cursor:
+                cursor.execute(statement)
+
+    def is_usable(self) -> bool:
+        if self.connection is None:
+            return False
+        try:
+            self._send("SELECT 1")
+        except Error:
+            return False
+        return True
+
+    def get_autocommit(self) -> bool:
+        """Answered without the server, so that a request that needs no database does not wait during an outage."""
+        if self.connection is None:
+            self.ensure_connection()
+        return bool(self.autocommit)
+
+    def ensure_connection(self) -> None:
+        now = time.monotonic()
+        if (
+            self.connection is not None
+            and not self.in_atomic_block
+            and (self.is_lost or (now - self._used_at > IDLE_SECONDS_BEFORE_PING and not self.is_usable()))
+        ):
+            self.close()
+        self._used_at = now
+        super().ensure_connection()

@@ -1,0 +1,146 @@
+"""Finds what a transaction cannot set for itself: version, encoding, durability and privileges.
+
+Each message includes the statement that fixes the fault.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from django.apps import apps
+from django.conf import settings
+from django.db import DataError, ProgrammingError
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from tasks_app.databases.assertions import first_row
+from tasks_app.databases.postgresql.errors import sqlstate
+from tasks_app.databases.postgresql.session import SCHEMA
+
+VERSION_MIN: Final = 15
+_ROLE_REFUSED_STATES: Final = ("42501", "22023", "42704")  # The user is no member, or the role does not exist.
+
+_SERVER: Final = """
+    SELECT quote_ident(current_database()), quote_ident(current_user), quote_ident(session_user),
+        current_setting('server_version_num')::int / 10000, current_setting('server_encoding'),
+        current_setting('fsync')::bool, current_setting('standard_conforming_strings')::bool,
+        current_setting('DateStyle'), (SELECT reset_val FROM pg_settings WHERE name = 'search_path')
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    database: str  # The three names are quoted for SQL.
+    role: str
+    login: str
+    version: int
+    encoding: str
+    has_fsync: bool
+    has_standard_strings: bool
+    date_style: str
+    default_search_path: str
+
+    def set_default(self, assignment: str) -> str:
+        return f"ALTER ROLE {self.login} IN DATABASE {self.database} SET {assignment}"
+
+
+def faults(connection: BaseDatabaseWrapper) -> list[str]:
+    try:
+        server = Server(*first_row(connection, _SERVER))
+    except (DataError, ProgrammingError) as error:
+        role = connection.settings_dict["OPTIONS"].get("assume_role")
+        if not role or sqlstate(error) not in _ROLE_REFUSED_STATES:
+            raise
+        quoted = connection.ops.quote_name
+        user = connection.settings_dict["USER"] or "<user>"
+        return [f"assume_role: {str(error).strip()}. Check its name, or run: GRANT {quoted(role)} TO {quoted(user)}"]
+    return [
+        *setting_faults(server),
+        *_search_path_faults(connection, server),
+        *(_schema_faults(connection, server) or _table_faults(connection, server) or _sharing_faults(connection)),
+    ]
+
+
+def setting_faults(server: Server) -> list[str]:
+    found = []
+    if server.version < VERSION_MIN:
+        found.append(f"PostgreSQL {VERSION_MIN} or newer is required, found {server.version}")
+    if server.encoding != "UTF8":
+        found.append(
+            f"the database's encoding is {server.encoding}, but Orbit needs UTF8. Give it another database."
+            f" Run: CREATE DATABASE orbit_utf8 OWNER {server.role} ENCODING 'UTF8' LOCALE 'C' TEMPLATE template0"
+        )
+    if not server.has_fsync and not settings.ORBIT.accept_relaxed_durability:
+        found.append(
+            "fsync is off, so a power failure can lose commits and corrupt the database"
+            " (ORBIT_ACCEPT_RELAXED_DURABILITY=1 accepts that)."
+            " Run: ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()"
+        )
+    # These two take effect before and after a packet's own settings: when it is parsed, and when its rows are read.
+    if not server.has_standard_strings:
+        found.append(
+            f"standard_conforming_strings is off. Run: {server.set_default('standard_conforming_strings = on')}"
+        )
+    if not server.date_style.startswith("ISO"):
+        found.append(f"DateStyle must be ISO, but is {server.date_style}. Run: {server.set_default('DateStyle = ISO')}")
+    return found
+
+
+def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
+    """The default path starts with the role's name, so a project that logs in as `orbit` would see Orbit's tables."""
+    path = [entry.strip(' "').replace("$user", server.role) for entry in server.default_search_path.split(",")]
+    if SCHEMA not in path:
+        return []
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT schemaname FROM pg_tables WHERE tablename = 'django_migrations'")
+        projects = {schema for (schema,) in cursor.fetchall()} - {SCHEMA}
+    if projects.isdisjoint(path[path.index(SCHEMA) :]):
+        return []
+    others = ", ".join(connection.ops.quote_name(schema) for schema in path if schema != SCHEMA)
+    return [
+        f"the schema {SCHEMA} is in the search path of {server.login}, so Orbit's tables would hide those of the"
+        f" Django project in this database. Run: {server.set_default(f'search_path = {others}')}"
+    ]
+
+
+def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
+    may_create, may_use, may_create_tables, is_empty = first_row(
+        connection,
+        "SELECT has_database_privilege(current_database(), 'CREATE'), has_schema_privilege(id, 'USAGE'),"
+        " has_schema_privilege(id, 'CREATE'), NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = id)"
+        f" FROM to_regnamespace('{SCHEMA}') AS id",
+    )
+    if may_use is None:
+        problem, statement = "create the schema", f"CREATE SCHEMA {SCHEMA} AUTHORIZATION {server.role}"
+        is_allowed = may_create
+    else:
+        problem, statement = "use the schema", f"GRANT USAGE, CREATE ON SCHEMA {SCHEMA} TO {server.role}"
+        is_allowed = may_use and (may_create_tables or not is_empty)  # Another role may be the one that migrates.
+    if is_allowed:
+        return []
+    return [f"{server.role} may not {problem} {SCHEMA}. Connect to {server.database} as its owner. Run: {statement}"]
+
+
+def _table_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
+    (count,) = first_row(
+        connection,
+        "SELECT count(DISTINCT oid) FROM pg_class, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege"
+        f" WHERE relnamespace = to_regnamespace('{SCHEMA}') AND relkind = 'r'"
+        " AND NOT has_table_privilege(oid, privilege)",
+    )
+    if not count:
+        return []
+    return [
+        f"{server.role} may not read and write {count} of the tables. Connect to {server.database} as their owner."
+        f" Run: GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {SCHEMA} TO {server.role}"
+    ]
+
+
+def _sharing_faults(connection: BaseDatabaseWrapper) -> list[str]:
+    """In a shared schema, another project's superusers would become Orbit's operators."""
+    if first_row(connection, "SELECT to_regclass('django_migrations') IS NULL")[0]:
+        return []
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT DISTINCT app FROM django_migrations")
+        migrated = {app for (app,) in cursor.fetchall()}
+    if "tasks_app" in migrated or migrated <= apps.app_configs.keys():
+        return []
+    return [f"the schema {SCHEMA} holds the tables of another Django project. Give Orbit another database"]

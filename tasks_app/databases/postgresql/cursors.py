@@ -1,0 +1,68 @@
+"""The cursor of the PostgreSQL backend, which sends a transaction's settings along with its first statement."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from django.db import OperationalError
+
+from tasks_app.databases.postgresql.drivers import IS_PSYCOPG2, Cursor
+
+if TYPE_CHECKING:
+    from tasks_app.databases.postgresql.base import DatabaseWrapper
+
+Parameters: TypeAlias = Sequence[object] | Mapping[str, object] | None
+
+_FLAGS: Final = re.IGNORECASE | re.DOTALL
+_PLAIN_READ: Final = re.compile(r"[\s(]*SELECT\b(?!.*(\bFOR\s+(UPDATE|NO|KEY|SHARE)\b|;(?![\s(]*SELECT\b)))", _FLAGS)
+_WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|WITH)\b", _FLAGS)
+# These cannot run in a transaction, so they get no settings and must qualify their names.
+_NEEDS_NO_TRANSACTION: Final = re.compile(
+    r"\s*(VACUUM|(CREATE|DROP)\s+(DATABASE|(UNIQUE\s+)?INDEX\s+CONCURRENTLY))\b", _FLAGS
+)
+
+
+class CursorWrapper:
+    def __init__(self, cursor: Cursor, connection: DatabaseWrapper) -> None:
+        self.cursor = cursor
+        self._connection = connection
+
+    def execute(self, query: str, args: Parameters = None) -> None:
+        """Retries a plain read outside a transaction on a new connection, if its connection was lost."""
+        try:
+            return self._execute(query, args)
+        except OperationalError:
+            if not (self._connection.is_lost and self._connection.autocommit and _PLAIN_READ.match(query)):
+                raise
+        self._connection.ensure_connection()
+        self.cursor = self._connection.create_cursor().cursor
+        return self._execute(query, args)
+
+    def _execute(self, query: str, args: Parameters) -> None:
+        is_standalone = self._connection.autocommit
+        preamble = [] if is_standalone and _NEEDS_NO_TRANSACTION.match(query) else self._connection.preamble()
+        with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
+            self.cursor.execute("; ".join([*preamble, query]), args)
+        for _ in preamble:
+            self.nextset()
+
+    def executemany(self, query: str, rows: Iterable[Parameters]) -> None:
+        for args in rows:
+            self._execute(query, args)
+
+    def nextset(self) -> bool | None:
+        """Advances to the result of the packet's next statement. psycopg2 keeps only the last result."""
+        return None if IS_PSYCOPG2 else self.cursor.nextset()
+
+    def fetchall(self) -> list[tuple[Any, ...]]:
+        """As on the other engines, a statement without a result has no rows."""
+        has_result = self.cursor.description is not None if IS_PSYCOPG2 else self.cursor.rownumber is not None
+        return self.cursor.fetchall() if has_result else []
+
+    def __iter__(self) -> Iterator[tuple[Any, ...]]:
+        return iter(self.cursor)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.cursor, name)

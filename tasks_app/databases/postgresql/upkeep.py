@@ -1,0 +1,47 @@
+"""Checks and maintains a PostgreSQL database."""
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+
+from django.db import ProgrammingError
+
+from tasks_app.databases.assertions import first_row
+from tasks_app.databases.backend import Upkeep
+from tasks_app.databases.postgresql import checks, snapshots, statistics
+from tasks_app.databases.postgresql.errors import NO_SUCH_TABLE, sqlstate
+from tasks_app.databases.postgresql.migration_lock import migration_lock
+from tasks_app.databases.postgresql.session import SCHEMA
+
+
+class PostgreSQLUpkeep(Upkeep):
+    def faults(self, *, before_migration: bool) -> list[str]:
+        return checks.faults(self.connection)
+
+    def summary(self) -> str:
+        sql = "SELECT current_setting('server_version'), current_setting('fsync')::bool"
+        version, has_fsync = first_row(self.connection, sql)
+        return f"PostgreSQL {version}, schema {SCHEMA}, READ COMMITTED, UTF8, {'durable' if has_fsync else 'fsync off'}"
+
+    def probe(self, run: Callable[[str], object]) -> None:
+        """The UPDATE matches no row, but is refused whenever a submit would be."""
+        try:
+            run("UPDATE orbit_application SET running = running WHERE application_id = ''")
+        except ProgrammingError as error:
+            if sqlstate(error) != NO_SUCH_TABLE:
+                raise
+
+    @contextmanager
+    def migration_lock(self, waiting: Callable[[], None]) -> Iterator[None]:
+        """The first holder also creates the schema."""
+        with migration_lock(self.connection, waiting):
+            # IF NOT EXISTS would need the privilege even if the schema exists.
+            if first_row(self.connection, f"SELECT to_regnamespace('{SCHEMA}') IS NULL")[0]:
+                with self.connection.cursor() as cursor:
+                    cursor.execute(f"CREATE SCHEMA {SCHEMA}")
+            yield
+
+    def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
+        statistics.analyze_doubled(self.connection)
+
+    def old_snapshots(self, before_us: int) -> dict[str, int]:
+        return snapshots.held_since(self.connection, before_us)

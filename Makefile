@@ -1,4 +1,4 @@
-# Needs python3 (3.11 or newer), pip and make. Everything else is installed into .venv (tests: MariaDB by apt as well).
+# Needs python3 (3.11 or newer), pip and make. Everything else is installed into .venv (tests: database servers by apt).
 
 PYTHON ?= python3
 ARGS ?=
@@ -16,10 +16,10 @@ endif
 help:
 	@echo "make demo         install Orbit, run example tasks and stop, in about a minute"
 	@echo "make run          run a node with the admin site until Ctrl-C"
-	@echo "make test         test every feature on SQLite and MariaDB (ARGS='-k name' is passed to pytest; DJANGO=6.1 selects Django)"
+	@echo "make test         test every feature on SQLite and MariaDB, and the core on PostgreSQL (ARGS='-k name' is passed to pytest; DJANGO=6.1 selects Django)"
 	@echo "make test-all     run the full suite, with the slow tests (ARGS=--rest runs only what make test leaves out)"
 	@echo "make test-fast    run the unit tests and the main workflow on SQLite, in about 30 seconds"
-	@echo "make test-django  test Django projects and the server on Django 5.2, 6.0 and 6.1 (needs PostgreSQL and Python 3.12)"
+	@echo "make test-django  test Django projects and the server on Django 5.2, 6.0 and 6.1 (needs Python 3.12)"
 	@echo "make torture      inject crashes, freezes and network faults under load, then audit (ARGS='--minutes 10 --seed 1')"
 	@echo "make compare      measure Orbit and five other task queues side by side (ARGS=--help lists the options)"
 	@echo "make check        check lint, types, import layers, migrations and published schemas"

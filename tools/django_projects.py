@@ -9,7 +9,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from tests.support import postgres, project_environments
+from tests.support import project_environments
 from tools import suite
 from tools.steps import ROOT, StepFailed, Steps, run_main
 
@@ -34,8 +34,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Test on each supported Django; other arguments go to pytest.")
     parser.add_argument("--only", choices=("environments", "projects", "server", "sdk"), help="run only this part")
     options, arguments = parser.parse_known_args()
-    if postgres.find_programs() is None:
-        raise StepFailed("PostgreSQL is not installed", next_command="apt-get install postgresql")
     suite.prepare()
     build_environments()
     if options.only == "environments":

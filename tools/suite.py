@@ -1,7 +1,7 @@
-"""`make test` and `make test-all`: runs the tests on SQLite and on a MariaDB that it installs and starts if needed.
+"""`make test` and `make test-all`: runs the tests on SQLite, MariaDB and PostgreSQL, which it installs and starts.
 
-It first prints which engines will run, and fails if one is unavailable. The server that it starts uses a temporary
-directory. On a server given by ORBIT_TEST_MYSQL_URL, it uses only databases that it creates.
+It first prints which engines will run, and fails if one is unavailable. The servers that it starts use temporary
+directories. On a server given by ORBIT_TEST_MYSQL_URL or ORBIT_TEST_POSTGRES_URL, it uses only its own databases.
 """
 
 import argparse
@@ -18,12 +18,14 @@ from pathlib import Path
 from orbit_project.config.setting_text import without_password
 from tests.support import project_environments
 from tests.support.mariadb import MariaDBUnavailable, start_private_mariadb
+from tests.support.postgres import PostgresUnavailable, private_postgres
 from tests.support.scratch import one_run
 from tools import environment, system_packages
 from tools.environment import PYTHON
 from tools.steps import ROOT, StepFailed, Steps, relative, run_main
 
 INTERRUPTED, NOTHING_COLLECTED = 2, 5  # exit statuses of pytest
+SERVER_VARIABLES = {"mysql": "ORBIT_TEST_MYSQL_URL", "postgresql": "ORBIT_TEST_POSTGRES_URL"}
 
 
 @dataclass(frozen=True)
@@ -49,11 +51,15 @@ class Part:
 # part, whose tests often wait for nodes, has more processes than cores.
 WHOLE = (
     Part("parallel", "not serial and not browser and (not one_engine or sqlite_only)", "sqlite", 2),
-    Part("parallel", "not serial and not browser and (database or processes or mariadb_only)", "mysql", 4),
+    Part(
+        "parallel", "not serial and not browser and (database or processes or mariadb_only or server_only)", "mysql", 4
+    ),
+    Part("parallel", "on_postgresql and not serial", "postgresql", 3),
     Part("fault runs", "serial", "mysql", 2, ("tests/faults",)),
+    Part("fault runs", "serial and on_postgresql", "postgresql", 0, ("tests/faults",)),
 )
 # Run separately because Playwright's event loop stays in the thread, and on one engine because pages look the same on
-# both.
+# all.
 IN_A_BROWSER = Part("in a browser", "browser", "mysql", 2, ("tests/browser",), ("worksteal",))
 # The pure logic, and accepting, claiming and running tasks.
 CORE = (
@@ -97,7 +103,8 @@ def select(parts: list[Part], arguments: list[str], *, everything: bool, rest: b
         return [part.narrowed("extended") for part in parts]
     if everything or names_paths(arguments) or any(argument.startswith(("-k", "--lf")) for argument in arguments):
         return parts
-    return [part.narrowed("not extended") for part in parts if part.selection != "serial"]  # always extended
+    # Serial tests are always extended.
+    return [part.narrowed("not extended") for part in parts if not part.selection.startswith("serial")]
 
 
 def run(parts: list[Part], arguments: list[str]) -> int:
@@ -126,8 +133,16 @@ def _set_up(engine: str, stack: ExitStack) -> dict[str, str]:
     stack.callback(shutil.rmtree, own["ORBIT_TEST_DIRECTORY"], ignore_errors=True)
     if engine == "sqlite":
         print(f"engine: sqlite ✓ {sqlite3.sqlite_version}")
-    elif given := own.get("ORBIT_TEST_MYSQL_URL"):
-        print(f"engine: mysql ✓ {without_password(given)} (given)")
+    elif given := own.get(SERVER_VARIABLES[engine]):
+        print(f"engine: {engine} ✓ {without_password(given)} (given)")
+    elif engine == "postgresql":
+        try:
+            postgres = stack.enter_context(private_postgres())
+        except PostgresUnavailable as reason:
+            next_command = "make doctor   (or set ORBIT_TEST_POSTGRES_URL)"
+            raise StepFailed(f"the private PostgreSQL did not start: {reason}", next_command=next_command) from reason
+        own["ORBIT_TEST_POSTGRES_URL"] = postgres.url
+        print(f"engine: postgresql ✓ (private, port {postgres.port})")
     else:
         try:
             server = stack.enter_context(start_private_mariadb(scratch=True))
@@ -150,12 +165,12 @@ def _pytest(part: Part, environ: dict[str, str], arguments: list[str]) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Run the tests on both engines; other arguments go to pytest.")
+    parser = argparse.ArgumentParser(description="Run the tests on every engine; other arguments go to pytest.")
     parser.add_argument("--fast", action="store_true", help="run only the unit tests and the main workflow, on SQLite")
     parser.add_argument("--all", action="store_true", help="run the full suite")
     parser.add_argument("--rest", action="store_true", help="run only the tests that `make test` leaves out")
     parser.add_argument("--prepare", action="store_true", help="install the test dependencies and exit")
-    parser.add_argument("--engine", choices=("sqlite", "mysql"), help="run the tests on one database engine only")
+    parser.add_argument("--engine", choices=("sqlite", *SERVER_VARIABLES), help="use only this database engine")
     parser.add_argument("--django", choices=project_environments.django_versions(), help="use this version of Django")
     options, arguments = parser.parse_known_args()
     prepare()

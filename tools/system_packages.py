@@ -1,4 +1,4 @@
-"""Installs the Debian packages that the tests need: a MariaDB server without a service, and headers for mysqlclient."""
+"""Installs the Debian packages that the tests need: MariaDB, PostgreSQL, PgBouncer and headers for mysqlclient."""
 
 import contextlib
 import os
@@ -7,6 +7,7 @@ import subprocess
 import sysconfig
 from pathlib import Path
 
+from tests.support import postgres
 from tests.support.mariadb import find_program
 from tools import environment
 from tools.steps import LOGS, StepFailed, emptied, run_program
@@ -16,11 +17,15 @@ SERVER = ("mariadb-server-core", "mariadb-client-core")
 
 
 def missing() -> list[str]:
-    """The packages that are needed and not there; none where a MySQL server is given and its driver is installed."""
+    """The packages that are needed and not installed."""
     names: list[str] = []
     has_server = find_program("mariadbd") and find_program("mariadb-install-db")
     if not has_server and not os.environ.get("ORBIT_TEST_MYSQL_URL"):
         names += SERVER
+    if postgres.find_programs() is None:  # Even with a given server, the tests need pg_dump and private servers.
+        names.append("postgresql")
+    if find_program("pgbouncer") is None:
+        names.append("pgbouncer")
     if not environment.is_installed("mysql"):
         names += _missing_for_the_driver()
     return names
@@ -57,7 +62,7 @@ def ensure() -> list[str]:
     can_be_root = not sudo or (shutil.which("sudo") and _succeeds(*sudo, "true"))
     if not can_be_root or shutil.which("apt-get") is None:
         raise StepFailed(
-            f"the tests on MariaDB need {', '.join(names)}, and only root can install them",
+            f"the tests need {', '.join(names)}, and only root can install them",
             next_command=f"sudo {command}",
         )
     emptied(LOG)

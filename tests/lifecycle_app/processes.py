@@ -54,7 +54,7 @@ class Outside:
             cursor = connection.cursor()
             for sql in statements:
                 cursor.execute(sql)
-            return [tuple(row) for row in cursor.fetchall()]
+            return [tuple(row) for row in cursor.fetchall()] if cursor.description else []
 
     def states(self) -> dict[int, str]:
         return dict(self.rows("SELECT gid, state FROM orbit_operation_intent"))

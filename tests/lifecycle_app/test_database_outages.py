@@ -1,6 +1,6 @@
 """The database goes away at the worst moments of an intent: nothing is asked twice or acknowledged early.
 
-The Orbit node reaches MariaDB through a proxy that can refuse, cut, and lose the answer of a COMMIT.
+The Orbit node reaches it through a proxy that can refuse, cut, and lose the answer of a COMMIT.
 """
 
 import contextlib
@@ -12,45 +12,44 @@ import pytest
 
 from tests.lifecycle_app.peers import Peer
 from tests.lifecycle_app.world import World
-from tests.support import engine
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.in_turn import in_turn
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
+from tests.support.proxies import proxy_to
 from tests.support.server import ServerProcess
 from tests.support.waiting import eventually
 from tests.tasks_app.concurrency import beside
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.mariadb_only("an embedded database has no connection that could be lost"),
+    pytest.mark.server_only("an embedded database has no connection that could be lost"),
 ]
 
 
 @pytest.fixture
-def proxy() -> Iterator[MysqlProxy]:
-    server = engine.mysql_server()
-    with MysqlProxy(server.host, server.port or 3306) as made:
+def proxy() -> Iterator[DatabaseProxy]:
+    with proxy_to() as made:
         yield made
 
 
 @pytest.fixture
-def orbit(world: World, proxy: MysqlProxy) -> ServerProcess:
+def orbit(world: World, proxy: DatabaseProxy) -> ServerProcess:
     """A node behind the proxy; what tests look at goes to the database itself."""
     world.database_url = proxy.instead_of(world.database_url)
     return world.start(ORBIT_NODE_ID="the-node")
 
 
-def go_away(proxy: MysqlProxy) -> None:
+def go_away(proxy: DatabaseProxy) -> None:
     proxy.refuse()
     proxy.cut()
 
 
-def come_back(proxy: MysqlProxy, orbit: ServerProcess) -> None:
+def come_back(proxy: DatabaseProxy, orbit: ServerProcess) -> None:
     proxy.refuse(False)
     eventually(lambda: orbit.readiness() == 200)
 
 
 def test_an_outage_during_the_call_is_unknown_to_the_caller_and_then_in_the_database(
-    world: World, proxy: MysqlProxy, orbit: ServerProcess
+    world: World, proxy: DatabaseProxy, orbit: ServerProcess
 ):
     world.upstream.will("submit", 1, "slow:1500")
     caller = beside(lambda: world.created(1, 202))
@@ -68,7 +67,7 @@ def test_an_outage_during_the_call_is_unknown_to_the_caller_and_then_in_the_data
     world.assert_sound()
 
 
-def test_a_create_during_an_outage_is_503_and_asks_nobody(world: World, proxy: MysqlProxy, orbit: ServerProcess):
+def test_a_create_during_an_outage_is_503_and_asks_nobody(world: World, proxy: DatabaseProxy, orbit: ServerProcess):
     go_away(proxy)
     world.create(1).expect(503)
     come_back(proxy, orbit)
@@ -78,7 +77,7 @@ def test_a_create_during_an_outage_is_503_and_asks_nobody(world: World, proxy: M
 
 
 def test_a_report_during_an_outage_is_not_acknowledged_until_it_is_sent_again(
-    world: World, proxy: MysqlProxy, orbit: ServerProcess
+    world: World, proxy: DatabaseProxy, orbit: ServerProcess
 ):
     node = world.storage_node()
     world.created(1)
@@ -109,7 +108,7 @@ def connect_until_acknowledged(node: Peer, report_ids: set[str]) -> None:
 
 
 def test_what_was_created_in_an_outage_of_the_gateway_is_delivered_after_it(
-    world: World, proxy: MysqlProxy, orbit: ServerProcess
+    world: World, proxy: DatabaseProxy, orbit: ServerProcess
 ):
     node = world.storage_node()
     world.database_url = world.outside.url
@@ -123,7 +122,7 @@ def test_what_was_created_in_an_outage_of_the_gateway_is_delivered_after_it(
 
 @in_turn(("when", "skip"), itertools.product(When, range(3)))
 def test_the_lost_answer_of_any_commit_of_a_create_leaves_no_doubt(
-    world: World, proxy: MysqlProxy, orbit: ServerProcess, skip: int, when: When
+    world: World, proxy: DatabaseProxy, orbit: ServerProcess, skip: int, when: When
 ):
     """Other loops commit too, so it is one of a few commits around the create that loses its answer."""
     world.forget()

@@ -286,7 +286,7 @@ class TestRoom:
         for node in (first, other):
             node.assert_served()
 
-    @pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
+    @pytest.mark.server_only("row locks: SQLite has one writer at a time")
     def test_locks_on_rows_of_one_application_do_not_delay_the_reports_of_another(self, running: RunningPart):
         """Each connection that waited for such a row held a thread, until there was none."""
         other = running.negotiated("other", token=make_tenant().token)

@@ -14,7 +14,7 @@ from tests.lifecycle_app.site import GID, Site, new_id, progress
 from tests.support.lifecycle.gateway import RunningPart, read_to_the_end
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 
-ROW_LOCKS = pytest.mark.mariadb_only("SQLite has one writer at a time")
+ROW_LOCKS = pytest.mark.server_only("SQLite has one writer at a time")
 
 
 @ROW_LOCKS

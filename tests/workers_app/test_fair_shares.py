@@ -7,7 +7,7 @@ import pytest
 from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
 from tests.workers_app.nodes import ANSWERED_BY, Node, Worker, item, task_id
 
-pytestmark = pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
+pytestmark = pytest.mark.server_only("row locks: SQLite has one writer at a time")
 
 THREADS = 4  # for control work, by default
 DONE = {"start": "STARTED", "renew": "RENEWED", "finish": "COMMITTED", "release": "RELEASED"}

@@ -137,7 +137,7 @@ def test_watch_finds_connections_that_no_longer_speak_for_their_session(tenant: 
         "UPDATE orbit_credential SET created_at = 1, expires_at = 2",
         "UPDATE orbit_credential SET actions = 'workers:connect'",
         "UPDATE orbit_credential SET actions = 'workers:consume'",
-        "UPDATE orbit_credential SET all_queues = 0",
+        "UPDATE orbit_credential SET all_queues = FALSE",
     ],
 )
 def test_watch_finds_credentials_that_were_revoked_expired_or_narrowed(tenant: Tenant, statement: str) -> None:
@@ -148,7 +148,7 @@ def test_watch_finds_credentials_that_were_revoked_expired_or_narrowed(tenant: T
 
 def test_watch_finds_paused_queues_among_those_held(tenant: Tenant) -> None:
     opened, _not_held = open_session(tenant), tenant.queue()
-    run_transaction(lambda tx: tx.execute("UPDATE orbit_queue SET paused = 1"))
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_queue SET paused = TRUE"))
     assert watch(connected(opened, tenant), queues=(tenant.queue_id,)).paused_queues == {tenant.queue_id}
 
 
@@ -161,7 +161,7 @@ def test_watch_marks_sessions_as_seen_when_asked(tenant: Tenant) -> None:
     assert row(opened.session_id).seen_at.year > 2000
 
 
-@pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
+@pytest.mark.server_only("row locks: SQLite has one writer at a time")
 def test_session_that_somebody_holds_does_not_hold_up_the_watch_over_others(tenant: Tenant) -> None:
     other = make_tenant()
     held, free = open_session(tenant), open_session(other)

@@ -43,7 +43,7 @@ def test_half_sent_upload_does_not_delay_renewals(node: Node, worker: Worker) ->
         assert not select.select([upload], [], [], 0)[0], "the renewal waited until the upload timed out"
 
 
-@pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
+@pytest.mark.server_only("row locks: SQLite has one writer at a time")
 @pytest.mark.parametrize("verb", ["finish", "renew", "start"])
 def test_stuck_statement_of_one_attempt_does_not_stop_the_renewals_of_others(node: Node, verb: str) -> None:
     """Everybody's renewals once ran behind one stuck query."""

@@ -1,6 +1,6 @@
 """A database that goes away under connected workers: UNAVAILABLE, the worker repeats.
 
-The node reaches MariaDB through a proxy that can refuse, cut, and lose the answer of a COMMIT.
+The node reaches it through a proxy that can refuse, cut, and lose the answer of a COMMIT.
 """
 
 from collections.abc import Iterator
@@ -8,43 +8,42 @@ from collections.abc import Iterator
 import pytest
 from websockets.exceptions import InvalidStatus
 
-from tests.support import engine
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.fixtures import RunningOrbit, Site
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
+from tests.support.proxies import proxy_to
 from tests.support.server import ServerProcess
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Node, Worker, item, task_id
 
-pytestmark = pytest.mark.mariadb_only("an embedded database has no connection that could be lost")
+pytestmark = pytest.mark.server_only("an embedded database has no connection that could be lost")
 
 
 @pytest.fixture(scope="module")
-def proxy() -> Iterator[MysqlProxy]:
-    server = engine.mysql_server()
-    with MysqlProxy(server.host, server.port or 3306) as made:
+def proxy() -> Iterator[DatabaseProxy]:
+    with proxy_to() as made:
         yield made
 
 
 @pytest.fixture(scope="module")
-def orbit_server(orbit_site: Site, proxy: MysqlProxy) -> Iterator[RunningOrbit]:
+def orbit_server(orbit_site: Site, proxy: DatabaseProxy) -> Iterator[RunningOrbit]:
     # No maintenance here: every commit that is lost is one of a worker's.
     with ServerProcess(proxy.instead_of(orbit_site.database_url), arguments=WITHOUT_MAINTENANCE) as server:
         yield RunningOrbit(orbit_site, server)
 
 
 @pytest.fixture(autouse=True)
-def _database_returns(node: Node, proxy: MysqlProxy) -> Iterator[None]:
+def _database_returns(node: Node, proxy: DatabaseProxy) -> Iterator[None]:
     yield
     proxy.policy = None
     come_back(node, proxy)
 
 
-def go_away(proxy: MysqlProxy) -> None:
+def go_away(proxy: DatabaseProxy) -> None:
     proxy.refuse()
     proxy.cut()
 
 
-def come_back(node: Node, proxy: MysqlProxy) -> None:
+def come_back(node: Node, proxy: DatabaseProxy) -> None:
     proxy.refuse(False)
     eventually(lambda: node.server.readiness() == 200)
 
@@ -53,7 +52,7 @@ def come_back(node: Node, proxy: MysqlProxy) -> None:
     ("verb", "status"), [("start", "STARTED"), ("renew", "RENEWED"), ("finish", "COMMITTED"), ("release", "LOST")]
 )
 def test_message_during_an_outage_is_answered_unavailable_and_the_repeat_works(
-    worker: Worker, proxy: MysqlProxy, verb: str, status: str
+    worker: Worker, proxy: DatabaseProxy, verb: str, status: str
 ) -> None:
     offer = worker.run()
     go_away(proxy)
@@ -62,13 +61,13 @@ def test_message_during_an_outage_is_answered_unavailable_and_the_repeat_works(
     assert eventually(lambda: worker.status(verb, offer)) == status
 
 
-def test_heartbeats_need_no_database(worker: Worker, proxy: MysqlProxy) -> None:
+def test_heartbeats_need_no_database(worker: Worker, proxy: DatabaseProxy) -> None:
     worker.run()
     go_away(proxy)
     assert worker.request("heartbeat")["type"] == "heartbeat_ack"
 
 
-def test_offers_continue_after_an_outage(node: Node, worker: Worker, proxy: MysqlProxy) -> None:
+def test_offers_continue_after_an_outage(node: Node, worker: Worker, proxy: DatabaseProxy) -> None:
     offer = worker.run()
     go_away(proxy)
     assert worker.status("renew", offer, attempt_id="0" * 32) is None
@@ -76,7 +75,7 @@ def test_offers_continue_after_an_outage(node: Node, worker: Worker, proxy: Mysq
     assert node.submit() == task_id(worker.expect("offer"))
 
 
-def test_handshake_during_an_outage_is_503(node: Node, proxy: MysqlProxy) -> None:
+def test_handshake_during_an_outage_is_503(node: Node, proxy: DatabaseProxy) -> None:
     go_away(proxy)
     with pytest.raises(InvalidStatus, match="503"):
         node.socket()
@@ -84,7 +83,7 @@ def test_handshake_during_an_outage_is_503(node: Node, proxy: MysqlProxy) -> Non
 
 @pytest.mark.parametrize("when", [When.BEFORE, When.AFTER])
 def test_lost_answer_to_the_commit_of_a_finish_is_resolved_to_the_truth(
-    node: Node, worker: Worker, proxy: MysqlProxy, when: When
+    node: Node, worker: Worker, proxy: DatabaseProxy, when: When
 ) -> None:
     """Whether it took effect or not, the task ends once and the worker is told so, at the latest on its repeat."""
     offer, before = worker.run(), len(proxy.lost)
@@ -96,7 +95,7 @@ def test_lost_answer_to_the_commit_of_a_finish_is_resolved_to_the_truth(
 
 @pytest.mark.parametrize("when", [When.BEFORE, When.AFTER])
 def test_lost_answer_to_the_commit_of_a_start_makes_no_second_attempt(
-    node: Node, worker: Worker, proxy: MysqlProxy, when: When
+    node: Node, worker: Worker, proxy: DatabaseProxy, when: When
 ) -> None:
     offer = worker.claim()
     proxy.lose(Loss(when))
@@ -104,7 +103,9 @@ def test_lost_answer_to_the_commit_of_a_start_makes_no_second_attempt(
     assert node.task(offer)["attempts"] == 1
 
 
-def test_first_handshake_after_every_idle_connection_was_lost_succeeds(node: Node, worker: Worker, proxy: MysqlProxy):
+def test_first_handshake_after_every_idle_connection_was_lost_succeeds(
+    node: Node, worker: Worker, proxy: DatabaseProxy
+):
     """The first query after idle must not fail although the database is there."""
     for _ in range(3):
         proxy.cut()

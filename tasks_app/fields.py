@@ -39,15 +39,10 @@ class InstantField(models.DateTimeField):
 class ExactTextField(models.CharField):
     """Text that is an identifier (names, keys, handlers): any Unicode, compared byte for byte on every engine."""
 
-    def _collation(self, connection: Any) -> str:
-        return connection.collation_exact
+    ascii_only = False
 
     def db_type(self, connection: Any) -> str | None:
-        column = super().db_type(connection)
-        if connection.vendor != "mysql":
-            return column  # SQLite compares bytes by default
-        collation = self._collation(connection)
-        return f"{column} CHARACTER SET {collation.split('_')[0]} COLLATE {collation}"
+        return connection.dialect.exact_text_type(super().db_type(connection), connection, ascii_only=self.ascii_only)
 
 
 def as_ascii(text: str) -> str:
@@ -61,8 +56,7 @@ def as_ascii(text: str) -> str:
 class AsciiField(ExactTextField):
     """Enum values, ids and prefixes: ASCII, one byte per character in every index."""
 
-    def _collation(self, connection: Any) -> str:
-        return "ascii_bin"
+    ascii_only = True
 
     def deconstruct(self) -> Any:
         name, path, args, kwargs = super().deconstruct()
@@ -92,9 +86,7 @@ class LongTextField(models.TextField):
     """JSON of users and other long text, exactly as written: byte-wise, up to 16 MiB, never a JSON column."""
 
     def db_type(self, connection: Any) -> str | None:
-        if connection.vendor != "mysql":
-            return super().db_type(connection)
-        return f"mediumtext CHARACTER SET utf8mb4 COLLATE {connection.collation_exact}"
+        return connection.dialect.long_text_type(connection)
 
 
 _Set = TypeVar("_Set")
@@ -120,4 +112,4 @@ class DigestField(models.BinaryField):
     """A SHA-256: 32 bytes that fit in a unique index (Django's BinaryField is a BLOB and cannot)."""
 
     def db_type(self, connection: Any) -> str | None:
-        return "binary(32)" if connection.vendor == "mysql" else super().db_type(connection)
+        return connection.dialect.digest_type

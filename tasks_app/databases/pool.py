@@ -4,6 +4,7 @@ One connection is reserved for lease renewals. Each of the others goes to the wa
 holds the fewest, and no key gets more than its share. `pooled_wrapper` borrows, opens and checks the connections.
 """
 
+import math
 import threading
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
@@ -43,9 +44,10 @@ class Loan:
 class _Borrower(threading.local):
     key: Hashable = None
     may_use_reserve = False
+    deadline = math.inf  # in `time.monotonic()` seconds; see `transactions.transaction_deadline`
 
 
-_borrower = _Borrower()
+borrower = _Borrower()
 
 
 class ConnectionPool:
@@ -67,7 +69,7 @@ class ConnectionPool:
 
     def acquire(self, seconds: float, *, may_use_reserve: bool = False) -> Loan:
         """Waits for this thread's turn. Raises PoolTimeout after `seconds`."""
-        loan = Loan(_borrower.key, may_use_reserve or _borrower.may_use_reserve)
+        loan = Loan(borrower.key, may_use_reserve or borrower.may_use_reserve)
         with self._lock:
             self._waiting.append(loan)
             self._lend()
@@ -141,14 +143,14 @@ def pooling(size: int | None) -> Iterator[ConnectionPool | None]:
 
 def borrow_for(key: Hashable) -> None:
     """Counts the connections that this thread borrows from here on against the share of `key`."""
-    _borrower.key = key
+    borrower.key = key
 
 
 @contextmanager
 def using_reserve() -> Iterator[None]:
     """Lets this thread use the reserved connection. It must not wait for row locks."""
-    before, _borrower.may_use_reserve = _borrower.may_use_reserve, True
+    before, borrower.may_use_reserve = borrower.may_use_reserve, True
     try:
         yield
     finally:
-        _borrower.may_use_reserve = before
+        borrower.may_use_reserve = before

@@ -4,6 +4,7 @@ Each thread still has its own wrapper, whose `connection` is None between loans.
 so threads cannot deadlock on the pool. Outside `pool.pooling()`, this class changes nothing.
 """
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar, cast
@@ -12,17 +13,14 @@ from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
-from tasks_app.databases.pool import POOL_SETTING, ConnectionPool, Loan, Session
+from tasks_app.databases.pool import POOL_SETTING, ConnectionPool, Loan, Session, borrower
 from tasks_app.databases.pooled_cursor import PooledCursor
-from tasks_app.databases.time_limits import RESPONSE_TIMEOUT_SECONDS, lock_seconds
-from tasks_app.databases.transactions import seconds_left
+from tasks_app.databases.time_limits import RESPONSE_TIMEOUT_SECONDS
 
 
 class PooledWrapper(BaseDatabaseWrapper):
     session_attributes: ClassVar[tuple[str, ...]] = ()  # describe the driver's connection, and move with it
     has_result_sets: ClassVar[bool] = False  # whether cursors support `nextset()`
-    # Renewals wait for the only writer, so it must not wait behind readers: every transaction may use the reserve.
-    has_one_writer: ClassVar[bool] = False
     is_lost = False  # if set, the connection is not used again
 
     def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
@@ -34,9 +32,9 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._must_reconnect = False
 
     @contextmanager
-    def borrowed(self) -> Iterator[None]:
+    def borrowed(self, *, may_use_reserve: bool = False) -> Iterator[None]:
         """Keeps one open connection for the whole block."""
-        self._hold()
+        self._hold(may_use_reserve=may_use_reserve)
         try:
             self.ensure_connection()
             yield
@@ -75,7 +73,7 @@ class PooledWrapper(BaseDatabaseWrapper):
         """Django calls this at both ends of a transaction, and when it connects."""
         self.validate_no_atomic_block()
         if not self._transaction_holds:
-            self._hold(may_use_reserve=self.has_one_writer)
+            self._hold()
         self._transaction_holds = False
         try:
             super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
@@ -108,7 +106,7 @@ class PooledWrapper(BaseDatabaseWrapper):
 
     def _hold(self, *, may_use_reserve: bool = False) -> None:
         if self._lender is not None and not self._holds and not self.in_atomic_block:
-            seconds = lock_seconds(seconds_left(), default=RESPONSE_TIMEOUT_SECONDS)
+            seconds = max(1.0, min(RESPONSE_TIMEOUT_SECONDS, borrower.deadline - time.monotonic()))
             loan = self._lender.acquire(seconds, may_use_reserve=may_use_reserve)
             try:
                 self._attach(loan.session)

@@ -19,6 +19,7 @@ from orbit_project.settings import ORBIT as DEFAULTS
 from tasks_app.domain.tasks.submission import registry
 from tests.support.api import Api
 from tests.support.databases import ROOT, Copy, once_for, once_in_this_run, private_database, server_version
+from tests.support.engine import chosen_engine
 from tests.support.server import Credentials, ServerProcess, bootstrap, command, manage
 from tests.support.worker_sockets import WorkerSocket
 from tests.tasks_app import books
@@ -112,7 +113,8 @@ def copy_schema(url: str) -> None:
 
 # What the tables come from. Applying the migrations takes longer than a hundred tests.
 SCHEMA_FILES = (
-    *("*/migrations/*.py", "*/models.py", "*/models/*.py", "tasks_app/databases/**/*.py", "requirements/*.txt"),
+    *("*/migrations/*.py", "*/models.py", "*/models/*.py", "requirements/*.txt"),
+    *("tasks_app/databases/*.py", f"tasks_app/databases/{chosen_engine()}/*.py"),
     *(f"tasks_app/{name}.py" for name in ("columns", "dialect", "fields", "limits", "states")),
     *(f"sdk/orbit_sdk/contrib/django/{name}.py" for name in ("migrations/*", "models", "apps")),
     *("orbit_project/settings.py", "tests/schema_settings.py"),

@@ -18,7 +18,7 @@ from tasks_app.admin.dashboard.overview import overview
 from tasks_app.admin.dashboard.trend import current_trend
 from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.reports import attention
+from tasks_app.domain.reports import attention, snapshots
 from tasks_app.domain.reports.attention import AttentionSummary, Tenants
 from tasks_app.instants import to_datetime
 
@@ -68,8 +68,10 @@ add_tile("paused", _("Paused queues"), attention.paused_queues, _QUEUE, "?paused
 add_tile("late", _("Applications with overdue work"), attention.late, _TASK, "?question=overdue&_oldest=1")
 add_tile("webhooks", _("Failing webhooks"), attention.failing_webhooks, "tasks_app.webhook", "?failing=1")
 add_tile("nodes", _("Unresponsive nodes"), attention.silent_nodes, "tasks_app.node", "?silent=1")
+add_tile("snapshots", _("Old database snapshots"), snapshots.old_snapshots, _QUEUE, url="tasks_app_queue_backlog")
 
 _TASK_ERRORS: Final = ("unknown", "dead")
+_NEVER_PASSED: Final = ("snapshots",)  # not every database engine can check these
 _EXPLANATIONS: Final = {
     "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
     "dead": _("These tasks failed and will not be retried automatically."),
@@ -79,6 +81,9 @@ _EXPLANATIONS: Final = {
     "late": _("Scheduled tasks, timeouts or plans were not processed on time. Check that a node runs maintenance."),
     "webhooks": _("Deliveries to these webhooks keep failing."),
     "nodes": _("These Orbit servers have stopped sending heartbeats."),
+    "snapshots": _(
+        "These transactions or replicas keep the database from removing old rows, so tasks start more and more slowly."
+    ),
 }
 
 
@@ -91,7 +96,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     context["getting_started"] = getting_started.steps(request)
     context["needs"] = needs
     context["problems"] = [need for need in needs if not need["is_clear"]]
-    context["passed"] = [need for need in needs if need["is_clear"]]
+    context["passed"] = [need for need in needs if need["is_clear"] and need["name"] not in _NEVER_PASSED]
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
         context["trend"] = current_trend(application_ids(request), tile_result("unknown", request).latest, now_us)

@@ -18,7 +18,7 @@ from django.db.models.functions import RowNumber
 
 from tasks_app import models
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.reports import attention, statistics
+from tasks_app.domain.reports import attention, snapshots, statistics
 from tasks_app.domain.reports.attention import AttentionSummary, QueueLoad, Tier
 from tasks_app.domain.upkeep import checks
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
@@ -47,6 +47,7 @@ ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
     "paused_queues": attention.paused_queues,
     "silent_nodes": attention.silent_nodes,
     "failing_webhooks": attention.failing_webhooks,
+    "old_snapshots": snapshots.old_snapshots,
     LATE: attention.late,
 }
 

@@ -6,6 +6,7 @@ whichever of the two is in Orbit's favor, so a process that was frozen in betwee
 
 import itertools
 import json
+import time
 from bisect import bisect_left
 from collections import defaultdict
 from typing import Any, NamedTuple
@@ -80,7 +81,7 @@ def audit_key_rows(database: Database) -> list[str]:
         for queue_id, key in database.rows(
             "SELECT DISTINCT b.queue_id, b.fairness_key FROM orbit_key_backlog b LEFT JOIN orbit_fairness_key k"
             " ON k.queue_id = b.queue_id AND k.fairness_key = b.fairness_key"
-            f" WHERE b.opens_at > (UNIX_TIMESTAMP() + {CLOSED_SECONDS}) * {US} AND NOT COALESCE(k.paused, 0)"
+            f" WHERE b.opens_at > {int(time.time() + CLOSED_SECONDS) * US} AND k.paused IS NOT TRUE"
         )
         if (queue_id, key) not in running
     ]

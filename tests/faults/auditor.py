@@ -84,8 +84,14 @@ class Database:
     """The tables, read by plain SQL."""
 
     def __init__(self, url: str) -> None:
+        self._is_postgresql = url.startswith("postgres")
         if url.startswith("sqlite:"):
             self._connection: Any = sqlite3.connect(url.removeprefix("sqlite:///"))
+        elif self._is_postgresql:
+            import psycopg
+
+            options = "-c search_path=orbit,public -c jit=off"
+            self._connection = psycopg.connect(url, autocommit=True, prepare_threshold=None, options=options)
         else:
             import MySQLdb
 
@@ -98,7 +104,7 @@ class Database:
     def rows(self, sql: str) -> list[tuple[Any, ...]]:
         cursor = self._connection.cursor()
         cursor.execute(sql)
-        return list(cursor.fetchall())
+        return [] if cursor.description is None else list(cursor.fetchall())
 
     def column(self, sql: str) -> list[Any]:
         return [value for (value,) in self.rows(sql)]
@@ -109,8 +115,11 @@ class Database:
     @contextlib.contextmanager
     def snapshot(self) -> Iterator[None]:
         """All that is read meanwhile was true at one moment."""
-        self.rows("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        self.rows("START TRANSACTION WITH CONSISTENT SNAPSHOT")
+        if self._is_postgresql:
+            self.rows("START TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        else:
+            self.rows("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            self.rows("START TRANSACTION WITH CONSISTENT SNAPSHOT")
         try:
             yield
         finally:
@@ -373,8 +382,8 @@ def _families_are_whole(database: Database) -> list[str]:
     return [
         f"task {task_id} succeeded with {count} children, {ended} of them ended before it"
         for task_id, count, ended in database.rows(
-            "SELECT t.task_id, COUNT(c.task_id), COALESCE(SUM(c.finished_at <= t.finished_at), 0) FROM orbit_task t"
-            " JOIN orbit_handler h ON h.handler_ref = t.handler_ref LEFT JOIN orbit_task c"
+            "SELECT t.task_id, COUNT(c.task_id), COUNT(CASE WHEN c.finished_at <= t.finished_at THEN 1 END)"
+            " FROM orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref LEFT JOIN orbit_task c"
             " ON c.parent_task_id = t.task_id WHERE h.handler = 'order' AND t.state = 'SUCCEEDED' GROUP BY t.task_id"
         )
         if (count, ended) != (CHILDREN, CHILDREN)

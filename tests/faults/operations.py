@@ -21,16 +21,15 @@ from typing import Any
 
 import httpx2
 
+from tests.faults.acts import Act, freeze
 from tests.faults.auditor import Database, History
 from tests.faults.killable import AnyNode
 from tests.faults.site_parties import ANSWER_SECONDS, Orders
 from tests.faults.stage import (
     PROCESSES,
-    Act,
     Result,
     Stage,
     argument_parser,
-    freeze,
     listed,
     run_and_report,
 )

@@ -221,7 +221,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "a claim changes rows by their ids alone",
                 "running attempts|attempts counted|without a committed start|fault of its own",
                 f"{TASKS}/claims/reservation.py",
-                'f"{dialect.for_update(tx.connection, skip_locked=True)}"',
+                'f"{tx.dialect.for_update(skip_locked=True)}"',
                 '""',
                 (
                     f"{TASKS}/transitions.py",
@@ -275,7 +275,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "an unknown COMMIT is told as done",
                 "does not exist|recorded None",
                 "tasks_app/databases/transactions.py",
-                "return _resolve(on_unknown, error)",
+                "return _resolve(on_unknown, error, end_sql)",
                 "return result",
             ),
         ],

@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from tests.faults.acts import Act, freeze
 from tests.faults.auditor import Database
-from tests.faults.stage import Act, Tls, freeze, lose_commits
-from tests.support.mysql_proxy import How, Loss, When
+from tests.faults.database_servers import DatabaseServer
+from tests.faults.stage import Tls, lose_commits
+from tests.support.database_proxy import How, Loss, When
 from tests.support.python import PythonProcess, run_python
 from tests.support.server import COMMAND_SECONDS_MAX, ROOT, bootstrap
 
@@ -21,14 +23,12 @@ EACH = 2  # web processes, and relays
 class Shop:
     """The project has its own database on Orbit's server, behind its own proxy, and a STRICT namespace."""
 
-    def __init__(self, orbit_url: str, folder: Path, tls: Tls) -> None:
-        self._folder = folder
-        self._url = urlsplit(orbit_url)._replace(path=f"/{NAME}").geturl()
-        with Database(orbit_url) as database:
-            database.rows(f"CREATE DATABASE {NAME} CHARACTER SET utf8mb4")
+    def __init__(self, server: DatabaseServer, folder: Path, tls: Tls) -> None:
+        self._server, self._folder = server, folder
+        server.create_database(NAME)
         self.proxy = tls.proxy(self._url)
         self._proxied_url = tls.url(self.proxy, self._url)
-        self.tenant = bootstrap(orbit_url, application=NAME, namespace="one", policy="STRICT")
+        self.tenant = bootstrap(server.url, application=NAME, namespace="one", policy="STRICT")
         self.processes: dict[str, PythonProcess] = {}
         self.roles: dict[str, str] = {}
         self.exits: list[str] = []  # of processes that nobody had asked to end
@@ -41,6 +41,10 @@ class Shop:
     def relay_in_node(self) -> dict[str, str]:
         """The setting with which a node sends the outbox too."""
         return {"ORBIT_OUTBOXES": f"{NAME}/one={self._proxied_url}"}
+
+    @property
+    def _url(self) -> str:
+        return urlsplit(self._server.url)._replace(path=f"/{NAME}").geturl()
 
     def database(self) -> Database:
         return Database(self._url)

@@ -27,30 +27,35 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import httpx2
 
+from tests.faults.acts import Act, freeze
 from tests.faults.auditor import Database
+from tests.faults.database_servers import DatabaseServer, mariadb_server
+from tests.faults.postgres_servers import PooledServer, PostgresServer, ReplicatedServer
 from tests.support import engine
 from tests.support.certificates import CertificateAuthority
-from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
-from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
+from tests.support.database_proxy import DatabaseProxy, How, Loss, When
+from tests.support.proxies import proxy_to
 from tests.support.python import PythonProcess
 from tests.support.server import READY_SECONDS_MAX, ROOT, ServerProcess, manage
 from tests.support.waiting import eventually
 
-FROZEN_SECONDS = 3.0, 9.0  # some shorter than a lease, some longer
 FULL_SECONDS = 1.0, 6.0
 PAUSE_SECONDS = 2.0  # at most, between two faults of a series
 PROGRESS_SECONDS = 60.0
 PROCESSES = "processes"  # the series whose faults take long to come back from
 LOST = "answer of COMMIT lost"
+DATABASES: dict[str, Callable[[], contextlib.AbstractContextManager[DatabaseServer]]] = {
+    "mariadb": mariadb_server,
+    "postgresql": PostgresServer.running,
+    "pgbouncer": PooledServer.running,
+    "standby": ReplicatedServer.running,
+}
 
 _EXCEPTION = re.compile(r"[\w.]+: ")
 _AWAY = re.compile(r"OperationalError|InterfaceError|Unavailable|CommitOutcomeUnknown")  # the database was
-
-Act = Callable[[random.Random], int | None]  # how many faults it was; None: one
 
 
 @dataclass
@@ -70,22 +75,19 @@ class Result:
 class Tls:
     """Makes proxies that accept only TLS. They decrypt it, because they must recognize a COMMIT to lose its answer."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, server: DatabaseServer) -> None:
+        self._server = server
         self._issued = CertificateAuthority(folder).issue("127.0.0.1")
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._context.load_cert_chain(self._issued.certificate, self._issued.key)
 
-    def proxy(self, database_url: str) -> MysqlProxy:
-        return _proxy(database_url, self._context)
+    def proxy(self, database_url: str) -> DatabaseProxy:
+        return self._server.proxy(database_url, self._context)
 
-    def url(self, proxy: MysqlProxy, database_url: str) -> str:
+    def url(self, proxy: DatabaseProxy, database_url: str) -> str:
         """A client with this URL verifies the proxy's certificate."""
-        return f"{proxy.instead_of(database_url)}?ssl_ca={self._issued.authority}"
-
-
-def _proxy(database_url: str, context: ssl.SSLContext | None = None) -> MysqlProxy:
-    place = urlsplit(database_url)
-    return MysqlProxy(place.hostname or "127.0.0.1", place.port or 3306, remember=0, tls=context)
+        option = "sslmode=verify-full&sslrootcert" if database_url.startswith("postgres") else "ssl_ca"
+        return f"{proxy.instead_of(database_url)}?{option}={self._issued.authority}"
 
 
 class Stage(abc.ABC):
@@ -115,10 +117,10 @@ class Stage(abc.ABC):
         self.stopped = threading.Event()  # no more faults
         self.finished = threading.Event()  # no more work
         self.processes: dict[str, PythonProcess] = {}  # the load, by name
-        self.proxies: list[MysqlProxy] = []
+        self.proxies: list[DatabaseProxy] = []
         self.nodes: list[ServerProcess] = []
         for number, its in enumerate(settings):
-            proxy = tls.proxy(database_url) if tls else _proxy(database_url)
+            proxy = tls.proxy(database_url) if tls else proxy_to(database_url, remember=0)
             url = tls.url(proxy, database_url) if tls else proxy.instead_of(database_url)
             self.proxies.append(proxy)
             self.nodes.append(ServerProcess(url, ORBIT_NODE_ID=f"node-{number}", **its))
@@ -360,7 +362,7 @@ class WallClock:
         self._file.write_text(f"{hours:+}h")
 
 
-def lose_commits(proxy: MysqlProxy, loss: Loss, *, times: int, **which: Any) -> int:
+def lose_commits(proxy: DatabaseProxy, loss: Loss, *, times: int, **which: Any) -> int:
     """Loses the answers of up to `times` commits within five seconds, and returns how many it was."""
     before = proxy.losses
     proxy.lose(loss, times=times, **which)
@@ -368,12 +370,6 @@ def lose_commits(proxy: MysqlProxy, loss: Loss, *, times: int, **which: Any) -> 
         eventually(lambda: proxy.losses - before >= times, 5)
     proxy.policy = None
     return proxy.losses - before
-
-
-def freeze(pid: int, dice: random.Random, seconds: tuple[float, float] = FROZEN_SECONDS) -> None:
-    os.kill(pid, signal.SIGSTOP)
-    time.sleep(dice.uniform(*seconds))
-    os.kill(pid, signal.SIGCONT)
 
 
 def _limit(pid: int, what: int, value: int, dice: random.Random) -> None:
@@ -402,12 +398,14 @@ def argument_parser(
     return parser
 
 
-def run_and_report(options: argparse.Namespace, make: Callable[[PrivateMariaDB], Stage], *, hits_min: int) -> int:
-    """Runs a stage on a MariaDB of its own and prints the result; returns the exit status."""
+def run_and_report(
+    options: argparse.Namespace, make: Callable[[DatabaseServer], Stage], *, hits_min: int, database: str = "mariadb"
+) -> int:
+    """Runs a stage on a database server of its own and prints the result; returns the exit status."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: ends the faults, and audits what there is
-    with start_private_mariadb(scratch=True, buffer_pool="1G") as server:
+    with DATABASES[database]() as server:
         place = f"Python {platform.python_version()}, Linux {platform.release()}, {os.cpu_count()} processors"
-        print(f"commit {_commit()}, seed {options.seed}, MariaDB {server.version}, {place}", flush=True)
+        print(f"commit {current_commit()}, seed {options.seed}, {server.description}, {place}", flush=True)
         manage(server.url, "migrate", "--verbosity", "0")
         stage, begin = make(server), time.monotonic()
         result = stage.result
@@ -428,21 +426,18 @@ def run_and_report(options: argparse.Namespace, make: Callable[[PrivateMariaDB],
     return 1 if result.broken else 0
 
 
-def _commit() -> str:
+def current_commit() -> str:
     if shutil.which("git") is None:
         return "unknown"
     describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
     return subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip() or "unknown"
 
 
-def _keep(server: PrivateMariaDB, result: Result, folder: Path) -> None:
+def _keep(server: DatabaseServer, result: Result, folder: Path) -> None:
     """Stops the server, and copies everything that is needed to analyze a finding."""
-    server.process.terminate()
-    server.process.wait()
     shutil.copytree(engine.directory(), folder, dirs_exist_ok=True, symlinks=True)
     shutil.rmtree(folder / "database", ignore_errors=True)  # of an earlier run
-    shutil.copytree(server.datadir, folder / "database")
-    shutil.copy(server.log, folder / "database.log")
+    command = server.keep(folder)
     (folder / "findings.txt").write_text("".join(f"{fault}\n" for fault in result.broken))
     (folder / "faults.txt").write_text("".join(f"{at:.3f} repaired: {kind}\n" for kind, at in result.repaired))
-    print(f"kept in {folder}; open its database with: python -m tests.support.mariadb --datadir {folder / 'database'}")
+    print(f"kept in {folder}; open its database with: {command}")

@@ -14,8 +14,9 @@ import pytest
 from tests.faults.auditor import Database
 from tests.support import engine
 from tests.support.api import Api
+from tests.support.database_proxy import DatabaseProxy, How, Loss, When
 from tests.support.fixtures import Site, make_site
-from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
+from tests.support.proxies import proxy_to
 from tests.support.server import ServerProcess, manage
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import WorkerSocket
@@ -24,7 +25,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(300),
     pytest.mark.processes,
-    pytest.mark.mariadb_only("an embedded database has no session that could outlive its client"),
+    pytest.mark.server_only("an embedded database has no session that could outlive its client"),
 ]
 SILENCE_SECONDS_MAX = 60.0  # from the last sign of a node until nobody waits for it any more
 START_SECONDS_MAX = 60.0
@@ -34,7 +35,7 @@ BATCH, BATCHES = 32, 7  # more than one sweep takes
 
 @pytest.fixture(scope="module")
 def site() -> Iterator[Site]:
-    if engine.chosen_engine() != engine.MYSQL:
+    if engine.chosen_engine() == engine.SQLITE:
         pytest.skip("only asked for by tests that are left out on SQLite")
     with make_site() as made:
         yield made
@@ -49,14 +50,13 @@ def healthy(site: Site) -> Iterator[ServerProcess]:
 
 
 @pytest.fixture(scope="module")
-def proxy(site: Site) -> Iterator[MysqlProxy]:
-    server = engine.mysql_server()
-    with MysqlProxy(server.host, server.port or 3306) as made:
+def proxy(site: Site) -> Iterator[DatabaseProxy]:
+    with proxy_to(site.database_url) as made:
         yield made
 
 
 @pytest.fixture(scope="module")
-def distant(site: Site, proxy: MysqlProxy) -> Iterator[ServerProcess]:
+def distant(site: Site, proxy: DatabaseProxy) -> Iterator[ServerProcess]:
     """A node whose way to the database can fall silent."""
     # A reservation must outlast the silence. One that expired first would need a sweep, which this node does not run.
     url = proxy.instead_of(site.database_url)
@@ -105,7 +105,7 @@ def is_stopped(server: ServerProcess) -> bool:
 
 
 def test_a_commit_lost_in_silence_blocks_its_tenant_for_seconds_and_its_caller_gets_the_real_outcome(
-    site: Site, proxy: MysqlProxy, distant: ServerProcess, tenant: Api, neighbour: Api, callers: ThreadPoolExecutor
+    site: Site, proxy: DatabaseProxy, distant: ServerProcess, tenant: Api, neighbour: Api, callers: ThreadPoolExecutor
 ) -> None:
     queue_id = queue_of(tenant)
     lost = {}
@@ -122,7 +122,7 @@ def test_a_commit_lost_in_silence_blocks_its_tenant_for_seconds_and_its_caller_g
 
 
 def test_a_claim_whose_commit_is_never_answered_delays_its_application_for_seconds(
-    site: Site, proxy: MysqlProxy, distant: ServerProcess, tenant: Api
+    site: Site, proxy: DatabaseProxy, distant: ServerProcess, tenant: Api
 ) -> None:
     queue_id = queue_of(tenant)
     with WorkerSocket(distant.websocket_url, site.aged.token) as worker:

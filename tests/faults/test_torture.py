@@ -2,10 +2,10 @@
 
 import pytest
 
+from tests.faults.database_servers import mariadb_server
 from tests.faults.planted_bugs import misplaced
 from tests.faults.torture import Torture
 from tests.support.fixtures import copy_schema
-from tests.support.mariadb import start_private_mariadb
 
 TASKS = 2_000
 SECONDS_MAX = 300  # half a minute, where nothing else is at work
@@ -17,7 +17,7 @@ SECONDS_MAX = 300  # half a minute, where nothing else is at work
 @pytest.mark.timeout(900)
 @pytest.mark.mariadb_only("an embedded database is not killed apart from its node")
 def test_nothing_is_lost_or_doubled_whatever_is_killed_frozen_or_cut() -> None:
-    with start_private_mariadb(scratch=True) as server:
+    with mariadb_server("256M") as server:
         copy_schema(server.url)
         result = Torture(server, seed=1, tasks=TASKS).run(seconds=SECONDS_MAX)
     print(*result.lines, sep="\n")  # shown when it fails

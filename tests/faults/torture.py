@@ -1,13 +1,12 @@
 """Injects faults into nodes, workers, clients and the database under load, and audits every task from outside.
 
-`python -m tests.faults.torture --minutes 10 --seed 1` (or `make torture`) starts a private MariaDB, two nodes whose
+`python -m tests.faults.torture --minutes 10 --seed 1` (or `make torture`) starts a private database, two nodes whose
 TLS connections to it can lose answers, clients and workers of two applications, and a Django project. Three series of
 faults, dealt from the seed, run side by side: for the database, for processes and for the project. At the end
 everything is repaired, all work must end, and the auditor joins what everybody was told with the rows. Exits 1 on a
 broken promise, or if a kind of fault or of load occurred too rarely.
 """
 
-import contextlib
 import random
 import signal
 import subprocess
@@ -26,6 +25,7 @@ from typing import Any
 import httpx2
 
 from tests.faults import keyed_load
+from tests.faults.acts import Act, freeze
 from tests.faults.audit_bursts import audit_bursts
 from tests.faults.audit_keys import audit_key_rows, audit_keys
 from tests.faults.audit_outbox import audit_outbox
@@ -40,24 +40,23 @@ from tests.faults.auditor import (
     slots_were_free,
     starts_with_a_finish,
 )
+from tests.faults.database_servers import DatabaseServer
 from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
 from tests.faults.load_minimums import CASES_MIN, too_rare
 from tests.faults.parties import ANSWER_SECONDS, HANDLER
 from tests.faults.shop_processes import WEB, WORKER, Shop
 from tests.faults.stage import (
+    DATABASES,
     PAUSE_SECONDS,
     PROCESSES,
-    Act,
     Stage,
     Tls,
     WallClock,
     argument_parser,
-    freeze,
     listed,
     run_and_report,
 )
-from tests.support.mariadb import PrivateMariaDB
-from tests.support.mysql_proxy import CLEAR_TEXT, MysqlProxy
+from tests.support.database_proxy import CLEAR_TEXT
 from tests.support.server import ROOT, Credentials, bootstrap
 
 NODES = 2
@@ -66,6 +65,7 @@ TENANTS = 2
 WORKERS = 2  # of a tenant: what one loses, the other goes on with
 BRIEF_SLOTS = 2  # of one more worker, which serves a queue of short tasks and so keeps a reserve
 SETTINGS = {"ORBIT_RESERVATION_MS": "3000", "ORBIT_LEASE_MS": "6000", "ORBIT_FINISH_GRACE_MS": "1000"}
+POOLED = {"ORBIT_DATABASE_CONNECTIONS": "6"}  # for one node; the other has a connection for each thread
 LOOK_SECONDS = 3.0  # between two audits of everything at work, or twenty times as long as one took
 PATIENCE_SECONDS = 240.0
 GIVEN_UP_SECONDS = 180  # by then a node knows of workers that died together with theirs
@@ -73,8 +73,6 @@ DECISION_SECONDS = 2.0  # an operator is no machine
 KINDS_MIN = 10
 CLOCK_HOURS = -25, -1, 0, 1, 25
 PLAN_MS = 1_000
-PACKET_BYTES = 8 * 1024
-NORMAL_PACKET_BYTES = 16 * 1024 * 1024
 ACCEPTED = "SELECT COUNT(*) FROM orbit_task WHERE plan_id IS NULL AND parent_task_id IS NULL"
 UNFINISHED = f"SELECT COUNT(*) FROM orbit_task WHERE state NOT IN {ENDS}"
 IDLE_KEYS = "SELECT COUNT(expires_at) + (SELECT COUNT(*) FROM orbit_key_backlog) FROM orbit_fairness_key"
@@ -92,7 +90,7 @@ class Torture(Stage):
 
     def __init__(
         self,
-        server: PrivateMariaDB,
+        server: DatabaseServer,
         *,
         seed: int,
         tasks: int = 0,
@@ -108,9 +106,11 @@ class Torture(Stage):
         checkouts = [ROOT] if beside is None else [ROOT, beside.resolve()]
         self.clocks = [WallClock(self.folder / f"{number}.clock") for number in range(NODES) if clock_steps]
         settings = [SETTINGS | clock.environ for clock in self.clocks] or [SETTINGS] * NODES
-        tls, self.has_keys = Tls(self.folder), beside is None
-        self.shop = Shop(server.url, self.folder, tls) if self.has_keys else None
-        if self.shop and not clock_steps:  # a relay postpones entries by its own clock
+        tls, self.has_keys = Tls(self.folder, server), beside is None
+        self.shop = Shop(server, self.folder, tls) if self.has_keys else None
+        if beside is None:
+            settings[-1] = settings[-1] | POOLED
+        if self.shop and server.has_node_relay and not clock_steps:  # a relay postpones entries by its own clock
             settings[0] = settings[0] | self.shop.relay_in_node
         super().__init__(server.url, seed=seed, patience=patience, settings=settings, checkouts=checkouts, tls=tls)
         self.server, self.tasks, self.cases_min, self.bulk = server, tasks, cases_min, bulk
@@ -182,9 +182,8 @@ class Torture(Stage):
             start("worker", f"worker-{number}-{one}", one, others, CONCURRENCY)
         start("worker", f"worker-{number}-brief", number, brief, BRIEF_SLOTS)
 
-    @property
-    def all_proxies(self) -> list[MysqlProxy]:
-        return [*self.proxies, self.shop.proxy] if self.shop else self.proxies
+    def database(self) -> Database:
+        return Database(self.server.url)
 
     def api(self, tenant: Credentials) -> AnyNode:
         return AnyNode(self.urls, tenant.token, timeout=15)
@@ -214,26 +213,6 @@ class Torture(Stage):
 
     # -- faults of the database and of the way to it
 
-    def kill_database(self, dice: random.Random) -> None:
-        self.server.kill()
-        time.sleep(dice.uniform(0, 3))
-        self.server.restart()
-
-    def freeze_database(self, dice: random.Random) -> None:
-        freeze(self.server.process.pid, dice)
-
-    def kill_sessions(self, dice: random.Random) -> int:
-        """As an administrator does, whatever they are in the middle of."""
-        count = 0
-        with self.database() as database:
-            sessions = database.rows("SELECT id FROM information_schema.processlist WHERE db = DATABASE()"
-                                     " AND id <> CONNECTION_ID()")  # fmt: skip
-            for (session,) in dice.sample(sessions, min(5, len(sessions))):
-                with contextlib.suppress(Exception):  # it has gone by itself
-                    database.rows(f"KILL {session}")
-                    count += 1
-        return count
-
     def hold_locks(self, dice: random.Random) -> None:
         """Somebody changes a queue and an application by hand, and thinks about it."""
         with self.database() as database:
@@ -242,29 +221,15 @@ class Torture(Stage):
             time.sleep(dice.uniform(1, 7))
             database.rows("ROLLBACK")
 
-    def shrink_packets(self, dice: random.Random) -> None:
-        """Statements with large payloads are refused by the server from now on."""
-        with self.database() as database:
-            database.rows(f"SET GLOBAL max_allowed_packet = {PACKET_BYTES}")
-            for proxy in self.all_proxies:
-                proxy.cut()
-            time.sleep(dice.uniform(1, 4))
-            database.rows(f"SET GLOBAL max_allowed_packet = {NORMAL_PACKET_BYTES}")
-        for proxy in self.all_proxies:
-            proxy.cut()
-
     def series(self) -> dict[str, dict[str, Act]]:
         return {
             "database": {
                 **self.losses_of_commits(),
-                "database killed": self.kill_database,
-                "database frozen": self.freeze_database,
+                **self.server.faults(),
                 "database without room for new rows": self.fill_database,
                 "connections to the database cut": self.cut_connections,
                 "connections to the database refused": self.refuse_connections,
-                "database sessions killed": self.kill_sessions,
                 "locks held for seconds": self.hold_locks,
-                "max_allowed_packet lowered": self.shrink_packets,
             },
             PROCESSES: {
                 "node killed": self.kill_node,
@@ -391,7 +356,7 @@ class Torture(Stage):
         with self.database() as database:
             # Up to a fixed time, because a saturated machine may fire fewer than one task per second.
             now = int(time.time() * 1_000_000)
-            behind = f"SELECT SUM(GREATEST(0, CEIL(({now} - next_fire_at) / {PLAN_MS * 1000}))) FROM orbit_plan"
+            behind = f"SELECT SUM(GREATEST(0, CEIL(({now} - next_fire_at) / {PLAN_MS * 1000}.0))) FROM orbit_plan"
             self._await_none("firings to catch up", database, behind)
             for tenant in self.tenants:
                 api = self.api(tenant)
@@ -450,7 +415,7 @@ class Torture(Stage):
             reconciled = database.value("SELECT COUNT(*) FROM orbit_event WHERE type = 'RECONCILED'")
             sessions = database.value(
                 "SELECT COUNT(*) FROM orbit_worker_session WHERE connection_id IS NOT NULL"
-                f" AND seen_at < 1000000 * (UNIX_TIMESTAMP(NOW(6)) - {GIVEN_UP_SECONDS})"
+                f" AND seen_at < {int(time.time() - GIVEN_UP_SECONDS) * 1_000_000}"
             )
         if sessions:
             self.result.broken.append(f"{sessions} worker sessions are still connected, to nobody")
@@ -478,10 +443,10 @@ class Torture(Stage):
         self._list_faults(history)
 
     def _judge_encryption(self) -> None:
-        for proxy in self.all_proxies:
+        for proxy in self.server.proxies:
             if proxy.logins[CLEAR_TEXT] or not proxy.logins.total():
                 self.result.broken.append(f"connections to the database were not encrypted: {listed(proxy.logins)}")
-        logins = sum((proxy.logins for proxy in self.all_proxies), Counter[str]())
+        logins = sum((proxy.logins for proxy in self.server.proxies), Counter[str]())
         self.result.lines.append(f"connections to the database: {listed(logins)}")
 
     def _judge_keys_and_outbox(self, shop: Shop, history: list[dict[str, Any]]) -> None:
@@ -512,16 +477,18 @@ class Torture(Stage):
 def _look(url: str, check: Callable[[Database], list[str]]) -> list[str] | None:
     """What does not fit at this moment; None if the database did not say."""
     import MySQLdb
+    import psycopg
 
     try:
         with Database(url) as database, database.snapshot():
             return check(database)
-    except MySQLdb.Error:
+    except (MySQLdb.Error, psycopg.OperationalError):
         return None
 
 
 def main() -> int:
     parser = argument_parser(__doc__, minutes=10, pause=PAUSE_SECONDS, patience=PATIENCE_SECONDS)
+    parser.add_argument("--database", choices=DATABASES, default="mariadb", help="the last three are PostgreSQL")
     parser.add_argument("--tasks", type=int, default=0, help="stop after this many accepted tasks, or fail")
     parser.add_argument("--bulk", type=float, default=0, help="tasks per second to add in batches; they end at once")
     parser.add_argument("--beside", type=Path, help="a checkout of another version, for a rolling upgrade and back")
@@ -530,7 +497,9 @@ def main() -> int:
     options = parser.parse_args()
     own = {name: getattr(options, name) for name in ("seed", "tasks", "patience", "beside", "clock_steps", "bulk")}
     hits_min = options.tasks // 10_000 if options.tasks else max(1, int(options.minutes / 3))
-    if run_and_report(options, partial(Torture, **own, cases_min=hits_min), hits_min=hits_min):
+    if run_and_report(
+        options, partial(Torture, **own, cases_min=hits_min), hits_min=hits_min, database=options.database
+    ):
         return 1
     inputs = [sys.executable, "-m", "tests.faults.inputs", "--share", str(options.inputs), "--seed", str(options.seed)]
     return subprocess.call(inputs) if options.inputs else 0

@@ -1,10 +1,11 @@
 """The project's settings. The run passes the database, the node and the credentials in the environment."""
 
 import os
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 _url = urlsplit(os.environ["SHOP_DATABASE_URL"])
-_authority = parse_qs(_url.query)["ssl_ca"][0]
+_query = dict(parse_qsl(_url.query))
+_options = {"ssl_mode": "VERIFY_IDENTITY", "ssl": {"ca": _query["ssl_ca"]}} if _url.scheme == "mysql" else _query
 
 SECRET_KEY = "only-for-tests"
 USE_TZ = True
@@ -12,13 +13,13 @@ INSTALLED_APPS = ["orbit_sdk.contrib.django", "tests.faults.shop"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {
     "default": {
-        "ENGINE": "django.db.backends.mysql",
+        "ENGINE": f"django.db.backends.{_url.scheme}",
         "NAME": _url.path[1:],
         "HOST": _url.hostname,
         "PORT": _url.port,
         "USER": _url.username,
         "CONN_MAX_AGE": None,
-        "OPTIONS": {"ssl_mode": "VERIFY_IDENTITY", "ssl": {"ca": _authority}},
+        "OPTIONS": _options,
     }
 }
 TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}

@@ -1,7 +1,7 @@
 """The places where the SQL of the database engines differs, and builders for statements that they share."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Collection, Mapping, Sequence, Sized
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -72,6 +72,25 @@ class Dialect(ABC):
     @abstractmethod
     def min_and_max(self, column: str, rows: str, params: Sequence[object]) -> Query:
         """Selects both ends of an index range, by two seeks."""
+
+    @abstractmethod
+    def null_order(self, column: str) -> str:
+        """What ORDER BY must start with to follow an index in which `column IS NULL` precedes the sorted columns."""
+
+    @abstractmethod
+    def oldest_first(self, key: str) -> str:
+        """The clause that returns equal index entries by their time-ordered primary `key`, without sorting them."""
+
+    @abstractmethod
+    def key_locks(self, keys: Collection[str]) -> list[Query]:
+        """The queries to run before a locking read of unique keys, so that it waits for their uncommitted inserts.
+
+        The transaction that inserts a key must run them too.
+        """
+
+    @abstractmethod
+    def with_current_subqueries(self, locking_read: Query) -> list[Query]:
+        """Returns queries of which the last is this read, with subqueries that see commits during its lock wait."""
 
     @abstractmethod
     def row_list(self, rows: str) -> str:

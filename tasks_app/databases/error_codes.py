@@ -4,9 +4,10 @@ from typing import Final
 
 from tasks_app.databases.backend import Errors
 from tasks_app.databases.mysql.errors import MySQLErrors
+from tasks_app.databases.postgresql.errors import PostgreSQLErrors
 from tasks_app.databases.sqlite.errors import SQLiteErrors
 
-ENGINES: Final[tuple[Errors, ...]] = (MySQLErrors(), SQLiteErrors())
+ENGINES: Final[tuple[Errors, ...]] = (MySQLErrors(), PostgreSQLErrors(), SQLiteErrors())
 
 ROLLED_BACK_CODES: Final = frozenset(code for engine in ENGINES for code in engine.rolled_back_codes)
 WRITES_REFUSED_CODES: Final = frozenset(code for engine in ENGINES for code in engine.writes_refused_codes)

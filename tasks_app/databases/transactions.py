@@ -166,6 +166,9 @@ class Tx:
 
 _deadline = threading.local()
 
+# Called before every transaction. One that raises OperationalError keeps this process from changing the database.
+preconditions: list[Callable[[], None]] = []
+
 
 @contextmanager
 def transaction_deadline(moment: float) -> Iterator[None]:
@@ -203,6 +206,8 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
         end_sql = None
         tx: Tx | None = None
         try:
+            for require in preconditions:
+                require()
             with backend.writing(ends_at - time.monotonic()), transaction.atomic(using=DATABASE, durable=True):
                 tx = Tx()
                 result = fn(tx)

@@ -1,6 +1,6 @@
 """The SQL of MariaDB and MySQL."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, cast
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -44,11 +44,23 @@ class MySQLDialect(Dialect):
     def min_and_max(self, column: str, rows: str, params: Sequence[object]) -> Query:
         return f"SELECT MIN({column}), MAX({column}) FROM {rows}", params
 
+    def null_order(self, column: str) -> str:
+        return ""
+
+    def oldest_first(self, key: str) -> str:
+        return ""  # Every index ends with the primary key, but ORDER BY would sort.
+
+    def key_locks(self, keys: Collection[str]) -> list[Query]:
+        return []  # InnoDB locks an inserted row.
+
+    def with_current_subqueries(self, locking_read: Query) -> list[Query]:
+        return [locking_read]
+
     def row_list(self, rows: str) -> str:
         return rows
 
     def byte_length(self, text: str) -> str:
-        return f"LENGTH(HEX({text})) / 2"
+        return f"LENGTH({text})"
 
     def character(self, code: int) -> str:
         return f"CHAR({code})"

@@ -1,6 +1,8 @@
 """The SQL of PostgreSQL."""
 
-from collections.abc import Mapping, Sequence
+import hashlib
+import struct
+from collections.abc import Collection, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -44,6 +46,21 @@ class PostgreSQLDialect(Dialect):
         # An aggregate reads the whole range if the statistics describe it as small.
         ordered = f"SELECT {column} FROM {rows} ORDER BY {column}"
         return f"SELECT ({ordered} LIMIT 1), ({ordered} DESC LIMIT 1)", [*params, *params]
+
+    def null_order(self, column: str) -> str:
+        return f"{column}, "  # The planner treats only a column that is compared with `=` as constant.
+
+    def oldest_first(self, key: str) -> str:
+        return f" ORDER BY {key}"  # New rows fill the space of deleted ones. This needs an index that ends with `key`.
+
+    def key_locks(self, keys: Collection[str]) -> list[Query]:
+        # Sorted, so that overlapping batches cannot deadlock. Pairs never collide with locks on a single number.
+        pairs = sorted({struct.unpack_from(">ii", hashlib.sha256(key.encode()).digest()) for key in keys})
+        rows = ", ".join(f"({high}, {low})" for high, low in pairs)
+        return [(f"SELECT pg_advisory_xact_lock(high, low) FROM (VALUES {rows}) AS pairs (high, low)", ())]
+
+    def with_current_subqueries(self, locking_read: Query) -> list[Query]:
+        return [locking_read, locking_read]  # After a wait, only the locked row is read again.
 
     def row_list(self, rows: str) -> str:
         return rows

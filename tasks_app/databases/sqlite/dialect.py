@@ -1,6 +1,6 @@
 """The SQL of SQLite."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -46,11 +46,23 @@ class SQLiteDialect(Dialect):
         # Two aggregates in one SELECT would read the whole range.
         return f"SELECT (SELECT MIN({column}) FROM {rows}), (SELECT MAX({column}) FROM {rows})", [*params, *params]
 
+    def null_order(self, column: str) -> str:
+        return ""
+
+    def oldest_first(self, key: str) -> str:
+        return ""  # Every index ends with the rowid, which is the order of insertion.
+
+    def key_locks(self, keys: Collection[str]) -> list[Query]:
+        return []
+
+    def with_current_subqueries(self, locking_read: Query) -> list[Query]:
+        return [locking_read]
+
     def row_list(self, rows: str) -> str:
         return f"VALUES {rows}"
 
     def byte_length(self, text: str) -> str:
-        return f"LENGTH(HEX({text})) / 2"
+        return f"LENGTH(CAST({text} AS BLOB))"
 
     def character(self, code: int) -> str:
         return f"CHAR({code})"

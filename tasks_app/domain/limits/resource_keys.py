@@ -145,15 +145,16 @@ def _lock_key(tx: Tx, resource_ref: int) -> _KeyRow:
 
 def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> _KeyRow | None:
     """Locks the key and returns how many permits are held and how many it has."""
-    row = tx.row(
+    query = (
         "SELECT held, (SELECT resource_limit FROM orbit_namespace n WHERE n.namespace_id = k.namespace_id)"
         " FROM orbit_resource_key k WHERE resource_ref = %s"
         f"{tx.dialect.for_update(skip_locked=skip_locked)}",
         [resource_ref],
     )
-    if row is None:
+    rows = tx.queries(*tx.dialect.with_current_subqueries(query))[-1]
+    if not rows:
         return None
-    held, limit = row
+    held, limit = rows[0]
     return _KeyRow(int(held), int(limit))
 
 

@@ -119,13 +119,10 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
 
 
 def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
-    """Returns the ids of a batch of events without a position.
-
-    ORDER BY would sort the whole backlog for each batch. In practice the index returns the oldest rows first, but no
-    engine guarantees that. Another order would skip no event.
-    """
+    """Returns the oldest events without a position. In another order, a task's later revision could come first."""
     index = tx.dialect.force_unique_index("event_position_unique")
-    sql = f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL LIMIT {limit}"
+    order = tx.dialect.oldest_first("event_id")
+    sql = f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL{order} LIMIT {limit}"
     return [event_id for (event_id,) in tx.rows(sql, [namespace_id])]
 
 

@@ -202,7 +202,7 @@ def _children(
     of_parent = (f"c.parent_id = COALESCE(({NEWEST_TASK_SQL}), %s)", [parent, namespace_id, parent])
     family: list[Query] = [of_parent, *_before("c.child_id", before)]
     where, params = _where([*plan.scan, *plan.rest, *family])
-    size = "COALESCE(LENGTH(t.result), 0)" if wanted.with_results else "0"
+    size = f"COALESCE({tx.dialect.byte_length('t.result')}, 0)" if wanted.with_results else "0"
     rows = tx.rows(
         f"SELECT c.child_id, {size} FROM {children_sql(tx)} WHERE {where} ORDER BY c.child_id DESC LIMIT {limit + 1}",
         params,

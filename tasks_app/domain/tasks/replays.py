@@ -25,6 +25,7 @@ from tasks_app.databases.transactions import (
 )
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks import idempotency_locks
 from tasks_app.domain.tasks.cancellation import cancel_locked
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revision, wrong_state
@@ -338,6 +339,7 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
 
     def run(tx: Tx) -> list[str]:
         caller = authorize(tx, principal, Action.TASKS_REPLAY)
+        idempotency_locks.acquire(tx, namespace_id, Operation.TASKS_REPLAY, key)
         record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
         if record is not None and bytes(record.digest) == digest:
             caller.require_queue(criteria.queue_id)

@@ -206,6 +206,7 @@ def _ahead(tx: Tx, task: Task) -> int:
         index, same_key, keys = "task_of_fairness_key", " AND fairness_key = %s", [task.fairness_key]
     elif task.queue.has_fairness_keys:
         index, same_key = "task_of_fairness_key", " AND fairness_key IS NULL"
+    key_order = tx.dialect.null_order("fairness_key") if same_key else ""
     hint = tx.dialect.force_index(index)
     in_lane = f"orbit_task{hint} WHERE queue_id = %s AND state = %s{same_key} AND lane = %s"
     before = (
@@ -220,7 +221,7 @@ def _ahead(tx: Tx, task: Task) -> int:
         handler_ref = 0
         while total <= AHEAD_MAX:
             row = tx.row(
-                f"SELECT handler_ref FROM {in_lane} AND handler_ref > %s ORDER BY handler_ref LIMIT 1",
+                f"SELECT handler_ref FROM {in_lane} AND handler_ref > %s ORDER BY {key_order}handler_ref LIMIT 1",
                 [*prefix, handler_ref],
             )
             if row is None:

@@ -121,7 +121,7 @@ def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:
     If this lookup fails too, the tasks are recovered when their leases expire.
     """
     # The locking read waits for the lost transaction to end.
-    tasks = with_ids(Task, [offer.task.task_id for offer in unconfirmed.offers]).select_for_update()
+    tasks = with_ids(Task, [offer.task.task_id for offer in unconfirmed.offers]).order_by("pk").select_for_update()
     present = run_transaction(lambda tx: set(tasks.values_list("attempt_id", flat=True)))
     offers = tuple(offer for offer in unconfirmed.offers if offer.task.attempt_id in present)
     # The lost claim's view of the queues is out of date, so the scheduler should claim again.

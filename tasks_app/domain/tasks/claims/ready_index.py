@@ -52,11 +52,12 @@ def rows_query(
     With `keyless`, it selects only tasks without a fairness key.
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
+    key_order = tx.dialect.null_order("fairness_key") if keyless else ""
     select = (
         f"SELECT tier, dispatch_at, available_at, task_id, queue_id FROM orbit_task{index}"
         f" WHERE queue_id = %s AND state = 'READY'{' AND fairness_key IS NULL' if keyless else ''}"
         " AND lane = %s AND handler_ref = %s{urgency}"
-        " ORDER BY tier, dispatch_at, available_at, task_id LIMIT %s"
+        f" ORDER BY {key_order}tier, dispatch_at, available_at, task_id LIMIT %s"
     )
     selects: list[str] = []
     params: list[Any] = []

@@ -13,7 +13,7 @@ from tasks_app import errors, ids
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import standing_cancels
+from tasks_app.domain.tasks import idempotency_locks, standing_cancels
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.standing_cancels import Order
@@ -270,7 +270,8 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
     enqueue_times = [submission.enqueued_at for submission in submissions if submission.enqueued_at is not None]
     if enqueue_times:
         queries.append(standing_cancels.query(namespace_id, min(enqueue_times)))
-    credential_rows, record_rows, queue_rows, *optional_results = tx.queries(*queries)
+    locks = idempotency_locks.queries(tx, namespace_id, submissions[0].operation, keys)
+    credential_rows, record_rows, queue_rows, *optional_results = tx.queries(*locks, *queries)[len(locks) :]
     records = {record.key: record for record in map(duplicates.Record._make, record_rows)}
     current = principal_of(tx, credential_rows)
     queues = {queue_id: QueueRow(*columns) for queue_id, *columns in queue_rows}

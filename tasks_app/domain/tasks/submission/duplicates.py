@@ -6,6 +6,7 @@ from typing import NamedTuple
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.tasks import idempotency_locks
 from tasks_app.domain.tasks.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.models import IdempotencyRecord, Operation
@@ -37,6 +38,7 @@ def find_receipt(
 
     def run(tx: Tx) -> Receipt | None:
         caller = authorize(tx, principal, action)
+        idempotency_locks.acquire(tx, caller.namespace_id, operation, key)
         row = tx.row(*records_query(tx, caller.namespace_id, operation, [key]))
         return None if row is None else receipt_of(caller, Record._make(row), digest)
 
@@ -44,7 +46,7 @@ def find_receipt(
 
 
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
-    """Selects idempotency records with a lock, and so waits for a transaction that is writing one of the keys."""
+    """Selects idempotency records with a lock. After `idempotency_locks`, it misses none that is being written."""
     # Through any other index it would wait for unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (

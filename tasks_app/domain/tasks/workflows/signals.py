@@ -7,6 +7,7 @@ from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks import idempotency_locks
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import steps, waits
@@ -36,6 +37,7 @@ def signal(
     def run(tx: Tx) -> None:
         nonlocal has_recorded
         caller = authorize(tx, principal, Action.TASKS_SIGNAL)
+        idempotency_locks.acquire(tx, caller.namespace_id, Operation.TASK_SIGNAL, key)
         if _is_repeat(caller, records.select_for_update().first(), digest):
             return
         row, ledger = lock_own(tx, caller, task_id), Ledger(tx)

@@ -167,7 +167,7 @@ def _check_tls_options(options: dict[str, str]) -> None:
 
 def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
     parts = _POSTGRESQL_URL.fullmatch(after_scheme)
-    if parts is None:
+    if parts is None or re.match(r"[^=]*@", parts["query"] or ""):
         raise InvalidValue(f"The URL is malformed. {_ENCODING_ADVICE}")
     if "\x00" in unquote(after_scheme):
         raise InvalidValue("The URL must not contain %00.")

@@ -12,11 +12,11 @@ from django.db import DataError, ProgrammingError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from tasks_app.databases.assertions import first_row
-from tasks_app.databases.postgresql.errors import sqlstate
+from tasks_app.databases.postgresql.errors import PERMISSION_DENIED, sqlstate
 from tasks_app.databases.postgresql.session import SCHEMA
 
 VERSION_MIN: Final = 15
-_ROLE_REFUSED_STATES: Final = ("42501", "22023", "42704")  # The user is no member, or the role does not exist.
+_ROLE_REFUSED_STATES: Final = (PERMISSION_DENIED, "22023", "42704")  # The last two mean that the role does not exist.
 
 _SERVER: Final = """
     SELECT quote_ident(current_database()), quote_ident(current_user), quote_ident(session_user),
@@ -53,13 +53,25 @@ def faults(connection: BaseDatabaseWrapper) -> list[str]:
         user = connection.settings_dict["USER"] or "<user>"
         return [f"assume_role: {str(error).strip()}. Check its name, or run: GRANT {quoted(role)} TO {quoted(user)}"]
     return [
-        *setting_faults(server),
+        *_setting_faults(server),
         *_search_path_faults(connection, server),
         *(_schema_faults(connection, server) or _table_faults(connection, server) or _sharing_faults(connection)),
     ]
 
 
-def setting_faults(server: Server) -> list[str]:
+def migration_grants(connection: BaseDatabaseWrapper) -> str:
+    """The statements that let this role change the schema. A node that only serves does not need them."""
+    (role,) = first_row(connection, "SELECT quote_ident(current_user)")
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT quote_ident(tablename) FROM pg_tables"
+            f" WHERE schemaname = '{SCHEMA}' AND NOT pg_has_role(tableowner, 'USAGE') ORDER BY 1"
+        )
+        transfers = [f"ALTER TABLE {SCHEMA}.{table} OWNER TO {role}" for (table,) in cursor.fetchall()]
+    return "; ".join([f"GRANT CREATE ON SCHEMA {SCHEMA} TO {role}", *transfers])
+
+
+def _setting_faults(server: Server) -> list[str]:
     found = []
     if server.version < VERSION_MIN:
         found.append(f"PostgreSQL {VERSION_MIN} or newer is required, found {server.version}")

@@ -12,6 +12,7 @@ from django.db import OperationalError
 from tasks_app.databases.backend import Errors
 
 NO_SUCH_TABLE: Final = "42P01"
+PERMISSION_DENIED: Final = "42501"
 _UNIQUE_VIOLATION: Final = "23505"
 _CHECK_VIOLATION: Final = "23514"
 

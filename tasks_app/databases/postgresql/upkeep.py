@@ -1,14 +1,15 @@
 """Checks and maintains a PostgreSQL database."""
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
+from django.core.management.base import CommandError
 from django.db import ProgrammingError
 
 from tasks_app.databases.assertions import first_row
 from tasks_app.databases.backend import Upkeep
 from tasks_app.databases.postgresql import checks, snapshots, statistics
-from tasks_app.databases.postgresql.errors import NO_SUCH_TABLE, sqlstate
+from tasks_app.databases.postgresql.errors import NO_SUCH_TABLE, PERMISSION_DENIED, sqlstate
 from tasks_app.databases.postgresql.migration_lock import migration_lock
 from tasks_app.databases.postgresql.session import SCHEMA
 
@@ -38,7 +39,18 @@ class PostgreSQLUpkeep(Upkeep):
             if first_row(self.connection, f"SELECT to_regnamespace('{SCHEMA}') IS NULL")[0]:
                 with self.connection.cursor() as cursor:
                     cursor.execute(f"CREATE SCHEMA {SCHEMA}")
-            yield
+            try:
+                yield
+            except ProgrammingError as error:
+                if sqlstate(error) != PERMISSION_DENIED:
+                    raise
+                self.connection.close()  # Django leaves a migration's transaction open if a deferred statement fails.
+                with closing(self.connection.copy()) as other:
+                    grants = checks.migration_grants(other)
+                raise CommandError(
+                    f"{str(error).splitlines()[0]}. Migrate as the owner of the tables, or have an administrator hand"
+                    f" them over. Run: {grants}"
+                ) from error
 
     def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
         statistics.analyze_doubled(self.connection)

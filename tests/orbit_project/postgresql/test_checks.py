@@ -1,0 +1,112 @@
+"""A database that Orbit cannot use is refused with the statement that fixes it."""
+
+import pytest
+from django.db import connection
+
+from tasks_app.databases.assertions import server_faults
+from tests.support import engine
+from tests.support.databases import connect, private_database
+from tests.support.python import run_python
+from tests.support.server import ROOT, manage, orbit_environ
+
+pytestmark = [pytest.mark.database, pytest.mark.postgresql_only("checks its settings and privileges")]
+
+
+@pytest.fixture
+def url():
+    with private_database("checks") as url:
+        yield url
+
+
+@pytest.fixture
+def name(url):
+    """The name of the database and of its owner."""
+    return url.partition("?")[0].rpartition("/")[2]
+
+
+@pytest.fixture
+def admin(name):
+    with connect(engine.postgres_admin_url(name)) as admin:
+        yield admin
+
+
+def fix(message):
+    assert "Run: " in message and "Traceback" not in message, message
+    return message.partition("Run: ")[2]
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "CREATE SCHEMA orbit",
+        "CREATE SCHEMA orbit; GRANT USAGE ON SCHEMA orbit TO {name}",
+        "CREATE SCHEMA orbit AUTHORIZATION {name}; CREATE TABLE item (); GRANT SELECT ON item TO {name}",
+        "ALTER DATABASE {name} SET standard_conforming_strings = off",
+        "ALTER DATABASE {name} SET DateStyle = German",
+    ],
+)
+def test_the_printed_statement_fixes_the_fault(url, name, admin, use, mistake):
+    admin.execute(mistake.format(name=name))
+    use(url)
+
+    (fault,) = server_faults(connection)
+    admin.execute(fix(fault))
+
+    use(url)
+    assert server_faults(connection) == []
+
+
+def test_a_role_that_may_not_create_the_schema_migrates_once_it_exists(url, name, admin):
+    admin.execute(f"ALTER DATABASE {name} OWNER TO current_user; CREATE TABLE public.django_migrations ()")
+
+    admin.execute(fix(manage(url, "migrate", check=False).stderr))
+    manage(url, "migrate", "sessions")
+
+    assert admin.execute("SELECT app FROM orbit.django_migrations").fetchall() == [("sessions",)]
+
+
+def test_a_role_that_may_not_change_the_tables_is_told_when_it_must(url, name, admin):
+    manage(url, "migrate", "contenttypes", "0001")
+    admin.execute(f"ALTER TABLE django_content_type OWNER TO current_user; GRANT ALL ON django_content_type TO {name}")
+
+    admin.execute(fix(manage(url, "migrate", "contenttypes", check=False).stderr))
+
+    assert "0002_remove_content_type_name... OK" in manage(url, "migrate", "contenttypes").stdout
+
+
+def test_another_encoding_is_refused_before_anything_is_created(url, name):
+    with connect(engine.postgres_admin_url()) as admin:
+        admin.execute(f"DROP DATABASE {name}")
+        admin.execute(f"CREATE DATABASE {name} OWNER {name} ENCODING LATIN1 LOCALE 'C' TEMPLATE template0")
+
+    for command in ("migrate", "orbit_serve"):
+        assert "ENCODING 'UTF8'" in fix(manage(url, command, check=False).stderr)
+
+    with connect(url) as owner:
+        assert owner.execute("SELECT to_regnamespace('orbit')").fetchone() == (None,)
+
+
+def test_the_schema_of_another_project_is_refused(url, use):
+    with connect(url) as owner:
+        owner.execute("CREATE SCHEMA orbit; CREATE TABLE django_migrations AS SELECT 'satellites' AS app")
+    use(url)
+
+    (fault,) = server_faults(connection)
+
+    assert "another Django project" in fault
+
+
+@pytest.mark.parametrize("role", ["pg_monitor", "it's 100%; unknown"])
+def test_a_role_that_cannot_be_assumed_is_named(url, name, use, role):
+    use(url, assume_role=role)
+
+    (fault,) = server_faults(connection)
+
+    assert fault.endswith(f'GRANT "{role}" TO "{name}"')
+
+
+def test_the_doctor_describes_the_server(url):
+    done = run_python("-m", "tools.doctor_database", env=orbit_environ(url), cwd=ROOT, timeout=200)
+
+    assert "schema orbit, READ COMMITTED" in done.stdout, done.stderr
+    assert "to apply" in done.stdout

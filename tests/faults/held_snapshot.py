@@ -32,7 +32,7 @@ BASELINE_PERIODS = 2
 RECOVERY_SECONDS_MAX = 600
 REPORTED_AFTER_MINUTES = 7  # Orbit reports after five, and its metrics lag
 BACKLOG_SECONDS_MAX = 3
-COST_RATIO_MAX = 2  # of the pages that a claim reads after and before; vacuum's cycle and deeper indexes change them
+EXTRA_PAGES_MAX = 20  # per claim; indexes get deeper, and vacuum leaves a few thousand old rows for its next run
 TASKS = "SELECT COUNT(*) FILTER (WHERE state = 'SUCCEEDED'), COUNT(*) FILTER (WHERE state = 'READY') FROM orbit_task"
 LOST = "SELECT COUNT(*) FROM orbit_attempt WHERE state = 'LOST'"
 PAGES = (
@@ -131,7 +131,7 @@ def hold_and_release(server: Instance, load: Load, minutes: float) -> list[str]:
 
 def _has_recovered(period: Period, usual_pages: float, rate: int) -> bool:
     behind = max(period.backlog, period.submitted - period.finished)
-    is_cheap = period.pages_per_claim <= COST_RATIO_MAX * usual_pages
+    is_cheap = period.pages_per_claim <= usual_pages + EXTRA_PAGES_MAX
     return is_cheap and behind <= BACKLOG_SECONDS_MAX * rate and not period.reported_age
 
 

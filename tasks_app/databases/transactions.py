@@ -15,9 +15,7 @@ statement, and a partial transaction must never commit.
 """
 
 import logging
-import math
 import random
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -29,6 +27,7 @@ from tasks_app.databases import time_limits
 from tasks_app.databases.backend import ErrorCode, backend_of
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.error_codes import ENGINES, ROLLED_BACK_CODES
+from tasks_app.databases.pool import borrower
 from tasks_app.instants import process_now_us
 from tasks_app.observability import telemetry
 
@@ -164,26 +163,24 @@ class Tx:
             raise transaction.TransactionManagementError("a statement failed, so the transaction is rolled back")
 
 
-_deadline = threading.local()
-
 # Called before every transaction. One that raises OperationalError keeps this process from changing the database.
 preconditions: list[Callable[[], None]] = []
 
 
 @contextmanager
 def transaction_deadline(moment: float) -> Iterator[None]:
-    """Sets a deadline (in `time.monotonic()` seconds) for the lock waits and retries of this thread's transactions."""
-    before = getattr(_deadline, "ends_at", math.inf)
-    _deadline.ends_at = min(moment, before)
+    """Sets a deadline (in `time.monotonic()` seconds) for the waits and retries of this thread's transactions."""
+    before = borrower.deadline
+    borrower.deadline = min(moment, before)
     try:
         yield
     finally:
-        _deadline.ends_at = before
+        borrower.deadline = before
 
 
 def seconds_left() -> float:
     """Returns the time available to a transaction that this thread starts now."""
-    return min(TRANSACTION_SECONDS_MAX, getattr(_deadline, "ends_at", math.inf) - time.monotonic())
+    return min(TRANSACTION_SECONDS_MAX, borrower.deadline - time.monotonic())
 
 
 def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) -> T:

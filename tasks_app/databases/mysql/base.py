@@ -37,6 +37,7 @@ from tasks_app.databases.mysql.dialect import MySQLDialect
 from tasks_app.databases.mysql.errors import LOST_CODES
 from tasks_app.databases.mysql.schema import DatabaseSchemaEditor
 from tasks_app.databases.mysql.upkeep import MySQLUpkeep
+from tasks_app.databases.pooled_wrapper import PooledWrapper
 from tasks_app.databases.time_limits import MYSQL_LOCK_SECONDS
 
 IDLE_SECONDS_BEFORE_PING = 3.0
@@ -129,12 +130,13 @@ class CursorWrapper(mysql_base.CursorWrapper):
             raise
 
 
-class DatabaseWrapper(mysql_base.DatabaseWrapper, Backend):
+class DatabaseWrapper(PooledWrapper, mysql_base.DatabaseWrapper, Backend):
     dialect = MySQLDialect()
     sends_batches = True
+    has_result_sets = True
+    session_attributes = ("_used_at", "_lock_wait")
     SchemaEditorClass = DatabaseSchemaEditor
     _used_at = 0.0
-    is_lost = False  # if set, the connection is discarded when the current transaction ends
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
     _lock_wait = _lock_wait_wanted = MYSQL_LOCK_SECONDS  # as set in the session; for the next transaction
 

@@ -11,6 +11,7 @@ from django.db import OperationalError
 from django.db.backends.sqlite3 import base as sqlite_base
 
 from tasks_app.databases.backend import Backend
+from tasks_app.databases.pooled_wrapper import PooledWrapper
 from tasks_app.databases.sqlite.dialect import SQLiteDialect
 from tasks_app.databases.sqlite.upkeep import SQLiteUpkeep
 from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
@@ -20,9 +21,10 @@ from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 _writer = threading.RLock()
 
 
-class DatabaseWrapper(sqlite_base.DatabaseWrapper, Backend):
+class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
     dialect = SQLiteDialect()
     sends_batches = False
+    session_attributes = ("_lock_wait", "transaction_mode")
     _lock_wait = SQLITE_LOCK_SECONDS  # the value currently set on the connection
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
@@ -40,8 +42,9 @@ class DatabaseWrapper(sqlite_base.DatabaseWrapper, Backend):
         if not _writer.acquire(timeout=max(1.0, seconds)):
             raise OperationalError("database is locked by another thread of this process")
         try:
-            self._wait_for_locks(ends_at - time.monotonic())
-            yield
+            with self.borrowed(may_use_reserve=True):  # Renewals wait for this writer, so it must not wait for readers.
+                self._wait_for_locks(ends_at - time.monotonic())
+                yield
         finally:
             _writer.release()
 
@@ -55,6 +58,5 @@ class DatabaseWrapper(sqlite_base.DatabaseWrapper, Backend):
         """Limits the next transaction's wait for the write lock to `seconds`, or to the default if that is shorter."""
         wanted = lock_seconds(seconds, default=SQLITE_LOCK_SECONDS)
         if wanted != self._lock_wait:
-            self.ensure_connection()
             self.connection.execute(f"PRAGMA busy_timeout = {wanted * 1000}")
             self._lock_wait = wanted

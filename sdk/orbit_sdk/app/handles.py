@@ -11,6 +11,7 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
+from orbit_sdk.tasks.reading import TaskReader
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
@@ -84,11 +85,11 @@ class TaskHandle(Controls, Generic[R]):
 
     def task(self) -> Task:
         """Fetch the task's current state."""
-        return self._client.get_task(self.task_id)
+        return self._reader().task_with_wait_reason(self.task_id)
 
     @property
     def state(self) -> TaskState:
-        return self.task().state
+        return self._reader().task(self.task_id).state
 
     async def atask(self) -> Task:
         """The async form of `task`."""
@@ -104,7 +105,7 @@ class TaskHandle(Controls, Generic[R]):
         Raises WaitTimeout, TaskFailed, TaskCanceled, TaskExpired or TaskOutcomeUnknown. For a debounced task that was
         replaced, the TaskCanceled is a TaskSuperseded.
         """
-        task = self._client.wait_task(self.task_id, timeout=timeout)
+        task = self._reader().wait(self.task_id, timeout)
         if task.state is TaskState.SUCCEEDED:
             return cast(R, task.result if self._restore is None else self._restore(task.result))
         if task.superseded_by is not None:
@@ -124,6 +125,9 @@ class TaskHandle(Controls, Generic[R]):
     @property
     def _client(self) -> OrbitClient:
         return self._app.client
+
+    def _reader(self) -> TaskReader:
+        return TaskReader(self._client)
 
     def _control(self) -> Control:
         return DirectControl(self._client, self.task_id)

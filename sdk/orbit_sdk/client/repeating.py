@@ -109,8 +109,13 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
             return task
         now = time.monotonic()
         if now >= deadline:
-            held_back_by = None if task.waiting is None else task.waiting.reason
-            waits_for = None if task.waiting is None else awaited(task.waiting)
-            raise WaitTimeout(task_id, str(task.state), timeout or 0.0, held_back_by=held_back_by, waits_for=waits_for)
+            raise wait_timeout(task_id, task, timeout or 0.0)
         yield 0.0 if task.revision != revision else max(0.0, POLL_SECONDS_MIN - (now - requested_at))
         revision = task.revision
+
+
+def wait_timeout(task_id: str, task: Task, seconds: float) -> WaitTimeout:
+    """The error for a wait of `seconds` that last saw `task`."""
+    held_back_by = None if task.waiting is None else task.waiting.reason
+    waits_for = None if task.waiting is None else awaited(task.waiting)
+    return WaitTimeout(task_id, str(task.state), seconds, held_back_by=held_back_by, waits_for=waits_for)

@@ -20,6 +20,7 @@ from orbit_sdk.errors import (
 from orbit_sdk.limits import KIB, SIGNAL_NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
+from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 
 T = TypeVar("T")
@@ -51,7 +52,8 @@ class Control(Protocol):
 
     def signal(self, name: str, payload: Any) -> None: ...
 
-    def progress(self) -> Progress | None: ...
+    def id_in_orbit(self) -> str | None:
+        """The task's ID or reference, or None if it has not reached Orbit."""
 
     def refusals(self) -> list[Refusal]: ...
 
@@ -62,6 +64,9 @@ class Controls:
     __slots__ = ()
 
     def _control(self) -> Control:
+        raise NotImplementedError
+
+    def _reader(self) -> TaskReader:
         raise NotImplementedError
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
@@ -88,8 +93,10 @@ class Controls:
 
     @property
     def progress(self) -> Progress | None:
-        """The task's latest progress, or None before its first report. Each access asks Orbit."""
-        return self._control().progress()
+        """The task's latest progress, or None before its first report. Each access reads it again."""
+        task_id = self._control().id_in_orbit()
+        reported = None if task_id is None else self._reader().task(task_id).raw.get("progress")
+        return None if reported is None else Progress(reported["percent"], reported.get("message"))
 
     @property
     def refusals(self) -> list[Refusal]:
@@ -144,9 +151,8 @@ class DirectControl:
         except IdempotencyConflict:
             raise already_signaled(name) from None
 
-    def progress(self) -> Progress | None:
-        reported = self._client.get_task(self._task_id).raw.get("progress")
-        return None if reported is None else Progress(reported["percent"], reported.get("message"))
+    def id_in_orbit(self) -> str:
+        return self._task_id
 
     def refusals(self) -> list[Refusal]:
         return []

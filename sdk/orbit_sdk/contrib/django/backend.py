@@ -55,12 +55,14 @@ from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.building import class_path, worker_ids
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.server.connection import create_client, is_configured
+from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.tasks.options import HORIZON, TaskOptions
+from orbit_sdk.tasks.reading import TaskReader
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
@@ -124,6 +126,16 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     @cached_property
     def _own_client(self) -> OrbitClient:
         return create_client(self.options)
+
+    @property
+    def reader(self) -> TaskReader:
+        """Reads tasks from a derived database, or else through the client. Raises ConfigError."""
+        node = None if in_memory.orbit or "CLIENT" in self.options else node_options(self.options)
+        if node is None or not node.is_derived:
+            return TaskReader(self.client)
+        from orbit_sdk.contrib.django.results.database_reader import DatabaseReader  # needs the app registry
+
+        return DatabaseReader(self.client, node)
 
     @property
     def policy(self) -> Policy:
@@ -301,7 +313,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         """Block until the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
         if self._entry(result_id) is None:
             self.get_result(result_id)  # raises TaskResultDoesNotExist
-            self.client.wait_task(result_id, timeout=timeout)
+            self.reader.wait(result_id, timeout)
             return
         from orbit_sdk.contrib.django.outbox import entries
 
@@ -312,7 +324,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
                 return
             raise
         with entries.reporting_whole_timeout(timeout):
-            self.client.wait_task(task_id, timeout=left)
+            self.reader.wait(task_id, left)
 
     def _entry(self, result_id: object) -> "OutboxEntry | None":
         """The outbox entry of a result, or None if the id can only be that of a task that was submitted directly."""

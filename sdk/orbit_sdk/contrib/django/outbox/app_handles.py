@@ -23,6 +23,7 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.batches import prefix_call_index
 from orbit_sdk.tasks.controls import Control, DirectControl
+from orbit_sdk.tasks.reading import TaskReader
 
 T = TypeVar("T")
 
@@ -72,7 +73,7 @@ class OutboxHandle(TaskHandle[Any]):
         """Look up a task in the outbox, or else in Orbit, which keeps it for longer. Raises NotFound."""
         handle = cls(app, result_id)
         entry = outbox.find(result_id)
-        task = handle._client.get_task(result_id) if entry is None else outbox.decode_request(entry.request)
+        task = handle._reader().task(result_id) if entry is None else outbox.decode_request(entry.request)
         return Found(handle, task.handler, task.handler_version)
 
     @staticmethod
@@ -128,13 +129,17 @@ class OutboxHandle(TaskHandle[Any]):
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
         if outbox.find(self.reference) is None:
             with suppress(NotFound):  # The entry was not pruned: another transaction has yet to commit it.
-                return self._client.get_task(self.reference).task_id, timeout
+                return self._reader().task(self.reference).task_id, timeout
         return outbox.wait_until_sent(self.reference, timeout=timeout)
 
     @property
     def _client(self) -> OrbitClient:
         """The project's client, unless the App was given a client or credentials in code."""
         return (None if self._app.has_own_client else self.project_client()) or self._app.client
+
+    def _reader(self) -> TaskReader:
+        main_backend = None if self._app.has_own_client else next(iter(orbit_backends().values()), None)
+        return super()._reader() if main_backend is None else main_backend.reader
 
     def _control(self) -> Control:
         return OutboxControl(self.reference, lambda: self._client)

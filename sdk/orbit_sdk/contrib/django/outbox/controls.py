@@ -16,7 +16,7 @@ from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.tasks.controls import DirectControl, Progress, Refusal, already_signaled
+from orbit_sdk.tasks.controls import Refusal, already_signaled
 
 _log = logging.getLogger("orbit_sdk.outbox")
 
@@ -60,11 +60,9 @@ class OutboxControl:
             raise refusal
         self._deliver_now(entry, command)
 
-    def progress(self) -> Progress | None:
+    def id_in_orbit(self) -> str | None:
         entry = entries.find(self._reference)
-        if entry is not None and not entry.task_id:
-            return None
-        return DirectControl(self._client(), self._reference if entry is None else entry.task_id).progress()
+        return self._reference if entry is None else entry.task_id or None
 
     def refusals(self) -> list[Refusal]:
         refused = self._commands.filter(state=OutboxState.REFUSED).order_by("id")

@@ -30,6 +30,7 @@ from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import NotFound, OrbitError
 from orbit_sdk.models.tasks import Attempt, Task, TaskError
 from orbit_sdk.states import EventType, RetryMode, TaskState
+from orbit_sdk.tasks.reading import TaskReader
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
@@ -137,7 +138,7 @@ def _client_of(alias: str) -> OrbitClient:
 
 def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "OfferedTask") -> None:
     try:
-        attempts = _attempts(_client_of(alias), offered.task_id)
+        attempts = _attempts(TaskReader(_client_of(alias)), offered.task_id) or []
         earlier = [item for item in attempts if item.attempt < offered.attempt]
     except OrbitError as error:
         _log.warning(_INCOMPLETE, result.id, error)
@@ -164,16 +165,16 @@ def result_of_entry(
     if not entry.task_id:
         read_refusal(result, entry)
     elif refresh:
-        _read_outcome(result, backend.client, _get_task(backend.client, entry.task_id, result_id))
+        _read_outcome(result, backend.reader, _get_task(backend.reader, entry.task_id, result_id))
     return result
 
 
 def result_of_task(backend: "OrbitBackend", result_id: str) -> OrbitTaskResult:
     """The result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
-    row = _get_task(backend.client, result_id, result_id)
+    row = _get_task(backend.reader, result_id, result_id)
     result = _stored_result(backend, result_id, row.handler, row.handler_version, row.payload)
     _apply_enqueue(result, _enqueue_of_submission(result.task, backend.client, row))
-    _read_outcome(result, backend.client, row)
+    _read_outcome(result, backend.reader, row)
     return result
 
 
@@ -233,9 +234,9 @@ def read_state(result: OrbitTaskResult, row: Task) -> None:
         update_result(result, errors=[_final_error(row)])
 
 
-def _get_task(client: OrbitClient, task_id: str, result_id: str) -> Task:
+def _get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
     try:
-        return client.get_task(task_id)
+        return reader.task(task_id)
     except NotFound:
         raise TaskResultDoesNotExist(result_id) from None
 
@@ -288,14 +289,15 @@ def _apply_enqueue(result: OrbitTaskResult, values: dict[str, Any]) -> None:
     update_result(result, task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
 
 
-def _read_outcome(result: OrbitTaskResult, client: OrbitClient, row: Task) -> None:
+def _read_outcome(result: OrbitTaskResult, reader: TaskReader, row: Task) -> None:
     """Copy the state of Orbit's task and the history of its attempts."""
     read_state(result, row)
     if not row.attempts:
         return
     # An attempt may have started or ended since `row` was read. The result describes the moment of `row`.
-    attempts = [item for item in _attempts(client, row.task_id) if item.attempt <= row.attempts]
-    starts = [item.started_at for item in attempts] or _starts_in_events(client, row.task_id)
+    listed = _attempts(reader, row.task_id)
+    attempts = [item for item in listed or [] if item.attempt <= row.attempts]
+    starts = _starts_in_events(reader.client, row.task_id) if listed is None else [item.started_at for item in attempts]
     if starts:
         update_result(result, started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
     if row.state is TaskState.RUNNING:
@@ -305,12 +307,12 @@ def _read_outcome(result: OrbitTaskResult, client: OrbitClient, row: Task) -> No
     update_result(result, errors=[*_errors_of(attempts, row.attempt_timeout_ms), *result.errors])
 
 
-def _attempts(client: OrbitClient, task_id: str) -> list[Attempt]:
-    """The attempts of a task, oldest first. Empty if the node is too old to list them."""
+def _attempts(reader: TaskReader, task_id: str) -> list[Attempt] | None:
+    """The attempts of a task, oldest first. None if the node is too old to list them."""
     try:
-        return list(client.task_attempts(task_id, page_size=_PAGE_SIZE))
+        return reader.attempts(task_id)
     except NotFound:
-        return []
+        return None
 
 
 def _starts_in_events(client: OrbitClient, task_id: str) -> list[datetime]:

@@ -13,6 +13,7 @@ from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.errors import ApiError
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
+from orbit_sdk.tasks.reading import TaskReader
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
@@ -82,6 +83,9 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         from orbit_sdk.contrib.django.outbox.controls import OutboxControl  # its models need the app registry
 
         return OutboxControl(self.id, lambda: backend.client, destination_of(backend.alias))
+
+    def _reader(self) -> TaskReader:
+        return self._backend().reader
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await sync_to_async(function)()  # in the thread that has the request's database connection

@@ -1,0 +1,113 @@
+"""Reads tasks from a derived database, so that a web process needs no node.
+
+If the tables cannot be read, a node answers instead. The process may have a database user without access to them, or
+an SDK that is newer than the schema.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import count
+from typing import TypeVar
+
+from django.db import Error as DatabaseError
+from django.db import router
+
+from orbit_sdk.client.answers import one
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.repeating import jittered, wait_timeout
+from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
+from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks
+from orbit_sdk.contrib.django.server.models import NodeDatabase
+from orbit_sdk.contrib.django.server.options import NodeOptions
+from orbit_sdk.encoding.wire import check_id, get
+from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound, OrbitError, WaitTimeout, whole_wait_timeout
+from orbit_sdk.models.tasks import Attempt, Task
+from orbit_sdk.states import TaskState
+from orbit_sdk.tasks.reading import TaskReader
+
+T = TypeVar("T")
+_log = logging.getLogger("orbit_sdk.tasks")
+POLL_SECONDS_MAX = 0.25
+WAIT_REASON_SECONDS = 1.0  # how long a node may take to say why a task is waiting
+
+
+class DatabaseReader(TaskReader):
+    """Gives the answers of the HTTP API from Orbit's tables."""
+
+    def __init__(self, client: OrbitClient, node: NodeOptions) -> None:
+        super().__init__(client)
+        self._node = node
+        self._api = TaskReader(client)
+
+    def task(self, task_id: str) -> Task:
+        return self._read(task_id, StoredTasks.task, self._api.task)
+
+    def task_with_wait_reason(self, task_id: str) -> Task:
+        return self._with_wait_reason(self.task(task_id))
+
+    def attempts(self, task_id: str) -> list[Attempt]:
+        return self._read(task_id, StoredTasks.attempts, self._api.attempts)
+
+    def wait(self, task_id: str, timeout: float | None) -> Task:
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+
+        def seconds_left() -> float:
+            return max(0.0, deadline - time.monotonic())
+
+        def wait_at_node(task_id: str) -> Task:
+            try:
+                return self._api.wait(task_id, None if timeout is None else seconds_left())
+            except WaitTimeout as error:
+                raise whole_wait_timeout(error, timeout or 0.0) from None
+
+        polls = count(1)
+        while True:
+            task = self._read(task_id, StoredTasks.task, wait_at_node)
+            is_last = not seconds_left()
+            if is_last:
+                task = self._with_wait_reason(task)
+            if task.ended or task.state is TaskState.UNKNOWN:
+                return task
+            if is_last:
+                raise wait_timeout(task_id, task, timeout or 0.0)
+            time.sleep(min(seconds_left(), jittered(next(polls), first=0.02, longest=POLL_SECONDS_MAX)))
+
+    def _read(
+        self, task_id: str, from_tables: Callable[[StoredTasks, str], T | None], from_node: Callable[[str], T]
+    ) -> T:
+        check_id(task_id, place="task_id")
+        try:
+            with orbit_tables() as tables:
+                stored = StoredTasks(tables, self._node.application, self._node.namespace)
+                if (found := from_tables(stored, task_id)) is not None:
+                    return found
+                database_id = stored.database_id()
+            problem = "they are not those of the database that has the project's tasks"
+        except (DatabaseError, ConfigError) as error:
+            database_id, problem = None, str(error)
+        # Until its first node has created the tables, a project has no database on record, and no task in Orbit.
+        if self._recorded_database_id() in (None, database_id):
+            raise NotFound(code="NOT_FOUND", status=404, message="no such task")
+        _log.info("Asking a node for task %s, because Orbit's tables cannot be read: %s", task_id, problem)
+        try:
+            return from_node(task_id)
+        except ConnectionLost as error:
+            raise ConnectionLost(f"Orbit's tables cannot be read ({problem}), and {error}") from error
+
+    def _recorded_database_id(self) -> str | None:
+        databases = NodeDatabase.objects.using(router.db_for_write(NodeDatabase))
+        return databases.filter(namespace=self._node.name).values_list("database_id", flat=True).first()
+
+    def _with_wait_reason(self, task: Task) -> Task:
+        """Ask a node about a waiting task, because the reason is computed and not stored."""
+        if task.state not in (TaskState.SCHEDULED, TaskState.READY) or task.waiting is not None:
+            return task
+        call = get(f"/v1/tasks/{task.task_id}", one(Task, "task", task_id=task.task_id))
+        try:
+            return self.client.call(replace(call, seconds_max=WAIT_REASON_SECONDS))
+        except OrbitError as error:
+            _log.debug("No node can say why task %s is waiting: %s", task.task_id, error)
+            return task

@@ -1,0 +1,120 @@
+"""Builds the tasks and attempts of the HTTP API from the rows of Orbit's tables.
+
+The documents must equal those of the server's `api/documents.py`.
+"""
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from orbit_sdk.contrib.django.results.orbit_tables import OrbitTables, Row
+from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.typed_json import read
+from orbit_sdk.encoding.wire import without_none
+from orbit_sdk.models.tasks import Attempt, Task
+from orbit_sdk.states import Policy, RetryMode
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_JSON_COLUMNS = ("payload", "result", "error")
+# A subquery and not a join, so that stale statistics cannot make the planner scan all tasks of the namespace.
+_IN_NAMESPACE = """(
+    SELECT COUNT(*) FROM {orbit}orbit_namespace own
+    JOIN {orbit}orbit_application a ON a.application_id = own.application_id
+    WHERE own.namespace_id = t.namespace_id AND a.name = %s AND own.name = %s
+) = 1"""
+_TASK = """
+    SELECT t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, t.payload, t.priority, t.state,
+        t.revision, t.attempts, t.max_attempts, t.losses, t.available_at, t.deadline_at, t.attempt_timeout_ms,
+        k.resource_key, t.fairness_key, t.created_at, t.updated_at, t.finished_at, t.result, t.error,
+        t.cancel_requested_at, t.replayed_from, t.replayed_as, t.superseded_by, t.plan_id, t.parent_task_id, t.yields,
+        t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy
+    FROM {orbit}orbit_task t
+    LEFT JOIN {orbit}orbit_namespace n ON n.namespace_id = t.namespace_id
+    LEFT JOIN {orbit}orbit_handler h ON h.handler_ref = t.handler_ref
+    LEFT JOIN {orbit}orbit_resource_key k ON k.resource_ref = t.resource_ref
+"""
+_TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
+_PROGRESS = """
+    SELECT progress_percent AS percent, progress_message AS message FROM {orbit}orbit_attempt
+    WHERE task_id = %s AND progress_percent IS NOT NULL ORDER BY number DESC LIMIT 1
+"""
+_ATTEMPTS = """
+    SELECT attempt_id, number AS attempt, state, worker_name, started_at, finished_at, error,
+        late_report, late_report_at
+    FROM {orbit}orbit_attempt WHERE task_id = %s ORDER BY number
+"""
+
+
+class StoredTasks:
+    """The tasks of one namespace. A method returns None if it has no task with that ID or reference."""
+
+    def __init__(self, tables: OrbitTables, application: str, namespace: str) -> None:
+        self._tables = tables
+        self._names = (application, namespace)
+
+    def task(self, task_id: str) -> Task | None:
+        row = self._find(_TASK, task_id)
+        if row is None:
+            return None
+        document = _task_document(row)
+        if row["attempts"] and (progress := self._tables.rows(_PROGRESS, row["task_id"])):
+            document["progress"] = without_none(progress[0])
+        task: Task = read(Task, document, "task")
+        return task
+
+    def attempts(self, task_id: str) -> list[Attempt] | None:
+        task = self._find(_TASK_ID, task_id)
+        if task is None:
+            return None
+        rows = self._tables.rows(_ATTEMPTS, task["task_id"])
+        return [read(Attempt, _attempt_document(row), "attempt") for row in rows]
+
+    def database_id(self) -> str | None:
+        rows = self._tables.rows("SELECT database_id FROM {orbit}orbit_database_identity")
+        return rows[0]["database_id"] if rows else None
+
+    def _find(self, select: str, task_id: str) -> Row | None:
+        for column in ("task_id", "reference"):
+            if rows := self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", task_id, *self._names):
+                # An idempotency key can be used again once its record is pruned. Its reference means the newest task.
+                return max(rows, key=lambda row: str(row["task_id"]))
+        return None
+
+
+def _task_document(row: Row) -> dict[str, Any]:
+    columns = dict(row)
+    backoff = {name: columns.pop(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
+    retry = {"mode": columns.pop("retry_mode")}
+    if retry["mode"] == RetryMode.SAFE:
+        retry |= {"max_attempts": row["max_attempts"], **backoff}
+    shows_priority = columns.pop("policy") == Policy.STRICT or row["priority"]
+    computed = {
+        "priority": row["priority"] if shows_priority else None,
+        "revision": str(row["revision"]),
+        "losses": row["losses"] or None,
+        "yields": row["yields"] or None,
+        "cancel_requested": True if columns.pop("cancel_requested_at") else None,
+        "retry": retry,
+    }
+    return _document(columns | computed)
+
+
+def _attempt_document(row: Row) -> dict[str, Any]:
+    columns = dict(row)
+    received_at = columns.pop("late_report_at")
+    if row["late_report"] is not None:
+        report = decode(row["late_report"])  # its result and error are strings of JSON text
+        members = {name: report.get(name) for name in ("outcome", "result", "error")}
+        columns["late_report"] = _document(members | {"received_at": received_at})
+    return _document(columns)
+
+
+def _document(columns: Row) -> dict[str, Any]:
+    """Leave out NULL columns, decode JSON text and format times."""
+    document = without_none(columns)
+    for name, value in document.items():
+        if name in _JSON_COLUMNS:
+            document[name] = decode(value)
+        elif name.endswith("_at"):
+            document[name] = format_instant(_EPOCH + timedelta(microseconds=value))
+    return document

@@ -1,6 +1,7 @@
 """Runs the README's first task in a new Django project."""
 
 import re
+import textwrap
 from pathlib import Path
 
 from tests.sdk.shell import Shell
@@ -10,6 +11,7 @@ from tests.support.server import ROOT
 
 BASE_SETTINGS = """
 SECRET_KEY = "test"
+DEBUG = True
 INSTALLED_APPS = ["shop"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 """
@@ -24,7 +26,7 @@ def test_the_first_task_returns_its_result(orbit_server: RunningOrbit, tmp_path:
     (tmp_path / "shop").mkdir()
     shell.write("shop/__init__.py", "")
     shell.write("shop/tasks.py", "\n".join([tasks, *more_tasks]))
-    shell.write("settings.py", BASE_SETTINGS + settings)
+    shell.write("settings.py", BASE_SETTINGS + textwrap.dedent(settings))
     manage = shell.write("manage.py", MANAGE)
 
     shell.python(manage, "migrate")

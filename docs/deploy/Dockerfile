@@ -1,8 +1,9 @@
 # docker build -f docs/deploy/Dockerfile -t registry.example.com/orbit:VERSION .   (from the top of the checkout)
 FROM python:3.11-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc pkg-config libmariadb-dev
-COPY requirements/server.txt requirements/mysql.txt /requirements/
-RUN python -m venv /venv && /venv/bin/pip install --no-cache-dir -r /requirements/server.txt -r /requirements/mysql.txt
+COPY requirements/server.txt requirements/mysql.txt requirements/postgresql.txt /requirements/
+RUN python -m venv /venv && /venv/bin/pip install --no-cache-dir \
+    -r /requirements/server.txt -r /requirements/mysql.txt -r /requirements/postgresql.txt
 COPY pyproject.toml setup.py README.md LICENSE /orbit/
 COPY orbit_project /orbit/orbit_project
 COPY tasks_app /orbit/tasks_app

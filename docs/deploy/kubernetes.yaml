@@ -2,7 +2,7 @@
 # admin user. Before you apply this file:
 # - Build the Dockerfile, push the image to your registry, and replace registry.example.com below.
 # - Create the Secret. The secret key needs at least 32 characters, the metrics token at least 16:
-#     kubectl create secret generic orbit --from-literal=database-url='mysql://…' \
+#     kubectl create secret generic orbit --from-literal=database-url='postgresql://…' \
 #       --from-literal=secret-key="$(openssl rand -hex 32)" --from-literal=metrics-token="$(openssl rand -hex 32)"
 # - Route an ingress to the Service `orbit`, with WebSockets and a read timeout of at least 60 s. Put its host name in
 #   ORBIT_ALLOWED_HOSTS and its addresses in ORBIT_TRUSTED_PROXIES.

@@ -40,7 +40,7 @@ without_node = pytest.mark.parametrize("tasks", ["database"], indirect=True)
 
 
 @pytest.fixture(scope="module")
-def site(django_db_blocker):
+def site(django_db_setup, django_db_blocker):
     with django_db_blocker.unblock(), derived_site() as site:
         yield site
 
@@ -228,6 +228,7 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
     replay = orbit.replay_task("replay", retried).task_id
     running.start()
     running.finish(result=None)
+    start(child).finish("FAILED", error=ERROR)
     lost = submit(orbit)
     late = start(lost)
     expire_leases(site.database_url, orbit.credentials.queue_id("documents"))

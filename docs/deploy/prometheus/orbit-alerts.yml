@@ -176,6 +176,14 @@ groups:
           summary: '{{ $value | humanize }} retries per second with code {{ $labels.code }}'
           description: 'Transactions are being retried because of lock contention or broken connections.'
           runbook: docs/production/runbook.md#orbitdatabaseretries
+      - alert: OrbitOldSnapshot
+        expr: 'max(orbit_needs_person_oldest_seconds{kind="old_snapshots"}) > 900'
+        for: 0m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'A database snapshot has been held for {{ $value | humanizeDuration }}'
+          description: 'PostgreSQL cannot remove old rows, so tasks start more and more slowly.'
+          runbook: docs/production/runbook.md#orbitoldsnapshot
       - alert: OrbitCommitOutcomesUnknown
         expr: 'sum(increase(orbit_commit_outcomes_unknown_total[10m])) > 0'
         for: 0m

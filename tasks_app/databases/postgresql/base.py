@@ -40,6 +40,11 @@ class DatabaseOperations(operations.DatabaseOperations):
         """The statement without the settings that were sent along with it."""
         return str(session.without_preamble(super().last_executed_query(cursor, sql, params) or sql))
 
+    def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
+        """Converts a column's case by the same rules as the pattern's. Its own collation, "C", knows only ASCII."""
+        cast = super().lookup_cast(lookup_type, internal_type)
+        return cast.replace("UPPER(%s::text)", 'UPPER(%s::text COLLATE "default")')
+
     def compose_sql(self, sql: str, params: Any) -> str:
         with self.connection.borrowed(), self.connection.connection.cursor() as cursor:
             composed = cursor.mogrify(sql, params)

@@ -22,6 +22,15 @@ _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|WITH)\b", _FLAGS)
 _NEEDS_NO_TRANSACTION: Final = re.compile(
     r"\s*(VACUUM|(CREATE|DROP)\s+(DATABASE|(UNIQUE\s+)?INDEX\s+CONCURRENTLY))\b", _FLAGS
 )
+_NUL_IN_SEARCHES: Final = "\x01\uffff"  # sorts next to NUL, and is neither printable nor valid in JSON
+
+
+def _searchable(query: str, args: Parameters) -> Parameters:
+    """Lets a search for text with NUL find nothing. PostgreSQL cannot store NUL, and the drivers refuse to send it."""
+    values = args if isinstance(args, Sequence) else ()
+    if any(isinstance(one, str) and "\0" in one for one in values) and _PLAIN_READ.match(query):
+        return [one.replace("\0", _NUL_IN_SEARCHES) if isinstance(one, str) else one for one in values]
+    return args
 
 
 class CursorWrapper:
@@ -31,6 +40,7 @@ class CursorWrapper:
 
     def execute(self, query: str, args: Parameters = None) -> None:
         """Retries a plain read outside a transaction on a new connection, if its connection was lost."""
+        args = _searchable(query, args)
         try:
             return self._execute(query, args)
         except OperationalError:

@@ -27,7 +27,8 @@ def main() -> int:
         findings.line("database", False, f"{url}: {error}", "start the server, or fix ORBIT_DATABASE_URL")
         return findings.to_fix
     findings.line("database", True, url)
-    _check_server(findings)
+    if not _check_server(findings):
+        return findings.to_fix
     executor = MigrationExecutor(connection)
     waiting = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
     seen = f"{waiting} to apply" if waiting else "all applied"
@@ -35,18 +36,20 @@ def main() -> int:
     return findings.to_fix
 
 
-def _check_server(findings: Findings) -> None:
-    """Checks the database settings that Orbit needs for durability, and that its clock matches this machine's."""
+def _check_server(findings: Findings) -> bool:
+    """Checks the database's settings and clock. Returns False if a fault may keep Orbit from querying it."""
     faults = server_faults(connection)
     for fault in faults:
         findings.line("server", False, fault, "docs/reference/settings.md, Databases")
+    if faults:
+        return False
     backend = backend_of(connection)
     if clock := backend.dialect.now_us_sql:
         skew = _ask(f"SELECT {clock}") / 1_000_000 - time.time()
         off = f"the database clock differs from this machine's by {skew:+.3f} s"
         findings.line("clock", abs(skew) < SKEW_SECONDS_MAX, off, "run NTP on both")
-    if not faults:
-        findings.line("server", True, backend.upkeep.summary())
+    findings.line("server", True, backend.upkeep.summary())
+    return True
 
 
 def _ask(statement: str) -> Any:

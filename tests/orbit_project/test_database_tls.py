@@ -146,3 +146,19 @@ def test_a_command_fails_without_tls_and_says_why(plain_server, authority):
     assert refused.returncode == 1
     assert "SSL is required" in refused.stderr
     assert "Traceback" not in refused.stderr
+
+
+def test_an_option_file_supplies_the_login(tls_server, authority, tmp_path):
+    file = tmp_path / "my.cnf"
+    file.write_text(f"[shop]\nuser=orbit\nhost={CERTIFIED_HOST}\nport={tls_server.port}\n")
+    query = f"read_default_file={file}&read_default_group=shop&ssl_ca={authority.certificate}"
+
+    assert is_encrypted(f"mysql:///orbit?{query}")
+
+
+def test_a_directory_of_authorities_replaces_those_of_the_system():
+    url = parse_database_url("mysql://u@h/d?ssl_capath=/authorities&ssl_cipher=HIGH")
+
+    options = database_settings(url, base=Path.cwd())["OPTIONS"]
+
+    assert (options["ssl_mode"], options["ssl"]) == ("VERIFY_IDENTITY", {"capath": "/authorities", "cipher": "HIGH"})

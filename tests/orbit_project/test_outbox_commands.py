@@ -7,7 +7,6 @@ from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.conf import settings
 from django.db import transaction
 from django.db.backends.utils import CursorWrapper
 from django.test import override_settings
@@ -26,6 +25,7 @@ from tasks_app import errors
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, Namespace, Task
 from tests.support.sdk.backend import fresh_tasks, settings_of
+from tests.support.sdk.relays import collected_database
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]
@@ -56,7 +56,7 @@ def world(request: pytest.FixtureRequest) -> World:
             lambda: signals_in(orbit),
         )
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())
     signaled = Event.objects.filter(type="SIGNALED").order_by("revision")
     return World(
         node_relay.Outbox(place).send,

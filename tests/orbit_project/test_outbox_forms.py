@@ -1,7 +1,6 @@
 """The node's relay recognizes a Django task that an earlier release submitted under the same key."""
 
 import pytest
-from django.conf import settings
 
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.relay import Outbox
@@ -9,6 +8,7 @@ from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from tasks_app.models import Namespace, Task
+from tests.support.sdk.relays import collected_database
 from tests.tasks_app.factories import make_tenant
 
 
@@ -16,7 +16,7 @@ from tests.tasks_app.factories import make_tenant
 @pytest.mark.django_db(transaction=True)
 def test_an_earlier_key_is_accepted_for_the_same_call_only() -> None:
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    node = Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url))
+    node = Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database()))
     call = {"args": [1], "kwargs": {"b": 0.5}, "priority": 57}
     low = {**call, "priority": -57}
     for key, payload, level in (("same", call, 5), ("other", low, 0)):

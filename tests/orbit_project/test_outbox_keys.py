@@ -7,7 +7,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from django.conf import settings
 from django.core.management import call_command
 from django.db import connection
 from django.db.backends.utils import CursorWrapper
@@ -31,7 +30,7 @@ from tasks_app.domain.tasks import cancellation
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.models import Namespace, Task
 from tasks_app.shared.outbox import bursts as outbox_bursts
-from tests.support.sdk.relays import Crash, outbox_statements
+from tests.support.sdk.relays import Crash, collected_database, outbox_statements
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = pytest.mark.database
@@ -102,7 +101,7 @@ def node_relays(monkeypatch: pytest.MonkeyPatch) -> Relays:
         cancellation.cancel(operator_of(namespace.namespace_id), task_id, revision=revision, reason=None, actor=SYSTEM)
 
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())
     unfinished = Task.objects.filter(namespace=namespace, finished_at=None)
     relays = Relays(
         new=lambda: node_relay.Outbox(place).send,

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from django.conf import settings
 from opentelemetry import trace
 
 from orbit_project.config.setting_values import OutboxConfig
@@ -16,6 +15,7 @@ from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from tasks_app.models import Namespace, Task
+from tests.support.sdk.relays import collected_database
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = pytest.mark.database
@@ -55,7 +55,7 @@ def test_the_nodes_relay_keeps_the_trace_of_each_entry(transactional_db: None) -
     namespace = Namespace.objects.get(namespace_id=make_tenant().namespace_id)
     expected = fill_outbox("work")
 
-    Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)).send()
+    Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())).send()
 
     assert [Task.objects.get(task_id=task_id).traceparent for task_id in relayed_ids()] == expected
 

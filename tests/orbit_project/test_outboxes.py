@@ -7,7 +7,6 @@ from decimal import Decimal
 from pathlib import Path
 
 import pytest
-from django.conf import settings
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.test import override_settings
@@ -23,6 +22,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.relay import relay
 from tasks_app.models import Namespace, Task
+from tests.support.sdk.relays import collected_database
 from tests.support.sdk.relays import node as node
 from tests.tasks_app.factories import make_tenant
 
@@ -33,7 +33,7 @@ PLACE = "mysql://shop:hunter2@db/shop"
 @pytest.mark.django_db(transaction=True)
 def test_what_a_project_committed_becomes_one_task_and_what_cannot_be_is_refused() -> None:
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())
     with transaction.atomic():
         outbox.submit("good", SubmitTask("made with its first task", "h", {"n": Decimal("1.10")}))
         outbox.submit("bad", SubmitTask("made with its first task", "h", None, priority=99))

@@ -110,3 +110,11 @@ def test_the_doctor_describes_the_server(url):
 
     assert "schema orbit, READ COMMITTED" in done.stdout, done.stderr
     assert "to apply" in done.stdout
+
+
+def test_the_doctor_reports_a_missing_privilege(url, admin, name):
+    admin.execute(f"CREATE SCHEMA orbit AUTHORIZATION {name}; CREATE TABLE django_migrations ()")
+
+    done = run_python("-m", "tools.doctor_database", env=orbit_environ(url), cwd=ROOT, timeout=200)
+
+    assert fix(done.stdout + done.stderr).startswith("GRANT SELECT")

@@ -87,11 +87,11 @@ def test_submits_are_accepted_while_another_tenant_floods(
     assert all(answer.header("Retry-After") for answer in answers if answer.status == 503)
 
 
-@pytest.mark.mariadb_only("a row is locked for itself; SQLite has one lock for everybody")
+@pytest.mark.server_only("a row is locked for itself; SQLite has one lock for everybody")
 def test_a_lock_on_rows_of_one_tenant_stops_nobody_else(orbit_server: RunningOrbit, api: Api, foreign_api: Api) -> None:
     queue_id, other_id = str(api.make_queue()["queue_id"]), str(foreign_api.make_queue()["queue_id"])
     with closing(connect(orbit_server.site.database_url)) as locker:
-        locker.begin()
+        locker.cursor().execute("BEGIN")
         locker.cursor().execute("SELECT 1 FROM orbit_queue WHERE queue_id = %s FOR UPDATE", [queue_id])
         with flood_of_submits(orbit_server, queue_id) as flood:
             # The first answer is a refusal: all that one tenant may hold is held.

@@ -8,6 +8,7 @@ import pytest
 from django.conf import settings
 from django.db.backends.utils import CursorWrapper
 
+from orbit_project.config.database_urls import DatabaseUrl
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import relay as node_relay
 from orbit_project.serving.outboxes.relay import Outbox
@@ -23,6 +24,13 @@ SendBatch = Callable[[], object]
 QUEUE_LIMIT = 2
 
 
+def collected_database() -> DatabaseUrl:
+    """The test database, as an entry of ORBIT_OUTBOXES."""
+    if settings.ORBIT.database_url.engine == "postgresql":
+        pytest.skip("ORBIT_OUTBOXES does not accept PostgreSQL")
+    return settings.ORBIT.database_url
+
+
 @pytest.fixture(params=["sdk", "node"])
 def send(request: pytest.FixtureRequest, transactional_db: None) -> SendBatch:
     """Sends one batch to a namespace whose queue `main` takes QUEUE_LIMIT tasks."""
@@ -32,7 +40,7 @@ def send(request: pytest.FixtureRequest, transactional_db: None) -> SendBatch:
         return relay.Relay(orbit).run_once
     tenant = make_tenant(queue={"max_unfinished": QUEUE_LIMIT})
     namespace = Namespace.objects.select_related("application").get(namespace_id=tenant.namespace_id)
-    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())
     return node_relay.Outbox(place).send
 
 
@@ -43,7 +51,7 @@ def outcomes() -> dict[str, tuple[str, str]]:
 @pytest.fixture
 def node(transactional_db: None) -> Outbox:
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
-    return Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url))
+    return Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database()))
 
 
 class Crash(BaseException):

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
+from django.db import OperationalError, connections
 from django.db.migrations.executor import MigrationExecutor
 
 from tasks_app.databases.assertions import require_supported_database
@@ -16,6 +16,10 @@ Check = Callable[[], str | None]  # what is wrong, in one sentence; None when al
 
 _checks: dict[str, Check] = {}
 _server_checked, _migrated = threading.Event(), threading.Event()
+
+
+class DatabaseHeld(OperationalError):
+    """This process must not use the database. Callers treat that as an outage, and `/readyz` shows the message."""
 
 
 def register(name: str, check: Check) -> None:
@@ -31,6 +35,8 @@ def findings() -> dict[str, str | None]:
 def _run(check: Check) -> str | None:
     try:
         return check()
+    except DatabaseHeld as error:
+        return str(error)
     except UNAVAILABLE_ERRORS as error:
         # The page is public, and the driver's message may name hosts and users.
         if error_code(error) in WRITES_REFUSED_CODES:

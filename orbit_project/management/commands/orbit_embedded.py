@@ -8,11 +8,13 @@ the parent sends one line of JSON:
     tenant      in production: `application`, `namespace`, `policy` and `tokens`
     bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
     reports     whether the parent understands the lines `alive` and `database`
+    old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
 
 The node sends these lines. It stops when the socket is shut down or the parent dies.
 
     alive         every second; once the node serves, only if its event loop responds
     database ID   after migrating; the node does nothing more until the parent answers with an empty line
+    copy ID       in its place, if the database is a copy; the answer confirms it
     ready         when it accepts requests
 """
 
@@ -30,15 +32,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connection
 
+from orbit_project.config.configuration import EMBEDDED_DATABASE_CONNECTIONS
 from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.roles import ROLES, compose
+from tasks_app.databases.pool import pooling
 from tasks_app.domain import audit
 from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
+from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
 
@@ -67,17 +73,37 @@ class Command(BaseCommand):
         if setup.get("reports"):
             threading.Thread(target=parent.send_heartbeats, name="orbit-heartbeat", daemon=True).start()
         call_command(UninterruptedMigrate(parent), verbosity=0, interactive=False)
-        if setup.get("reports"):
-            parent.wait_for_admission(database_id())
+        guard = _admitted(parent, setup)
         with parent.uninterrupted:
             _set_up(setup)
+        guard.install()
         connection.close()
         try:
             start_tracing_if_enabled()
         except CommandError as error:  # The OTEL_ variables may be meant for the project alone.
             self.stderr.write(f"the node does not export traces: {error}")
         listener = socket.socket(fileno=setup["listener"])
-        compose(ROLES, is_multiprocess=False).run(listener, drain_seconds=DRAIN_SECONDS, on_ready=parent.report_ready)
+        node = compose(ROLES, is_multiprocess=False)
+        with pooling(settings.ORBIT.database_connections or EMBEDDED_DATABASE_CONNECTIONS):
+            node.run(listener, drain_seconds=DRAIN_SECONDS, on_ready=parent.report_ready)
+
+
+def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
+    """Waits until this node may use its database."""
+    # A development database is left unmarked, so that the project's folder can be copied.
+    guard = CopyGuard(setup.get("old_keys", ()), adopts="tenant" in setup)
+    own_id = database_id()
+    if guard.is_copy():
+        if "old_keys" not in setup:
+            raise CommandError(
+                f"the database is a copy; to use it, run `manage.py orbit_server orbit_confirm_copy {own_id}`"
+            )
+        parent.wait_for_admission(f"copy {own_id}")
+        guard.confirm(own_id)
+    elif setup.get("reports"):
+        parent.wait_for_admission(f"database {own_id}")
+    guard.require_original()
+    return guard
 
 
 def _set_up(setup: dict[str, Any]) -> None:
@@ -100,8 +126,8 @@ class Parent:
         self._loop: asyncio.AbstractEventLoop | None = None  # set once the node serves
         self._channel = socket.socket(fileno=os.dup(sys.stdin.fileno()))
 
-    def wait_for_admission(self, database: str) -> None:
-        self._send(f"database {database}")
+    def wait_for_admission(self, report: str) -> None:
+        self._send(report)
         self._admitted.wait()
 
     def report_ready(self) -> None:

@@ -13,6 +13,7 @@ from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, l
 from orbit_project.serving.outboxes import relay as outbox_relay
 from orbit_project.serving.stop_signals import on_stop_signal
 from tasks_app.databases.pool import pooling
+from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.periodic import stop_all
 
@@ -25,6 +26,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         watchdog.start()
+        CopyGuard().install()
         with pooling(settings.ORBIT.database_connections), asyncio.Runner() as runner:
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)

@@ -16,6 +16,7 @@ from orbit_project.config.setting_values import Address, parse_address
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from orbit_project.serving.stop_signals import on_stop_signal
 from tasks_app.databases.pool import pooling
+from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import watchdog
 
 
@@ -36,6 +37,7 @@ class Command(BaseCommand):
         if bind is None:
             raise CommandError("no address to listen on: pass --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
         watchdog.start()
+        CopyGuard().install()
         try:
             with pooling(settings.ORBIT.database_connections):
                 asyncio.run(self._serve(bind))

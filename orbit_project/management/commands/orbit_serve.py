@@ -19,6 +19,7 @@ from orbit_project.serving.processes.supervisor import Supervisor
 from orbit_project.serving.roles import ROLES, compose, parse_roles
 from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.pool import pooling
+from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import readiness
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
@@ -88,6 +89,8 @@ class Command(BaseCommand):
 
     def _run(self, source: socket.socket | Receiver, roles: tuple[str, ...], drain_timeout: float) -> None:
         start_tracing_if_enabled()
+        if not {"api", "admin"}.issuperset(roles):  # These run no work, and let operators prepare a copy.
+            CopyGuard().install()
         node = compose(roles, is_multiprocess=isinstance(source, Receiver))
         with pooling(settings.ORBIT.database_connections):
             node.run(source, drain_seconds=drain_timeout, on_ready=self._print_ready)

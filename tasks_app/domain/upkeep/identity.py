@@ -8,6 +8,11 @@ from tasks_app.models.nodes import DatabaseIdentity
 
 def database_id() -> str:
     """Returns the id. The first call chooses it, and any number of nodes may make that call at once."""
-    proposed = DatabaseIdentity(identity_id=1, database_id=secrets.token_hex(16))
-    run_transaction(lambda tx: DatabaseIdentity.objects.bulk_create([proposed], ignore_conflicts=True))
+    run_transaction(lambda tx: create_identity())
     return str(DatabaseIdentity.objects.get().database_id)
+
+
+def create_identity() -> None:
+    """Inserts the row, unless it exists."""
+    proposed = DatabaseIdentity(identity_id=1, database_id=secrets.token_hex(16))
+    DatabaseIdentity.objects.bulk_create([proposed], ignore_conflicts=True)

@@ -1,12 +1,20 @@
 """Which Orbit database a project admits, and what `orbit_confirm_database` accepts."""
 
+import json
+import re
+from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.utils import timezone
 
-from orbit_sdk.contrib.django.server.identity import DatabaseGuard
-from orbit_sdk.errors import ConfigError
+from orbit_sdk.contrib.django.server.copies import ProjectGuard
+from orbit_sdk.contrib.django.server.discovery import node_urls
+from orbit_sdk.contrib.django.server.identity import DatabaseGuard, confirm_database
+from orbit_sdk.contrib.django.server.models import NodeAddress, ProjectDatabase
+from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.errors import ConfigError, ConnectionLost
 
 pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]
 FIRST, SECOND = "a" * 32, "b" * 32
@@ -45,3 +53,33 @@ def test_an_id_that_was_not_refused_cannot_be_confirmed(settings, database_id):
         call_command("orbit_confirm_database", database_id)
 
     assert guard.is_current()
+
+
+def test_a_confirmation_covers_one_copy_of_orbits_database():
+    guard = DatabaseGuard("default", "django/production", Mock())
+    with pytest.raises(ConfigError, match="Orbit's database is a copy"):
+        guard.admit(FIRST, is_copy=True)
+
+    confirm_database("django/production", FIRST)
+    guard.admit(FIRST, is_copy=True)
+    guard.end_confirmation()
+
+    with pytest.raises(ConfigError, match="Orbit's database is a copy"):
+        guard.admit(FIRST, is_copy=True)
+
+
+def test_copied_node_addresses_are_used_neither_before_nor_after_the_confirmation():
+    node = node_options({"NODE": {}})
+    ProjectGuard().require_original()
+    elsewhere = json.loads(ProjectDatabase.objects.get().fingerprint) | {"places": ["production"]}
+    ProjectDatabase.objects.update(fingerprint=json.dumps(elsewhere))
+    seen_at = timezone.now() + timedelta(days=1)
+    NodeAddress.objects.create(namespace=node.name, machine="other", url="http://original.invalid", seen_at=seen_at)
+
+    with pytest.raises(ConnectionLost, match="is a copy") as refusal:
+        node_urls(node)
+    call_command(*re.findall(r"`manage.py (.*)`", str(refusal.value))[0].split())
+
+    assert not ProjectGuard().is_copy()
+    with pytest.raises(ConnectionLost, match="no Orbit node is running"):
+        node_urls(node)

@@ -40,9 +40,10 @@ def test_valid_options_pass_the_checks(settings, node):
     ("node", "message"),
     [
         (DATABASE["DATABASE_URL"], "must be a dictionary"),
-        ({}, '"DATABASE_URL"] is required'),
-        ({"DATABASE_URL": None, "URL": "https://orbit.example.com"}, '"DATABASE_URL"] is required'),
-        ({"DATABASE_URL": "postgres://shop:s3cret@127.0.0.1/shop"}, "must start with sqlite:///, mysql://"),
+        ({"DATABASE_URL": ""}, '"DATABASE_URL"] is empty'),
+        ({"URL": None}, '"URL"] is empty'),
+        ({"DATABASE_URL": None, "URL": "https://orbit.example.com"}, '"DATABASE_URL"] is empty'),
+        ({"DATABASE_URL": "oracle://shop:s3cret@127.0.0.1/shop"}, "must start with sqlite:///"),
         ({**DATABASE, "PORT": 1}, "unknown keys in NODE: PORT"),
         ({**DATABASE, "BIND": "8470"}, '"BIND"] must be a host and a port'),
         ({**DATABASE, "URL": "ftp://shop:s3cret@example.com"}, '"URL"] must be an http'),

@@ -6,6 +6,7 @@ from typing import Any
 from django.core.checks import CheckMessage, Error, Warning, register
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.server.derived import DatabaseInMemory
 from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, invalid_settings
 from orbit_sdk.contrib.django.server.options import WEAK_KEY, NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
@@ -29,7 +30,7 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             yield Error(f"{place}: {problem}", id="orbit_sdk.E020")
         if node.has_weak_key:
             yield Warning(f"{place}: {WEAK_KEY}", id="orbit_sdk.W020")
-        if node.database_url:
+        if node.is_embedded:
             yield from _check_server(place, node)
 
 
@@ -38,6 +39,11 @@ def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:
         problems = invalid_settings(node)
     except ServerNotInstalled as error:
         yield Warning(f"{place}: {error}", hint="Only `manage.py orbit` needs the server.", id="orbit_sdk.W021")
+        return
+    except DatabaseInMemory:  # The project's tests are running, and start no node.
+        return
+    except ConfigError as error:
+        yield Error(f"{place}: {error}", id="orbit_sdk.E020")
         return
     for problem in problems:
         yield Error(f"{place}: NODE has an invalid server setting. {problem}", id="orbit_sdk.E020")

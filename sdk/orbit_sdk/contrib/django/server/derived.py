@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from django.apps import apps
+from django.db import Error as DatabaseError
 from django.db import connections, router
 
 from orbit_sdk.errors import ConfigError
@@ -17,6 +18,10 @@ _ENGINES = {
     *(f"django.contrib.gis.db.backends.{name}" for name in ("postgis", "mysql", "spatialite")),
     *(f"django_prometheus.db.backends.{name}" for name in ("postgresql", "postgis", "mysql", "sqlite3")),
 }
+
+
+class DatabaseInMemory(ConfigError):
+    """The project's SQLite database has no file, as in its tests."""
 
 
 @dataclass(frozen=True)
@@ -41,10 +46,47 @@ def derived_database() -> DerivedDatabase:
         if not name or len(name + SUFFIX) > MYSQL_NAME_LENGTH_MAX:
             raise cannot_derive(alias, f"NAME must have 1 to {MYSQL_NAME_LENGTH_MAX - len(SUFFIX)} characters")
         return DerivedDatabase(alias, vendor, name + SUFFIX)
-    if name in ("", ":memory:") or name.startswith("file:"):
+    if name == ":memory:" or "mode=memory" in name:
+        raise DatabaseInMemory(str(cannot_derive(alias, "it is in memory")))
+    if not name or name.startswith("file:"):
         raise cannot_derive(alias, "NAME must be the path of a file")
     path = Path(name).resolve()  # A link in a release's folder leads to the folder that outlasts deploys.
     return DerivedDatabase(alias, vendor, str(path.with_stem(path.stem + SUFFIX)))
+
+
+def create_derived_database() -> None:
+    """Create a missing MariaDB or MySQL database. The server creates a schema or a file itself. Raises ConfigError."""
+    database = derived_database()
+    if database.vendor != "mysql":
+        return
+    try:
+        with connections[database.alias].cursor() as cursor:
+            cursor.execute(
+                "SELECT CURRENT_USER(), COUNT(*) FROM information_schema.schemata WHERE schema_name = %s",
+                [database.name],
+            )
+            account, exists = cursor.fetchone()
+    except DatabaseError as error:
+        raise ConfigError(f"cannot connect to the project's database: {error}") from None
+    if not exists:
+        _create(database, account)
+
+
+def _create(database: DerivedDatabase, account: str) -> None:
+    statement = f"CREATE DATABASE IF NOT EXISTS {_quoted(database.name)} CHARACTER SET utf8mb4"
+    try:
+        with connections[database.alias].cursor() as cursor:
+            cursor.execute(statement)
+    except DatabaseError as error:
+        user, _, host = account.rpartition("@")
+        raise ConfigError(
+            f"Orbit's database cannot be created: {error}. As the server's administrator, run: "
+            f"{statement}; GRANT ALL ON {_quoted(database.name)}.* TO {_quoted(user)}@{_quoted(host)};"
+        ) from None
+
+
+def _quoted(name: str) -> str:
+    return f"`{name.replace('`', '``')}`"
 
 
 def cannot_derive(alias: str, reason: str) -> ConfigError:

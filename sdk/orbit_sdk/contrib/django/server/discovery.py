@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -26,7 +26,8 @@ from django.db import connections, router
 from django.db.models.functions import Now
 
 from orbit_sdk.client.transport import HttpTransport
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.options import NodeOptions, is_loopback, node_options
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
@@ -43,6 +44,8 @@ def node_urls(node: NodeOptions) -> list[str]:
         return [url]
     machine = socket.gethostname()
     live = list(_addresses().filter(namespace=node.name, seen_at__gt=Now() - EXPIRY).order_by("-seen_at"))
+    if live:
+        _require_own(frozenset((row.pk, row.url) for row in live))
     local = [row.url for row in live if row.machine == machine]
     remote = [row.url for row in live if row.machine != machine and not is_loopback(_host(row.url))]
     if live and not local and not remote:
@@ -53,6 +56,14 @@ def node_urls(node: NodeOptions) -> list[str]:
     if not live:
         raise ConnectionLost("no Orbit node is running; start `manage.py orbit`")
     return list(dict.fromkeys(local + remote))
+
+
+@lru_cache(maxsize=16)
+def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
+    """Raises ConnectionLost if the addresses came with a copy of the database. Known addresses cost no query."""
+    guard = ProjectGuard()
+    if guard.is_copy():
+        raise ConnectionLost(guard.refusal())
 
 
 def known_url(node: NodeOptions) -> str:
@@ -170,7 +181,7 @@ def require_table() -> None:
         addresses.exists()
     except DatabaseError as error:
         raise ConfigError(f"the project's database is not ready ({error}); run `manage.py migrate`") from None
-    release_pooled_connections()
+    release_connections()
 
 
 @contextmanager
@@ -211,7 +222,7 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
         _log.error("the node's address cannot be written to the project's database: %s", error)
         connections.close_all()  # The next heartbeat reconnects.
     finally:
-        release_pooled_connections()
+        release_connections()
 
 
 def _addresses() -> Any:

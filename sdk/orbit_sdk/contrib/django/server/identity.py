@@ -9,8 +9,10 @@ from collections.abc import Callable
 
 from django.db import Error as DatabaseError
 from django.db import connections, router
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 
+from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
@@ -29,21 +31,16 @@ class DatabaseGuard:
         self._admitted_id = ""
         self._lock = threading.Lock()
 
-    def admit(self, database_id: str) -> None:
+    def admit(self, database_id: str, is_copy: bool = False) -> None:
         """Raises ConfigError unless a starting node may serve this database. A project adopts its first one."""
-        if database_id == self._admitted_id:
+        if database_id == self._admitted_id and not is_copy:
             return  # The node was restarted, which must also work while the project's database is down.
-        expected_id = self._record(database_id)
-        if expected_id == database_id:
+        objection = self._record(database_id, is_copy)
+        if not objection:
             self._admitted_id = database_id
             return
         backend = "" if self._alias == "default" else f" --backend {self._alias}"
-        refusal = (
-            f'NODE["DATABASE_URL"] leads to the Orbit database {database_id}, but the tasks of {self._namespace} are '
-            f"in {expected_id}. Check the URL. An SQLite file must be on a persistent volume that every copy shares. "
-            "To use this database and leave the other one's tasks behind, run "
-            f"`manage.py orbit_confirm_database{backend} {database_id}`"
-        )
+        refusal = f"{objection}, run `manage.py orbit_confirm_database{backend} {database_id}`"
         if self._admitted_id:
             self._refuse(refusal)
         raise ConfigError(refusal)
@@ -60,17 +57,28 @@ class DatabaseGuard:
                     self._refuse(f"the project has moved to the Orbit database {successor.database_id}")
         return not self.refusal
 
-    def _record(self, database_id: str) -> str:
-        """Record the database as adopted or as refused, and return the id of the one in use."""
+    def end_confirmation(self) -> None:
+        """Call this when the node is ready, so that the next copy needs its own confirmation. Raises ConfigError."""
+        try:
+            _databases().filter(namespace=self._namespace, accepts_copy=True).update(accepts_copy=False)
+        except DatabaseError as error:
+            raise _not_ready(error) from None
+        finally:
+            release_connections()
+
+    def _record(self, database_id: str, is_copy: bool) -> str:
+        """Record the database as adopted or as refused, and return the reason for a refusal."""
         try:
             row, _ = _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
-            if row.database_id != database_id:
+            if objection := _objection(row, database_id, is_copy):
                 _databases().filter(pk=row.pk).update(refused_id=database_id)
+            else:
+                ProjectGuard().require_original()
         except DatabaseError as error:
             raise _not_ready(error) from None
         finally:
             connections.close_all()  # The node's thread would otherwise keep a connection of the project's pool.
-        return row.database_id
+        return objection
 
     def _refuse(self, refusal: str) -> None:
         with self._lock:
@@ -80,15 +88,43 @@ class DatabaseGuard:
                 self._stop()
 
 
-def confirm_database(namespace: str, database_id: str) -> None:
-    """Switch to the database that was refused last. Raises ConfigError for another id, so that a typo stops nothing."""
-    rows = _databases().filter(Q(refused_id=database_id) | Q(database_id=database_id), namespace=namespace)
+def _objection(row: NodeDatabase, database_id: str, is_copy: bool) -> str:
+    if ProjectGuard().is_copy():
+        return (
+            "the project's database is a copy, and may repeat the work of the original. Check that NODE does not lead "
+            "to the original's Orbit database. To run the copied tasks, schedules and webhooks here"
+        )
+    if row.database_id != database_id:
+        return (
+            f"NODE leads to the Orbit database {database_id}{', which is a copy' if is_copy else ''}, but the tasks of "
+            f'{row.namespace} are in {row.database_id}. Check NODE["DATABASE_URL"]. An SQLite file must be on a '
+            "persistent volume that every process shares. To use this database and leave the other one's tasks behind"
+        )
+    if is_copy and not row.accepts_copy:
+        return (
+            "Orbit's database is a copy, and may repeat the work of the original. "
+            "To run the copied tasks, schedules and webhooks here"
+        )
+    return ""
+
+
+def confirm_database(namespace: str | None, database_id: str, using: str | None = None) -> None:
+    """Accept the database that was refused last. Raises ConfigError for another id, so that a typo stops nothing."""
+    project = ProjectGuard(using)
     try:
-        is_confirmed = is_id(database_id) and rows.update(database_id=database_id, refused_id="")
+        is_confirmed = is_id(database_id) and (database_id == project.copy_id() or _switch(namespace, database_id))
+        if is_confirmed:
+            project.confirm()
     except DatabaseError as error:
         raise _not_ready(error) from None
     if not is_confirmed:
         raise ConfigError(f"ID must be that of the database that `manage.py orbit` refused last, not {database_id!r}")
+
+
+def _switch(namespace: str | None, database_id: str) -> bool:
+    rows = _databases().filter(namespace=namespace)
+    rows.filter(refused_id=database_id).update(database_id=database_id, refused_id="", accepts_copy=True)
+    return rows.filter(database_id=database_id).exists()
 
 
 def _databases() -> QuerySet[NodeDatabase]:

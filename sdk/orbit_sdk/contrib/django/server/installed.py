@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from orbit_sdk.contrib.django.server.derived_urls import derived_url
 from orbit_sdk.contrib.django.server.environment import inherited_environment
 from orbit_sdk.contrib.django.server.options import NodeOptions
 from orbit_sdk.errors import ConfigError
@@ -29,7 +30,7 @@ class ServerNotInstalled(ConfigError):
 
 
 def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
-    """The environment for the server's commands. Raises ServerNotInstalled."""
+    """The environment for the server's commands. Raises ConfigError."""
     hosts = [node.host, published_host(node), urlsplit(node.url).hostname]
     own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
     return {
@@ -38,7 +39,7 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
         **_import_path(),
         **node.server_settings,
         "ORBIT_DEBUG": "0",
-        "ORBIT_DATABASE_URL": node.database_url,
+        "ORBIT_DATABASE_URL": node.database_url or derived_url(),
         "ORBIT_SECRET_KEY": node.server_secret_key,
         "ORBIT_HTTP_ADDR": f"{_bracketed(node.host)}:{port}",
         "ORBIT_ALLOWED_HOSTS": ",".join(dict.fromkeys([*_LOOPBACK_HOSTS, *own_hosts, *node.allowed_hosts])),
@@ -46,7 +47,7 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
 
 
 def invalid_settings(node: NodeOptions) -> list[str]:
-    """Let the server validate its settings, and return its messages. Raises ServerNotInstalled."""
+    """Let the server validate its settings, and return its messages. Raises ConfigError."""
     environ = server_environment(node, node.port)
     done = subprocess.run(_VALIDATOR, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
     return done.stderr.splitlines() if done.returncode else []

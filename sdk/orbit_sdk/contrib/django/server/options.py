@@ -74,6 +74,10 @@ class NodeOptions:
         return Secret(_derive(self.secret_keys[0], "server"))
 
     @property
+    def old_server_secret_keys(self) -> list[str]:
+        return [Secret(_derive(key, "server")) for key in self.secret_keys[1:]]
+
+    @property
     def has_weak_key(self) -> bool:
         return _is_weak(self.secret_keys[0])
 

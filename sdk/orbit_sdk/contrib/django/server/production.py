@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server import discovery, installed
+from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
@@ -25,12 +26,14 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
     """
     backend = orbit_backends().get(alias)
     node = node_options(backend.options) if starts and backend is not None else None
-    if node is None or not node.database_url or discovery.known_url(node) != node.url:
+    if node is None or not node.is_embedded or discovery.known_url(node) != node.url:
         yield
         return
     if sys.platform == "win32":
         raise ConfigError("a node does not run on Windows; use WSL 2 or a container")
     discovery.require_table()
+    if node.is_derived:
+        create_derived_database()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
     guard = DatabaseGuard(alias, node.name, stop=request_stop)
     with _reporting_refusal(guard), ExitStack() as stack:
@@ -39,8 +42,9 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         port = listener.getsockname()[1]
         environ = installed.server_environment(node, port)
         tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
-        setup = {"tenant": {**tenant, "tokens": node.tokens}}
+        setup = {"tenant": {**tenant, "tokens": node.tokens}, "old_keys": node.old_server_secret_keys}
         process = stack.enter_context(NodeProcess(installed.SERVER, environ, listener, setup, admit=guard.admit))
+        guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))

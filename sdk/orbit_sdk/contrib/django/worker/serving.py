@@ -11,6 +11,7 @@ from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server import connection
+from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
@@ -63,7 +64,9 @@ class ProjectService:
             project_schedules(self._tasks, self.client).run,
         ]
         if has_relay:
-            jobs.append(partial(Relay(self.client, backend=self._alias).run, report=health.record_round))
+            guard = ProjectGuard(adopts=not connection.is_development_node(self.client.credentials))
+            relay = Relay(self.client, backend=self._alias, before_round=guard.require_original)
+            jobs.append(partial(relay.run, report=health.record_round))
         return jobs
 
     def may_relay(self) -> bool:

@@ -1,8 +1,9 @@
-"""`manage.py orbit_confirm_database ID`: lets the project use an Orbit database that `manage.py orbit` has refused."""
+"""`manage.py orbit_confirm_database ID`: lets the project use a database that was refused as a copy or as new."""
 
 from argparse import ArgumentParser
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
@@ -13,27 +14,30 @@ from orbit_sdk.errors import ConfigError
 
 class Command(BaseCommand):
     help = (
-        "Use the Orbit database that `manage.py orbit` has refused. Tasks in the previous database are not moved, "
-        "and copies of `manage.py orbit` that still use it stop."
+        "Use the database that `manage.py orbit` or a relay has refused. The tasks in a copied database then run. "
+        "Tasks in a different Orbit database are not moved, and commands that still use that one stop."
     )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="backend alias in TASKS")
+        parser.add_argument("--database", help="alias in DATABASES that holds the outbox (default: from the routers)")
         parser.add_argument("database_id", metavar="ID", help="the id that `manage.py orbit` printed")
 
-    def handle(self, *args: Any, backend: str, database_id: str, **options: Any) -> None:
+    def handle(self, *args: Any, backend: str, database: str | None, database_id: str, **options: Any) -> None:
+        if database is not None and database not in settings.DATABASES:
+            raise CommandError(f"--database: DATABASES has no alias {database!r}", returncode=2)
         try:
-            namespace = _namespace_of(backend)
-            confirm_database(namespace, database_id)
+            confirm_database(_namespace_of(backend), database_id, database)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
-        self.stdout.write(f"orbit: {namespace} uses the Orbit database {database_id}")
+        self.stdout.write(f"orbit: the database {database_id} is confirmed")
 
 
-def _namespace_of(alias: str) -> str:
+def _namespace_of(alias: str) -> str | None:
+    """None for a project without NODE, which has only its own database to confirm."""
     backend = orbit_backends().get(alias)
+    if backend is None and alias != "default":
+        raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
     node = None if backend is None else node_options(backend.options)
-    if node is None:
-        raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r} and the option NODE")
-    return node.name
+    return None if node is None else node.name

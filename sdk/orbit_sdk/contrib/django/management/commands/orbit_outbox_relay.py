@@ -19,7 +19,8 @@ from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
 from orbit_sdk.contrib.django.outbox.relay.relay import KEPT, POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
-from orbit_sdk.contrib.django.server.connection import create_client
+from orbit_sdk.contrib.django.server.connection import create_client, is_development_node
+from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.stop_signals import stop_signals
@@ -64,7 +65,14 @@ class Command(BaseCommand):
             _client(options["backend"]) as client,
         ):
             make_missing_queues(client)
-            relay = Relay(client, using=options["database"], batch=options["batch"], backend=options["backend"])
+            guard = ProjectGuard(options["database"], adopts=not is_development_node(client.credentials))
+            relay = Relay(
+                client,
+                using=options["database"],
+                batch=options["batch"],
+                backend=options["backend"],
+                before_round=guard.require_original,
+            )
             if options["retry_refused"]:
                 self.stdout.write(f"{relay.retry_refused()} refused entries will be sent again")
             if options["once"]:
@@ -95,7 +103,9 @@ class Command(BaseCommand):
                 break
 
     def _report(self, outcome: RoundResult | Exception) -> None:
-        if not isinstance(outcome, RoundResult):
+        if isinstance(outcome, ConfigError):
+            self.stderr.write(f"orbit: {outcome}")
+        elif not isinstance(outcome, RoundResult):
             self.stderr.write(f"orbit: the server rejected the relay's request: {outcome}")
         elif outcome.seen:
             self.stdout.write(f"sent={outcome.sent} refused={outcome.refused} later={outcome.later}")

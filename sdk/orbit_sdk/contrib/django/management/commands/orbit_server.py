@@ -10,6 +10,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server import connection
+from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.development import DevelopmentNode
 from orbit_sdk.contrib.django.server.installed import SERVER, server_environment
 from orbit_sdk.contrib.django.server.options import node_options, project_folder
@@ -29,14 +30,14 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, backend: str, server_arguments: list[str], **options: Any) -> None:
         try:
-            server, environ = _server_command(backend)
+            server, environ = _server_command(backend, server_arguments)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
         # The server replaces this process, so that it gets the terminal, the signals and the exit status.
         os.execve(server[0], [*server, *server_arguments], environ)  # noqa: S606
 
 
-def _server_command(alias: str) -> tuple[Sequence[str], dict[str, str]]:
+def _server_command(alias: str, arguments: list[str]) -> tuple[Sequence[str], dict[str, str]]:
     backend = orbit_backends().get(alias)
     if backend is None:
         raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
@@ -44,6 +45,8 @@ def _server_command(alias: str) -> tuple[Sequence[str], dict[str, str]]:
     is_elsewhere = connection.is_configured(backend.options) and not connection.environment_names_development_node()
     if node is None and settings.DEBUG and not is_elsewhere:
         return DevelopmentNode(project_folder().name).server_command()
-    if node is None or not node.database_url:
+    if node is None or not node.is_embedded:
         raise ConfigError(f'TASKS[{alias!r}] has no NODE["DATABASE_URL"] in its OPTIONS')
+    if node.is_derived and arguments[:1] == ["migrate"]:
+        create_derived_database()
     return SERVER, server_environment(node, node.port)

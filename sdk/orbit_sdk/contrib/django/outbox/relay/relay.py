@@ -86,11 +86,17 @@ class Relay:
     """Sends the entries of one database to one namespace.
 
     `using` defaults to the database that the routers write the outbox to. `backend` is the alias in TASKS that `client`
-    belongs to, by default the main one.
+    belongs to, by default the main one. `before_round` can raise OrbitError to keep a batch from being sent.
     """
 
     def __init__(
-        self, client: OrbitClient, *, using: str | None = None, batch: int = BATCH_ITEMS_MAX, backend: str | None = None
+        self,
+        client: OrbitClient,
+        *,
+        using: str | None = None,
+        batch: int = BATCH_ITEMS_MAX,
+        backend: str | None = None,
+        before_round: Callable[[], None] = lambda: None,
     ) -> None:
         if not 1 <= batch <= BATCH_ITEMS_MAX:
             raise InvalidRequest("batch", f"must be 1 to {BATCH_ITEMS_MAX}")
@@ -104,6 +110,7 @@ class Relay:
         self._outage = Outage(client)
         self._bursts = Bursts(self._table, self._read_newer_task)
         self._batch = batch
+        self._before_round = before_round
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
         self._warn_at = 0.0
@@ -168,6 +175,7 @@ class Relay:
 
     def run_once(self) -> RoundResult:
         """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
+        self._before_round()
         self._outage.begin_round()
         work = self._table.find_work()
         entries = self._due(has_keys=work.has_keys) if work.has_entries else []

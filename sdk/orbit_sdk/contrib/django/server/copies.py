@@ -1,0 +1,90 @@
+"""Keeps a copy of the project's database from sending the original's outbox, or using the original's nodes."""
+
+import hashlib
+import math
+import time
+from typing import TYPE_CHECKING
+
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, router, transaction
+from django.db.models import QuerySet
+from django.utils.encoding import force_bytes
+
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
+
+if TYPE_CHECKING:  # Backends are imported before models are.
+    from orbit_sdk.contrib.django.server.models import ProjectDatabase
+
+
+class ProjectGuard:
+    """Checks the database `using`, by default the outbox's. Without `adopts`, an unmarked database stays so."""
+
+    def __init__(self, using: str | None = None, *, adopts: bool = True) -> None:
+        self._using = using or router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
+        self._adopts = adopts
+        self._was_marked = False
+        self._passed_at = -math.inf
+
+    def require_original(self) -> None:
+        """Raises ConfigError for a copy. Otherwise it keeps the fingerprint up to date."""
+        now = time.monotonic()
+        if now - self._passed_at >= CHECK_SECONDS:
+            self._compare()
+            self._passed_at = now
+
+    def is_copy(self) -> bool:
+        row = self._rows().first()
+        return row is not None and self._current().is_copy_of(Fingerprint.from_json(row.fingerprint))
+
+    def copy_id(self) -> str:
+        return hashlib.sha256(self._current().places[0].encode()).hexdigest()[:32]
+
+    def refusal(self) -> str:
+        database = "" if self._using == "default" else f" --database {self._using}"
+        return (
+            "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To send the "
+            f"copied outbox from here, run `manage.py orbit_confirm_database{database} {self.copy_id()}`"
+        )
+
+    def confirm(self) -> None:
+        """Make a copy an original of its own, without the addresses of the original's nodes."""
+        if self.is_copy():
+            with transaction.atomic(using=self._using):
+                apps.get_model("orbit_outbox", "NodeAddress").objects.using(self._using).delete()
+                self._rows().update(fingerprint=self._current().to_json())
+
+    def _compare(self) -> None:
+        row = self._rows().first()
+        if row is None:
+            self._adopt()
+            return
+        self._was_marked = True
+        stored, current = Fingerprint.from_json(row.fingerprint), self._current()
+        if current.is_copy_of(stored):
+            raise ConfigError(self.refusal())
+        if (known := current.added_to(stored)) != stored:
+            self._rows().filter(fingerprint=row.fingerprint).update(fingerprint=known.to_json())
+
+    def _adopt(self) -> None:
+        if self._was_marked:  # A dump may be loading, and a new row would take the place of its fingerprint.
+            raise ConfigError("the project's database was emptied or is being replaced; restart this command")
+        if self._adopts:
+            self._rows().get_or_create(pk=1, defaults={"fingerprint": self._current().to_json()})
+            self._was_marked = True
+
+    def _current(self) -> Fingerprint:
+        return take_fingerprint(connections[self._using], self._rows().model._meta.db_table, _secret_keys())
+
+    def _rows(self) -> "QuerySet[ProjectDatabase]":
+        model: type[ProjectDatabase] = apps.get_model("orbit_outbox", "ProjectDatabase")
+        return model.objects.using(self._using)
+
+
+def _secret_keys() -> list[bytes]:
+    try:
+        return [force_bytes(key) for key in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)]
+    except ImproperlyConfigured:  # A project that signs nothing needs no key.
+        return [b""]

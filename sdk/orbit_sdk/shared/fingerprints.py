@@ -1,0 +1,117 @@
+"""Tells a copy of a database from the original, by a fingerprint that is stored in it and so is copied with it.
+
+A failover changes the server, and a key rotation changes the key. Only both at once, or another place, mean a copy.
+The SDK applies this to the project's database and the server to Orbit's, so it needs nothing but a Django connection.
+"""
+
+import hmac
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import asdict, dataclass, field, fields, replace
+from pathlib import Path
+from typing import Protocol, Self
+
+CHECK_SECONDS = 1.0  # for how long a running process relies on a comparison
+HISTORY_MAX = 256  # of servers and of keys; a process adds its own again if they were forgotten
+
+
+class Cursor(Protocol):
+    def execute(self, sql: str, params: Sequence[str], /) -> object: ...
+    def fetchone(self) -> Sequence[object]: ...
+
+
+class Connection(Protocol):
+    @property
+    def vendor(self) -> str: ...
+    @property
+    def settings_dict(self) -> Mapping[str, object]: ...
+    def cursor(self) -> AbstractContextManager[Cursor]: ...
+
+
+@dataclass(frozen=True)
+class Fingerprint:
+    """Each list holds alternatives: one common member is a match."""
+
+    places: list[str]  # what every replica has in common
+    servers: list[str]
+    keys: list[str] = field(default_factory=list)  # digests
+    clusters: dict[str, str] = field(default_factory=dict)  # by major version, because pg_upgrade starts a new one
+
+    @classmethod
+    def from_json(cls, text: str) -> Self:
+        stored = json.loads(text)
+        return cls(**{member.name: stored[member.name] for member in fields(cls)})
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self), sort_keys=True)
+
+    def is_copy_of(self, stored: Self) -> bool:
+        return (
+            set(self.places).isdisjoint(stored.places)
+            or any(stored.clusters.get(version, cluster) != cluster for version, cluster in self.clusters.items())
+            or (set(self.servers).isdisjoint(stored.servers) and set(self.keys).isdisjoint(stored.keys))
+        )
+
+    def added_to(self, stored: Self) -> Self:
+        """What to store, so that a failover today and a key rotation next month do not add up to a copy."""
+        servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
+        known = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
+        # Containers can mount one file at different paths, and must not keep overwriting each other's.
+        return stored if known == stored else replace(known, places=self.places)
+
+
+def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[bytes]) -> Fingerprint:
+    """The fingerprint of the database as this process finds it. `table` is the one that stores it."""
+    read = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}.get(connection.vendor, _from_settings)
+    digests = [hmac.new(key, b"orbit database fingerprint", "sha256").hexdigest()[:32] for key in secret_keys]
+    return replace(read(connection, table), keys=digests)
+
+
+def _postgresql(connection: Connection, table: str) -> Fingerprint:
+    """Standbys and pg_upgrade keep a table's object id. Loading a dump assigns another, even in the same database."""
+    database_id, name, table_id, started_at, version, may_read_cluster = _row(
+        connection,
+        "SELECT oid, datname, %s::regclass::oid, extract(epoch FROM pg_postmaster_start_time()),"
+        " current_setting('server_version_num')::int / 10000, has_function_privilege('pg_control_system()', 'EXECUTE')"
+        " FROM pg_database WHERE datname = current_database()",
+        table,
+    )
+    clusters = {}
+    if may_read_cluster:
+        clusters[str(version)] = str(_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
+    # A server has no name of its own. It is the same one if it has kept running, or has the same address.
+    servers = [f"started {started_at}", _address(connection)]
+    return Fingerprint([f"{table_id} in {database_id}", f"{table_id} in {name}"], servers, clusters=clusters)
+
+
+def _mysql(connection: Connection, table: str) -> Fingerprint:
+    name, *server = _row(connection, "SELECT DATABASE(), @@hostname, @@port, @@server_id")
+    return Fingerprint([str(name)], [" ".join(map(str, server))])
+
+
+def _sqlite(connection: Connection, table: str) -> Fingerprint:
+    (name,) = _row(connection, "SELECT file FROM pragma_database_list WHERE name = 'main'")
+    path = Path(str(name))  # The name is empty for a database in memory.
+    file = f"inode {path.stat().st_ino}" if path.is_file() else "no file"
+    return Fingerprint([str(name), file], [file])
+
+
+def _from_settings(connection: Connection, table: str) -> Fingerprint:
+    return Fingerprint([str(connection.settings_dict["NAME"])], [_address(connection)])
+
+
+def _address(connection: Connection) -> str:
+    given, options = connection.settings_dict, connection.settings_dict["OPTIONS"]
+    assert isinstance(options, Mapping)
+    return " ".join(str(given.get(name.upper()) or options.get(name, "")) for name in ("host", "port", "service"))
+
+
+def _row(connection: Connection, sql: str, *params: str) -> Sequence[object]:
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+        return cursor.fetchone()
+
+
+def _appended(known: list[str], found: list[str]) -> list[str]:
+    return list(dict.fromkeys([*known, *found]))[-HISTORY_MAX:]

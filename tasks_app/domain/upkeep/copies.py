@@ -1,0 +1,96 @@
+"""Keeps a server from working on a copy of Orbit's database until someone confirms it.
+
+Every claim, firing and delivery begins with a transaction, so a process that starts none does nothing.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Sequence
+
+from django.conf import settings
+from django.db import ProgrammingError, connections
+
+from tasks_app.databases import transactions
+from tasks_app.databases.transactions import DATABASE, run_idempotent_transaction
+from tasks_app.domain.upkeep.identity import create_identity
+from tasks_app.models.nodes import DatabaseIdentity
+from tasks_app.runtime import readiness
+from tasks_app.runtime.readiness import DatabaseHeld
+from tasks_app.shared.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
+
+logger = logging.getLogger(__name__)
+
+
+class CopyGuard:
+    """`previous_keys` are secret keys that are being replaced. Without `adopts`, an unmarked database stays so."""
+
+    def __init__(self, previous_keys: Sequence[str] = (), *, adopts: bool = True) -> None:
+        self._keys = [key.encode() for key in (settings.ORBIT.secret_key, *previous_keys)]
+        self._adopts = adopts
+        self._was_marked = False
+        self._has_logged = False
+        self._passed_at = -math.inf
+
+    def install(self) -> None:
+        """Guards all later transactions of this process. The database need not be reachable yet."""
+        transactions.preconditions.append(self.require_original)
+        readiness.register("identity", self.require_original)
+
+    def require_original(self) -> None:
+        """Raises DatabaseHeld."""
+        now = time.monotonic()
+        if now - self._passed_at >= CHECK_SECONDS:
+            self._compare()
+            self._passed_at, self._has_logged = now, False
+
+    def is_copy(self) -> bool:
+        stored = _stored()
+        return stored is not None and self._current().is_copy_of(Fingerprint.from_json(stored))
+
+    def confirm(self, database_id: str) -> bool:
+        """Makes a copy an original of its own. Returns False if the database has another id."""
+        row = DatabaseIdentity.objects.filter(database_id=database_id)
+        if self.is_copy():
+            fingerprint = self._current().to_json()
+            run_idempotent_transaction(lambda tx: row.update(fingerprint=fingerprint))
+        return row.exists()
+
+    def _compare(self) -> None:
+        text = _stored()
+        if text is None:
+            self._adopt()
+            return
+        self._was_marked = True
+        stored, current = Fingerprint.from_json(text), self._current()
+        if current.is_copy_of(stored):
+            self._log_copy()
+            raise DatabaseHeld("the database is a copy: see the node's log for the command that confirms it")
+        if (known := current.added_to(stored)) != stored:
+            DatabaseIdentity.objects.filter(fingerprint=text).update(fingerprint=known.to_json())
+
+    def _adopt(self) -> None:
+        if self._was_marked:  # A dump may be loading, and a new row would take the place of its fingerprint.
+            raise DatabaseHeld("the database is being replaced: restart the node when that is complete")
+        if self._adopts:
+            create_identity()
+            DatabaseIdentity.objects.filter(fingerprint=None).update(fingerprint=self._current().to_json())
+            self._was_marked = True
+
+    def _current(self) -> Fingerprint:
+        return take_fingerprint(connections[DATABASE], DatabaseIdentity._meta.db_table, self._keys)
+
+    def _log_copy(self) -> None:
+        if not self._has_logged:
+            command = f"orbit_confirm_copy {DatabaseIdentity.objects.get().database_id}"
+            advice = f"To run its tasks, schedules and webhooks here, run the server command `{command}`"
+            logger.error("the database is a copy, so nothing runs", extra={"detail": advice})
+            self._has_logged = True
+
+
+def _stored() -> str | None:
+    try:
+        text: str | None = DatabaseIdentity.objects.values_list("fingerprint", flat=True).first()
+    except ProgrammingError as error:
+        raise DatabaseHeld("the database's fingerprint cannot be read: run manage.py migrate") from error
+    return text

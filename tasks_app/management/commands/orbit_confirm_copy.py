@@ -1,0 +1,22 @@
+"""`manage.py orbit_confirm_copy ID`: lets nodes work on a copy of Orbit's database."""
+
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+
+from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.ids import is_id
+from tasks_app.management import arguments
+
+
+class Command(BaseCommand):
+    help = "Let nodes run the tasks, schedules and webhooks in a copied or restored database. Use the nodes' settings."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("database_id", metavar="ID", help="the id that a node logged")
+
+    def handle(self, *args: Any, database_id: str, **options: Any) -> None:
+        with arguments.as_command_errors():
+            if not is_id(database_id) or not CopyGuard().confirm(database_id):
+                raise CommandError(f"ID must be the one that a node logged, not {database_id!r}", returncode=2)
+        self.stdout.write(f"the database {database_id} is confirmed")

@@ -55,7 +55,7 @@ DATABASES: dict[str, Callable[[], contextlib.AbstractContextManager[DatabaseServ
 }
 
 _EXCEPTION = re.compile(r"[\w.]+: ")
-_AWAY = re.compile(r"OperationalError|InterfaceError|Unavailable|CommitOutcomeUnknown")  # the database was
+_AWAY = re.compile(r"OperationalError|InterfaceError|PoolTimeout|Unavailable|CommitOutcomeUnknown")  # the database was
 
 
 @dataclass

@@ -45,6 +45,10 @@ class DatabaseOperations(operations.DatabaseOperations):
         cast = super().lookup_cast(lookup_type, internal_type)
         return cast.replace("UPPER(%s::text)", 'UPPER(%s::text COLLATE "default")')
 
+    def bulk_insert_sql(self, fields: Any, placeholder_rows: Any) -> str:
+        """Django casts the values to arrays of the columns' types, and a cast cannot name a collation."""
+        return super().bulk_insert_sql(fields, placeholder_rows).replace(' COLLATE "C"[]', "[]")
+
     def compose_sql(self, sql: str, params: Any) -> str:
         with self.connection.borrowed(), self.connection.connection.cursor() as cursor:
             composed = cursor.mogrify(sql, params)

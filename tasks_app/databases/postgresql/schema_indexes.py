@@ -1,0 +1,52 @@
+"""How PostgreSQL's indexes differ from the models' (docs/internals/decisions/statistics.md).
+
+The planner expects one row for a queue, tenant or state that its statistics lack, and then all indexes look equally
+good. These definitions take the bad choices away: a query can use a partial index only if it implies the condition.
+"""
+
+from typing import Final
+
+# Conditions that hold for every row, and that only `hint` adds to a query.
+_ON_REQUEST: Final = {
+    "task_to_claim": "dispatch_at IS NOT NULL",
+    "task_in_namespace": "yields <> -1",
+    "key_backlog_in_order": "turn_at <> -1",
+}
+
+# No condition may test the state alone, or updates by id would read that whole index.
+CONDITIONS: Final = {
+    **_ON_REQUEST,
+    # These also hold for every row. They require a query to test the index's first column.
+    "task_of_fairness_key": "queue_id IS NOT NULL",
+    "fairness_key_to_expire": "expires_at IS NULL OR expires_at IS NOT NULL",
+    # An update writes to every index that has the row, so these leave out the rows that no query looks for.
+    "task_to_wake": "wake_at IS NOT NULL",
+    "task_waiting_for_resource": "resource_ref IS NOT NULL",
+    "task_needing_attention": "attention IS NOT NULL",
+    "task_by_reference": "reference IS NOT NULL",
+    "event_position_unique": "position IS NOT NULL",
+}
+
+# Before PostgreSQL 17, `IN (…)` on a later column of an index may become a filter on all rows of the tenant or queue.
+FIRST_COLUMNS: Final = {
+    "idempotency_key_unique": "idempotency_key",
+    "resource_key_unique": "resource_key",
+    "fairness_key_unique": "fairness_key",
+    "key_backlog_unique": "fairness_key",
+}
+
+# The tables and columns of the references whose index would compete with a unique one.
+UNINDEXED_REFERENCES: Final = {("orbit_resource_key", "namespace_id")}
+
+# By table. The feed needs the oldest events without a position, and only other engines order equal entries by age.
+ADDITIONAL: Final = {
+    "orbit_event": (
+        "CREATE INDEX event_unsequenced ON orbit_event (namespace_id, event_id)"
+        " WHERE position IS NULL AND namespace_id IS NOT NULL"
+    )
+}
+
+
+def hint(index: str) -> str:
+    """The SQL after a table's name that makes the index usable. The planner reduces the join to its condition."""
+    return f" JOIN (SELECT) AS {index} ON {_ON_REQUEST[index]}" if index in _ON_REQUEST else ""

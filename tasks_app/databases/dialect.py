@@ -70,7 +70,7 @@ class Dialect(ABC):
         """Combines SELECTs that each have their own ORDER BY and LIMIT."""
 
     @abstractmethod
-    def min_and_max(self, column: str, rows: str, params: Sequence[object]) -> Query:
+    def min_and_max(self, column: str, table: str, index: str, where: str, params: Sequence[object]) -> Query:
         """Selects both ends of an index range, by two seeks."""
 
     @abstractmethod

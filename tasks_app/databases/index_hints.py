@@ -14,7 +14,7 @@ M = TypeVar("M", bound=Model)
 
 
 def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
-    """Makes MariaDB and MySQL read the model's table through `index`. With None, or elsewhere, nothing changes."""
+    """Asks the server to read the model's table through `index`. With None, or on SQLite, nothing changes."""
     if index is None:
         return rows
     hinted = rows.all()

@@ -41,8 +41,8 @@ class MySQLDialect(Dialect):
     def union_all(self, selects: Sequence[str]) -> str:
         return " UNION ALL ".join(f"({select})" for select in selects)
 
-    def min_and_max(self, column: str, rows: str, params: Sequence[object]) -> Query:
-        return f"SELECT MIN({column}), MAX({column}) FROM {rows}", params
+    def min_and_max(self, column: str, table: str, index: str, where: str, params: Sequence[object]) -> Query:
+        return f"SELECT MIN({column}), MAX({column}) FROM {table} WHERE {where}", params
 
     def null_order(self, column: str) -> str:
         return ""

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from tasks_app.databases.dialect import Dialect, Query, Rows, assignments, insert_statement
+from tasks_app.databases.postgresql import schema_indexes
 
 
 class PostgreSQLDialect(Dialect):
@@ -34,17 +35,17 @@ class PostgreSQLDialect(Dialect):
         return f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}"
 
     def force_index(self, name: str) -> str:
-        return ""
+        return schema_indexes.hint(name)
 
     def force_unique_index(self, name: str) -> str:
-        return ""
+        return schema_indexes.hint(name)
 
     def union_all(self, selects: Sequence[str]) -> str:
         return " UNION ALL ".join(f"({select})" for select in selects)
 
-    def min_and_max(self, column: str, rows: str, params: Sequence[object]) -> Query:
+    def min_and_max(self, column: str, table: str, index: str, where: str, params: Sequence[object]) -> Query:
         # An aggregate reads the whole range if the statistics describe it as small.
-        ordered = f"SELECT {column} FROM {rows} ORDER BY {column}"
+        ordered = f"SELECT {column} FROM {table}{self.force_index(index)} WHERE {where} ORDER BY {column}"
         return f"SELECT ({ordered} LIMIT 1), ({ordered} DESC LIMIT 1)", [*params, *params]
 
     def null_order(self, column: str) -> str:

@@ -79,10 +79,10 @@ def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
 
 def bounds_queries(tx: Tx, ranges: Ranges) -> list[Query]:
     """For each range, the lowest and the highest handler with READY rows."""
-    rows = "orbit_task WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
+    where = "queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
     return [
-        tx.dialect.min_and_max("handler_ref", rows, [*queue_lane, handler_refs[0], handler_refs[-1]])
-        for queue_lane, handler_refs in ranges.items()
+        tx.dialect.min_and_max("handler_ref", "orbit_task", "task_to_claim", where, [*queue_lane, refs[0], refs[-1]])
+        for queue_lane, refs in ranges.items()
     ]
 
 

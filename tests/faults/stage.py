@@ -323,7 +323,7 @@ class Stage(abc.ABC):
             if code := node.stop():
                 self.result.broken.append(f"{node.url} ended with {code}")
             failures = Counter(
-                str(event.get("exception", event.get("event"))).strip().rpartition("\n")[2][:300]
+                _headline(str(event.get("exception", event.get("event"))))[:300]
                 for event in node.log_events()
                 if event.get("level") in ("error", "critical")
             )
@@ -335,6 +335,12 @@ class Stage(abc.ABC):
             ]
         for proxy in self.proxies:
             proxy.close()
+
+
+def _headline(logged: str) -> str:
+    """The line of a traceback that names its last exception. PostgreSQL's messages continue on further lines."""
+    after_frames: list[str] = re.findall(r'^  File ".*\n(?: .*\n)*(\S.*)', logged, re.MULTILINE)
+    return after_frames[-1] if after_frames else logged.strip().rpartition("\n")[2]
 
 
 class WallClock:

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx2
+import psycopg
 
 from tests.faults import keyed_load
 from tests.faults.acts import Act, freeze
@@ -213,13 +214,17 @@ class Torture(Stage):
 
     # -- faults of the database and of the way to it
 
-    def hold_locks(self, dice: random.Random) -> None:
+    def hold_locks(self, dice: random.Random) -> int:
         """Somebody changes a queue and an application by hand, and thinks about it."""
         with self.database() as database:
             database.rows("START TRANSACTION")
-            database.rows(f"SELECT * FROM {dice.choice(['orbit_queue', 'orbit_application'])} FOR UPDATE")
+            try:
+                database.rows(f"SELECT * FROM {dice.choice(['orbit_queue', 'orbit_application'])} FOR UPDATE")
+            except psycopg.errors.DeadlockDetected:  # it locks the rows in another order than Orbit does
+                return 0
             time.sleep(dice.uniform(1, 7))
             database.rows("ROLLBACK")
+        return 1
 
     def series(self) -> dict[str, dict[str, Act]]:
         return {
@@ -477,7 +482,6 @@ class Torture(Stage):
 def _look(url: str, check: Callable[[Database], list[str]]) -> list[str] | None:
     """What does not fit at this moment; None if the database did not say."""
     import MySQLdb
-    import psycopg
 
     try:
         with Database(url) as database, database.snapshot():

@@ -71,9 +71,10 @@ def task(payload: object = 1) -> SubmitTask:
 
 class OutboxChecks(unittest.TestCase):
     def setUp(self) -> None:
-        from orbit_sdk.contrib.django import models, outbox
+        from orbit_sdk.contrib.django import models
+        from orbit_sdk.contrib.django.outbox import entries
 
-        self.outbox, self.model = outbox, models.OutboxEntry
+        self.outbox, self.model = entries, models.OutboxEntry
         self.entries = self.model.objects.using(ALIAS)
         self.entries.all().delete()
 

@@ -147,7 +147,9 @@ def test_a_run_that_only_reports_creates_no_table(option, status):
         done = manage(url, "migrate", option, check=False)
 
         assert (done.returncode, done.stderr) == (status, "")
-        with contextlib.closing(connect(url)) as connection:
-            cursor = connection.cursor()
-            cursor.execute("SHOW TABLES" if url.startswith("mysql") else "SELECT name FROM sqlite_master")
-            assert list(cursor.fetchall()) == []
+        tables = {
+            "mysql": "SHOW TABLES",
+            "postgresql": "SELECT tablename FROM pg_tables WHERE tableowner = current_user",
+            "sqlite": "SELECT name FROM sqlite_master",
+        }
+        assert rows(url, tables[url.partition(":")[0]]) == []

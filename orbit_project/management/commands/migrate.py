@@ -1,8 +1,9 @@
 """Django's `migrate`, made safe to run from many nodes at once and with timeouts that allow for large tables."""
 
+import time
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
@@ -13,9 +14,13 @@ from django.db.models.signals import pre_migrate
 
 from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.backend import backend_of
-from tasks_app.databases.migration_lock import MigrationLockTimeout
+from tasks_app.databases.error_codes import ROLLED_BACK_CODES
+from tasks_app.databases.migration_lock import MigrationLockTimeout, lock_tries
 from tasks_app.databases.migration_records import record_atomically
 from tasks_app.databases.mysql.storage_engines import convert_to_innodb, tables_without_innodb
+from tasks_app.databases.transactions import error_code
+
+RETRY_PAUSE_SECONDS: Final = 3.0  # lets the queries run that waited behind a schema change
 
 
 class Command(DjangoMigrate):
@@ -41,9 +46,24 @@ class Command(DjangoMigrate):
         try:
             with backend_of(connection).long_statements(), lock:
                 self._convert_tables(connection, options)
-                super().handle(*args, **options)
+                self._migrate(connection, options)
         except MigrationLockTimeout:
             raise CommandError("timed out waiting for another process to finish migrating this database") from None
+
+    def _migrate(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
+        """Retries a migration that was rolled back because it could not lock a table."""
+        print_waiting = partial(self.stderr.write, "a table is in use by a long transaction; retrying until it is free")
+        try:
+            for _ in lock_tries(print_waiting):
+                try:
+                    super().handle(**options)
+                    return
+                except OperationalError as error:
+                    if not (connection.features.can_rollback_ddl and error_code(error) in ROLLED_BACK_CODES):
+                        raise
+                time.sleep(RETRY_PAUSE_SECONDS)
+        except MigrationLockTimeout:
+            raise CommandError("timed out waiting for a table; end the transaction that uses it") from None
 
     def _convert_tables(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
         tables = tables_without_innodb(connection)

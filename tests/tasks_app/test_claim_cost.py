@@ -1,6 +1,6 @@
 """What a claim costs does not depend on work that is held: counted in rows read, never in time.
 
-On MariaDB the server's own count of rows read by a session, on SQLite the steps of its virtual machine.
+On a database server its own count of rows read by a session, on SQLite the steps of its virtual machine.
 """
 
 from typing import Any
@@ -13,8 +13,11 @@ from tasks_app.domain.tasks.submission import registry
 from tasks_app.domain.tasks.sweeps import key_rechecks, sweeps
 from tasks_app.states import Lane, TaskState
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, plan_of, statements, work_of
+from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
+
+pytestmark = pytest.mark.usefixtures("misleading_statistics")
 
 # -- what may be held
 
@@ -82,7 +85,7 @@ def test_many_handlers_cost_a_claim_no_row_of_theirs(tenant: Tenant):
     f.submit_together(tenant, *({"handler": name, "delay_ms": 60_000} for name in names))  # known, with nothing ready
     order = f.order(tenant, handlers=names)
     loaded = work_of(lambda: claims.claim(order))
-    assert loaded < (200 if connection.vendor == "mysql" else 20_000)
+    assert loaded < (200 if connection.vendor != "sqlite" else 20_000)
 
 
 @pytest.mark.parametrize("with_work", ["", "a", "e", "x", "cx", "ae", "bd", "axe", "abcde", "abxcyde"])
@@ -101,7 +104,7 @@ def test_a_worker_of_many_handlers_seeks_only_those_of_its_own_that_have_work(te
     assert [offer.task.task_id for offer in offers] == [tasks[name] for name in with_work if name not in "xy"]
     seeks = sum(sql.count("SELECT tier, dispatch_at") for sql, _ in seen)
     assert min(1, len(offers)) <= seeks <= len(offers)
-    assert work < (200 if connection.vendor == "mysql" else 7_000)
+    assert work < (200 if connection.vendor != "sqlite" else 7_000)
 
 
 def test_the_handlers_of_a_paused_queue_are_not_gone_through(strict_tenant: Tenant):
@@ -112,7 +115,7 @@ def test_the_handlers_of_a_paused_queue_are_not_gone_through(strict_tenant: Tena
     order = f.order(strict_tenant, queue_ids=[paused, strict_tenant.queue_id], handlers=names)
     with statements() as seen:
         claim_of(order, task_id)
-    assert 0 < sum("MIN(handler_ref)" in sql for sql, _ in seen) <= 4, "at most one for each queue and lane"
+    assert 0 < sum("handler_ref BETWEEN" in sql for sql, _ in seen) <= 4, "at most one for each queue and lane"
 
 
 def test_a_claim_may_have_more_seeks_than_sqlite_takes_in_one_union(strict_tenant: Tenant):
@@ -163,7 +166,7 @@ def test_a_recheck_of_a_key_with_many_waiters_is_a_few_seeks(tenant: Tenant):
     f.backlog(template, BACKLOG)
     f.execute("UPDATE orbit_resource_key SET recheck_at = 1")
     loaded = work_of(key_rechecks.recheck_resource_keys)
-    assert loaded < (60 if connection.vendor == "mysql" else 10_000)
+    assert loaded < (60 if connection.vendor != "sqlite" else 10_000)
 
 
 # -- the plans
@@ -177,10 +180,11 @@ def line_of(tenant: Tenant, rows: int) -> None:
 
 def is_by_primary_key(lines: list[str]) -> bool:
     """Whether the tasks are found by their ids; a single id that is gone is found out before any plan is made."""
-    touching = [line for line in lines if "orbit_task" in line]
+    touching = [line for line in lines if "orbit_task " in line]
     if not touching:
         return "Impossible WHERE" in lines[0] or "no matching row in const table" in lines[0]
-    return all("PRIMARY" in line or "sqlite_autoindex_orbit_task_1" in line for line in touching)
+    name = {"mysql": "PRIMARY", "postgresql": "orbit_task_pkey", "sqlite": "sqlite_autoindex_orbit_task_1"}
+    return all(name[connection.vendor] in line for line in touching)
 
 
 @pytest.mark.parametrize("more", [{}, {"urgent_limit": 1}], ids=["all", "urgent and normal apart"])
@@ -196,9 +200,10 @@ def test_the_candidates_come_from_the_claim_index_in_its_order(strict_tenant: Te
     for line in lines:
         assert "task_to_claim" in line
         # SQLite computes a generated column again from the row, which it therefore looks at.
-        assert "Using index" in line or connection.vendor == "sqlite", "rows are not looked at"
+        assert "Using index" in line or "Index Only" in line or connection.vendor == "sqlite", "rows are not looked at"
     whole = " ".join(plan_of(*candidates))
     assert "filesort" not in whole
+    assert "Sort" not in whole
     assert "TEMP B-TREE FOR ORDER BY" not in whole
     assert " ALL " not in " ".join(lines)
 
@@ -221,7 +226,7 @@ def test_claim_start_and_finish_lock_their_tasks_by_the_primary_key(tenant: Tena
         assert is_by_primary_key(plan_of(sql, params)), sql
 
 
-@pytest.mark.mariadb_only("SQLite has no row locks")
+@pytest.mark.server_only("SQLite has no row locks")
 @pytest.mark.parametrize("rows", [1, 10, BACKLOG])
 def test_every_update_of_tasks_finds_its_rows_by_the_primary_key(tenant: Tenant, rows: int):
     """In a small table too: an update that scans locks its neighbours out of order."""

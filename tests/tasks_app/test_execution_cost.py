@@ -11,13 +11,13 @@ from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
 from tasks_app.rules.attempt_items import RenewItem
 from tasks_app.states import TaskState
+from tests.support.database_proxy import DatabaseProxy
 from tests.support.domain.statement_count import statements
-from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 
 pytestmark = [
-    pytest.mark.mariadb_only("commits are flushed, and statements travel, to a server"),
+    pytest.mark.server_only("commits are flushed, and statements travel, to a server"),
     pytest.mark.parametrize("count", [1, 32], ids=["one task", "32 tasks"]),
 ]
 
@@ -25,15 +25,15 @@ T = TypeVar("T")
 
 
 @pytest.fixture
-def cost_of(tenant: Tenant, proxy: MysqlProxy) -> Callable[[Callable[[], T]], tuple[T, tuple[int, int, int]]]:
+def cost_of(tenant: Tenant, proxy: DatabaseProxy) -> Callable[[Callable[[], T]], tuple[T, tuple[int, int, int]]]:
     """Does something; what it gave, and its commits, round trips and statements."""
     f.submit(tenant)
     f.finish(f.run_one(tenant))  # rows that are made on demand exist from now on
 
     def measure(action: Callable[[], T]) -> tuple[T, tuple[int, int, int]]:
-        asked, commits, trips = statements(), len(proxy.commits), proxy.round_trips
+        asked, commits, trips = statements(proxy), len(proxy.commits), proxy.round_trips
         done = action()
-        return done, (len(proxy.commits) - commits, proxy.round_trips - trips, statements() - asked - 1)
+        return done, (len(proxy.commits) - commits, proxy.round_trips - trips, statements(proxy) - asked - 1)
 
     return measure
 

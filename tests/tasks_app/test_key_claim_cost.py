@@ -7,7 +7,10 @@ from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
+from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f
+
+pytestmark = pytest.mark.usefixtures("misleading_statistics")
 
 HOUR_MS = 3_600_000
 

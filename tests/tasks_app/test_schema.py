@@ -6,14 +6,16 @@ import pytest
 from django.apps import apps
 from django.db import IntegrityError, connection, models
 
+from tasks_app.databases.postgresql.schema_indexes import CONDITIONS, FIRST_COLUMNS
 from tasks_app.fields import AsciiField, DigestField, ExactTextField, InstantField, LongTextField
 from tasks_app.models import Application, Handler, IdempotencyRecord, Namespace, Plan, Queue, ResourceKey, Task
 from tasks_app.states import FINAL_STATES
 from tests.support.domain.valid_rows import AT, RESERVED, RUNNING, STATES, an_id, insert, inserted
 from tests.support.in_turn import in_turn
-from tests.tasks_app.factories import Tenant, now, row, submit
+from tests.tasks_app.factories import Tenant, now, row, rows_of, submit
 
 MODELS = list(apps.get_app_config("tasks_app").get_models())
+TABLES = [model._meta.db_table for model in MODELS]
 
 # -- identities compare byte for byte
 
@@ -37,16 +39,17 @@ def test_names_that_look_alike_are_different_and_the_same_name_is_taken_once(
                 insert(model, named(text, 200))
 
 
-@pytest.mark.mariadb_only("SQLite compares bytes unless told otherwise")
+@pytest.mark.server_only("SQLite compares bytes unless told otherwise")
 def test_every_text_column_has_a_binary_collation_or_is_prose_for_people(database: None):
+    schema = "DATABASE()" if connection.vendor == "mysql" else "current_schema()"
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT table_name, column_name, collation_name FROM information_schema.columns"
-            " WHERE table_schema = DATABASE() AND table_name LIKE 'orbit\\_%%' AND collation_name IS NOT NULL"
-            " AND table_name IN %s",
-            [[model._meta.db_table for model in MODELS]],
+            f"SELECT table_name, column_name FROM information_schema.columns WHERE table_schema = {schema}"
+            " AND (data_type LIKE '%char%' OR data_type LIKE '%text')"
+            " AND (collation_name IS NULL OR NOT (collation_name = 'C' OR collation_name LIKE '%_bin'))"
         )
-        columns = [(table, column) for table, column, collation in cursor.fetchall() if not collation.endswith("_bin")]
+        columns = [(table, column) for table, column in cursor.fetchall() if table in TABLES]
+    assert ("orbit_audit_entry", "reason") in columns
     assert [(table, column) for table, column in columns if column not in PROSE] == []
 
 
@@ -62,46 +65,35 @@ def test_every_column_of_text_says_what_kind_of_text_it_is(model: type[models.Mo
 
 def test_there_are_no_foreign_key_constraints(database: None):
     """A parent that is hot must not be locked by its children."""
-    tables = [model._meta.db_table for model in MODELS]
     with connection.cursor() as cursor:
-        if connection.vendor == "sqlite":
-            cursor.execute(
-                "SELECT m.name FROM sqlite_master m JOIN pragma_foreign_key_list(m.name) WHERE m.name LIKE 'orbit%%'"
-            )
-        else:
-            cursor.execute(
-                "SELECT table_name, constraint_name FROM information_schema.referential_constraints"
-                " WHERE constraint_schema = DATABASE() AND table_name IN %s",
-                [tables],
-            )
-        assert [found for found in cursor.fetchall() if found[0] in tables] == []
+        assert [table for table in TABLES if connection.introspection.get_relations(cursor, table)] == []
 
 
-@pytest.mark.mariadb_only("SQLite has no column comments")
+@pytest.mark.server_only("SQLite has no column comments")
 def test_every_column_has_a_comment(database: None):
     with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT CONCAT(table_name, '.', column_name) FROM information_schema.columns"
-            " WHERE table_schema = DATABASE() AND table_name IN %s AND column_comment = ''"
+        for table in TABLES:
+            columns = connection.introspection.get_table_description(cursor, table)
             # The surrogate key of a table whose identity is a UNIQUE: Django makes it and names it.
-            " AND column_name <> 'id'",
-            [[model._meta.db_table for model in MODELS]],
-        )
-        assert [name for (name,) in cursor.fetchall()] == []
+            assert {column.name for column in columns if not column.comment} <= {"id"}, table
 
 
 def test_every_index_of_a_task_is_named_after_what_it_serves(database: None):
     with connection.cursor() as cursor:
-        if connection.vendor == "sqlite":
-            cursor.execute("SELECT name FROM pragma_index_list('orbit_task') WHERE origin = 'c'")
-        else:
-            cursor.execute(
-                "SELECT DISTINCT index_name FROM information_schema.statistics WHERE table_schema = DATABASE()"
-                " AND table_name = 'orbit_task' AND index_name <> 'PRIMARY'"
-            )
-        named = {name for (name,) in cursor.fetchall()}
+        constraints = connection.introspection.get_constraints(cursor, "orbit_task")
+    named = {name for name, kind in constraints.items() if kind["index"] and not kind["primary_key"]}
     served = ("to_claim", "to_wake", "waiting_for_resource", "in_namespace", "needing_attention", "by_reference")
     assert named == {f"task_{what}" for what in (*served, "of_fairness_key")}
+
+
+@pytest.mark.postgresql_only("the other engines have the models' indexes and no vacuum")
+def test_the_migrations_adapt_indexes_and_autovacuum(database: None):
+    definitions = {index.indexname: index.indexdef for index in rows_of("pg_indexes", "schemaname = 'orbit'")}
+    assert {name for name, sql in definitions.items() if " WHERE " in sql} == {*CONDITIONS, "event_unsequenced"}
+    assert [name for name, column in FIRST_COLUMNS.items() if f"({column}, " not in definitions[name]] == []
+    assert [name for name in definitions if name.endswith("_like")] == []
+    (table,) = rows_of("pg_class", "oid = 'orbit_task'::regclass")
+    assert "autovacuum_vacuum_scale_factor=0" in table.reloptions
 
 
 # -- computed columns

@@ -1,4 +1,4 @@
-"""Running tasks does not scan tables when InnoDB's statistics are out of date."""
+"""Running tasks does not scan tables when the planner's statistics are out of date."""
 
 import re
 from contextlib import contextmanager
@@ -19,25 +19,31 @@ from tasks_app.domain.upkeep import retention
 from tasks_app.domain.webhooks import deliveries
 from tasks_app.rules.attempt_items import Answer, RenewItem, StepEvent, StepItem
 from tasks_app.states import TaskState
+from tests.support.domain.query_costs import rows_by_packet, statements
+from tests.support.domain.table_statistics import (
+    GROWING_TABLES,
+    ON_POSTGRESQL,
+    analyze_finished_tasks,
+    analyze_tables,
+    without_statistics,
+)
 from tests.support.domain.webhooks import make as make_webhook
+from tests.support.plans import explain
 from tests.support.workers.sessions import open_session
 from tests.tasks_app import factories as f
 
-pytestmark = pytest.mark.mariadb_only("SQLite has no statistics unless ANALYZE is run")
+pytestmark = pytest.mark.server_only("SQLite has no statistics unless ANALYZE is run")
 
-GROWING_TABLES = [
-    f"orbit_{name}"
-    for name in (
-        *("task", "attempt", "event", "step", "wait", "child", "task_log", "idempotency_record"),
-        *("resource_key", "key_backlog", "burst"),
-    )
-]
 TABLE_ROWS, BATCH = 1000, 50
 UNHINTED_DELETE = re.compile(r"DELETE FROM orbit_key_backlog|^DELETE FROM .* AND 1 = 1$")  # the latter are retention's
 
 
 @pytest.fixture(autouse=True)
 def no_automatic_recalculation(tenant):
+    if ON_POSTGRESQL:
+        with without_statistics():
+            yield
+        return
     for table in GROWING_TABLES:
         f.execute(f"TRUNCATE TABLE {table}")  # pages left by earlier tests would change the plans
         f.execute(f"ALTER TABLE {table} STATS_AUTO_RECALC = 0")
@@ -46,19 +52,39 @@ def no_automatic_recalculation(tenant):
         f.execute(f"ALTER TABLE {table} STATS_AUTO_RECALC = DEFAULT")
 
 
-def analyze_tables():
-    f.execute(f"ANALYZE TABLE {', '.join(GROWING_TABLES)}")
-
-
 def reload_statistics():
     """Makes the server read the stored statistics, as it does after a restart."""
     for table in GROWING_TABLES:
         f.execute(f"RENAME TABLE {table} TO renamed, renamed TO {table}")
 
 
-@contextmanager
 def scans():
     """Collects the packets that read at least as many rows as one of the tables holds."""
+    return postgresql_scans() if ON_POSTGRESQL else innodb_scans()
+
+
+def shortened(sql):
+    return sql.replace(", %s", "").replace(", (%s)", "").replace("WHEN %s THEN %s ", "")
+
+
+@contextmanager
+def postgresql_scans():
+    """Also checks the plans, because the server does not count the entries that it skips within an index."""
+    found = []
+    with statements() as seen, rows_by_packet() as packets:
+        yield found
+    found += [shortened(sql) for sql, rows in packets if rows >= TABLE_ROWS]
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT indexrelid::regclass::text, pg_get_indexdef(indexrelid, 1, true) FROM pg_index")
+        first_columns = dict(cursor.fetchall())
+    for sql, params in dict(seen).items():
+        for step in [] if sql.startswith("INSERT") else explain(sql, params):
+            if step["table"] in ("orbit_task", "orbit_event") and first_columns[step["key"]] not in str(step["ref"]):
+                found.append(f"all of {step['key']}: {shortened(sql)}")
+
+
+@contextmanager
+def innodb_scans():
     found, last_sql, last_count = [], "", None
 
     def note(sql):
@@ -67,7 +93,7 @@ def scans():
         cursor.execute("SHOW SESSION STATUS LIKE 'Handler_read%'")
         count = sum(int(value) for _, value in cursor.fetchall())
         if last_count is not None and count - last_count >= TABLE_ROWS:
-            found.append(last_sql.replace(", %s", "").replace("WHEN %s THEN %s ", ""))
+            found.append(shortened(last_sql))
         last_sql, last_count = sql, count
 
     def measure(execute, sql, *rest):
@@ -169,6 +195,7 @@ def scans_of_running_tasks(tenant):
     return found
 
 
+@pytest.mark.mariadb_only("the exceptions are InnoDB's")
 def test_after_a_first_backlog_only_the_sweep_scans_until_the_statistics_are_refreshed(tenant):
     analyze_tables()
     fill_tables(tenant, TABLE_ROWS)
@@ -181,6 +208,7 @@ def test_after_a_first_backlog_only_the_sweep_scans_until_the_statistics_are_ref
     assert found == []
 
 
+@pytest.mark.mariadb_only("the exceptions are InnoDB's")
 def test_after_a_restart_with_old_statistics_only_deletions_scan(tenant):
     """A DELETE takes no index hint. InnoDB recalculates these statistics within seconds, unless that is turned off."""
     fill_tables(tenant, TABLE_ROWS // 10)
@@ -189,3 +217,30 @@ def test_after_a_restart_with_old_statistics_only_deletions_scan(tenant):
     reload_statistics()
 
     assert [sql for sql in scans_of_running_tasks(tenant) if not UNHINTED_DELETE.search(sql)] == []
+
+
+@pytest.mark.postgresql_only("the other tests cover InnoDB")
+@pytest.mark.parametrize("statistics", ["empty", "of another tenant", "current"])
+def test_running_tasks_scans_no_table(tenant, statistics):
+    if statistics == "of another tenant":
+        analyze_finished_tasks()
+    fill_tables(tenant, TABLE_ROWS)
+    if statistics == "current":
+        analyze_tables()
+
+    found = scans_of_running_tasks(tenant)
+
+    if statistics != "current":
+        # Until `orbit_child` is first analyzed, the planner expects these parents to have a quarter of all children.
+        found = [sql for sql in found if "WHERE c.parent_id IN" not in sql]
+    assert not found, "\n".join(dict.fromkeys(found))
+
+
+@pytest.mark.postgresql_only("InnoDB samples a growing table by itself")
+def test_a_table_is_analyzed_each_time_it_has_doubled(tenant):
+    def rows_known_after_adding(count):
+        f.backlog(f.submit(tenant), count)
+        StatisticsRefresh().step()
+        return f.rows_of("pg_class", "oid = 'orbit_task'::regclass")[0].reltuples
+
+    assert [rows_known_after_adding(count) for count in (1000, 100, 1000)] == [1001, 1001, 2103]

@@ -10,7 +10,7 @@ from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant, make_tenant
 
 
-@pytest.mark.mariadb_only("EXPLAIN names the index of each step")
+@pytest.mark.server_only("EXPLAIN names the index of each step")
 def test_every_read_of_a_queues_tasks_is_answered_from_an_index_alone(tenant: Tenant):
     factories.submit_together(tenant, *({"priority": number} for number in range(10)))
     with CaptureQueriesContext(connection) as asked:
@@ -19,6 +19,9 @@ def test_every_read_of_a_queues_tasks_is_answered_from_an_index_alone(tenant: Te
     of_tasks = [step for step in steps if step["table"] == "orbit_task"]
     assert len(of_tasks) >= 4
     for step in of_tasks:
+        if connection.vendor == "postgresql":
+            assert step["type"] == "Index Only Scan" or step["key"] == "task_to_wake", step
+            continue
         assert step["key"] in ("task_to_claim", "task_to_wake"), step
         if step["key"] == "task_to_claim":
             assert "Using index" in step["Extra"].split("; "), step

@@ -1,37 +1,27 @@
 """The schema editor for PostgreSQL, which adapts the models' tables and indexes to its storage.
 
-The settings below apply when a table or index is created. Changing one takes a migration for existing databases.
+The adaptations apply when a table or index is created. Changing one takes a migration for existing databases.
 """
 
+from collections.abc import Sequence
 from typing import Any, Final, Self
 
 from django.db.backends.ddl_references import Statement
 from django.db.backends.postgresql import schema as postgresql_schema
 from django.db.models import Field, Model
 
+from tasks_app.databases.postgresql import schema_indexes
+
 # While a schema change waits for a table, every query of that table waits behind it. The limit is longer than the
 # default `deadlock_timeout`, after which autovacuum gives way, and shorter than a node's lock timeout.
 LOCK_TIMEOUT_MS: Final = 1_500
 
 # Claims step over dead rows. By default, vacuum waits for a fifth of the table, which is mostly finished tasks.
-_AUTOVACUUM: Final = "autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = {}"
-_DEAD_ROWS_MAX: Final = {"orbit_task": 10_000, "orbit_event": 50_000, "orbit_key_backlog": 1_000}
-
-# Each update of a task writes to all of its indexes, so these leave out the rows that no query looks for. No condition
-# may test the state alone: with stale statistics, the planner would read that whole index instead of the primary key.
-_INDEX_CONDITIONS: Final = {
-    "task_to_wake": "wake_at IS NOT NULL",
-    "task_waiting_for_resource": "resource_ref IS NOT NULL",
-    "task_needing_attention": "attention IS NOT NULL",
-}
-
-# The other engines order equal index entries by age. The test of the namespace keeps lookups by id from using this.
-_EXTRA_INDEXES: Final = {
-    "orbit_event": (
-        "CREATE INDEX event_unsequenced ON orbit_event (namespace_id, event_id)"
-        " WHERE position IS NULL AND namespace_id IS NOT NULL"
-    )
-}
+_AUTOVACUUM: Final = (
+    "autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = {0},"
+    " autovacuum_analyze_scale_factor = 0, autovacuum_analyze_threshold = {0}"
+)
+_CHANGED_ROWS_MAX: Final = {"orbit_task": 10_000, "orbit_event": 50_000, "orbit_key_backlog": 1_000}
 
 
 class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
@@ -44,10 +34,10 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
     def create_model(self, model: type[Model]) -> None:
         super().create_model(model)
         table = model._meta.db_table
-        if table in _DEAD_ROWS_MAX:
-            self.execute(f"ALTER TABLE {table} SET ({_AUTOVACUUM.format(_DEAD_ROWS_MAX[table])})")
-        if table in _EXTRA_INDEXES:
-            self.execute(_EXTRA_INDEXES[table])
+        if table in _CHANGED_ROWS_MAX:
+            self.execute(f"ALTER TABLE {table} SET ({_AUTOVACUUM.format(_CHANGED_ROWS_MAX[table])})")
+        if table in schema_indexes.ADDITIONAL:
+            self.execute(schema_indexes.ADDITIONAL[table])
 
     def alter_field(
         self, model: type[Model], old_field: "Field[Any, Any]", new_field: "Field[Any, Any]", strict: bool = False
@@ -60,10 +50,23 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
             self.execute(f"COMMENT ON COLUMN {column} IS %s", [new_field.db_comment])
 
     def _create_index_sql(self, model: type[Model], *, name: str | None = None, **options: object) -> Statement:
-        if name in _INDEX_CONDITIONS:
-            options["condition"] = _INDEX_CONDITIONS[name]
+        if name in schema_indexes.CONDITIONS:
+            options["condition"] = schema_indexes.CONDITIONS[name]
         statement: Statement = super()._create_index_sql(model, name=name, **options)  # type: ignore[misc]
         return statement
+
+    def _unique_sql(
+        self, model: type[Model], fields: "Sequence[Field[Any, Any]]", name: str, **options: object
+    ) -> str | None:
+        if name in schema_indexes.CONDITIONS:
+            options["condition"] = schema_indexes.CONDITIONS[name]
+        ordered = sorted(fields, key=lambda field: field.column != schema_indexes.FIRST_COLUMNS.get(name))
+        clause: str | None = super()._unique_sql(model, ordered, name, **options)  # type: ignore[misc]
+        return clause
+
+    def _field_should_be_indexed(self, model: type[Model], field: "Field[Any, Any]") -> bool:
+        is_wanted = (model._meta.db_table, field.column) not in schema_indexes.UNINDEXED_REFERENCES
+        return is_wanted and super()._field_should_be_indexed(model, field)  # type: ignore[misc]
 
     def _create_like_index_sql(self, model: type[Model], field: "Field[Any, Any]") -> None:
         """Adds no second index for LIKE. With the collation "C", the first one serves prefix searches too."""

@@ -16,8 +16,8 @@ _ON_REQUEST: Final = {
 # No condition may test the state alone, or updates by id would read that whole index.
 CONDITIONS: Final = {
     **_ON_REQUEST,
-    # These also hold for every row. They require a query to test the index's first column.
-    "task_of_fairness_key": "queue_id IS NOT NULL",
+    # These also hold for every row. They require a query to test the index's first columns.
+    "task_of_fairness_key": "queue_id IS NOT NULL AND state IS NOT NULL",
     "fairness_key_to_expire": "expires_at IS NULL OR expires_at IS NOT NULL",
     # An update writes to every index that has the row, so these leave out the rows that no query looks for.
     "task_to_wake": "wake_at IS NOT NULL",

@@ -4,9 +4,9 @@ from typing import Final
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-# PostgreSQL has no index hints. These settings make it read rows through an index, in order, whenever that is possible,
-# even if its statistics say that the table is almost empty.
-PLANNER_SETTINGS: Final = {"enable_seqscan": "off", "enable_bitmapscan": "off", "enable_sort": "off"}
+# Orbit's queries are written for index lookups and nested loops, whatever the statistics say about a table's size.
+# Sorting stays on: to avoid sorting a few rows, the planner would read a whole table in the order of its primary key.
+PLANNER_SETTINGS: Final = {f"enable_{method}": "off" for method in ("seqscan", "bitmapscan", "hashjoin", "mergejoin")}
 
 SMALL_TABLE_PAGES: Final = 8  # tables are first analyzed at twice this size
 

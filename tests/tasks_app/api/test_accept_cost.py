@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
+from tests.support.database_proxy import DatabaseProxy
 from tests.support.domain.statement_count import statements
-from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Caller
 
-pytestmark = pytest.mark.mariadb_only("commits are flushed, and statements travel, to a server")
+pytestmark = pytest.mark.server_only("commits are flushed, and statements travel, to a server")
 
 
 def send(caller: Caller, name: str, count: int, **members: Any) -> None:
@@ -36,12 +36,12 @@ def send(caller: Caller, name: str, count: int, **members: Any) -> None:
     ids=["one", "32", "one with a resource key", "32 with a resource key"],
 )
 def test_one_commit_and_a_few_round_trips_accept_one_task_and_thirty_two(
-    caller: Caller, proxy: MysqlProxy, count: int, members: dict[str, Any], round_trips: int, sent: int
+    caller: Caller, proxy: DatabaseProxy, count: int, members: dict[str, Any], round_trips: int, sent: int
 ):
     send(caller, "first", count, **members)  # the rows that are made on demand exist, the credential's use is noted
-    asked, commits, trips = statements(), len(proxy.commits), proxy.round_trips
+    asked, commits, trips = statements(proxy), len(proxy.commits), proxy.round_trips
     send(caller, "then", count, **members)
     assert len(proxy.commits) - commits == 1
     assert proxy.round_trips - trips <= round_trips
-    assert statements() - asked - 1 <= sent
+    assert statements(proxy) - asked - 1 <= sent
     assert len(factories.rows_of("orbit_task")) == 2 * count

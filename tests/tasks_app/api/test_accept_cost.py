@@ -4,6 +4,7 @@ and by a proxy in front of it, never timed."""
 from typing import Any
 
 import pytest
+from django.db import connection
 
 from tests.support.database_proxy import DatabaseProxy
 from tests.support.domain.statement_count import statements
@@ -43,5 +44,8 @@ def test_one_commit_and_a_few_round_trips_accept_one_task_and_thirty_two(
     send(caller, "then", count, **members)
     assert len(proxy.commits) - commits == 1
     assert proxy.round_trips - trips <= round_trips
+    if connection.vendor == "postgresql":
+        # The idempotency keys' locks, the settings for a batch's first read, and a second read of the resource key.
+        sent += 1 + (count > 1) + ("resource_key" in members)
     assert statements(proxy) - asked - 1 <= sent
     assert len(factories.rows_of("orbit_task")) == 2 * count

@@ -118,7 +118,7 @@ class Configuration:
     accept_relaxed_durability: bool = _setting(
         values.BOOLEAN,
         "0",
-        "Lets Orbit start even if innodb_flush_log_at_trx_commit is not 1. A database crash can then lose tasks",
+        "Lets Orbit start with fsync off or innodb_flush_log_at_trx_commit other than 1. A crash can then lose tasks",
     )
     secret_key: str = _setting(
         values.text(32, 512),

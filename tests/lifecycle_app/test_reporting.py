@@ -68,3 +68,13 @@ def test_what_a_node_says_about_an_unknown_gid_is_evidence_with_or_without_the_o
         {"storage_node": "old-storage", "revision": 8, "status": 4},
     ]
     assert (site.state(7), site.shown(7), site.intent(7).last_revision) == ("UNKNOWN", "SUBMIT_UNKNOWN", 0)
+
+
+def test_an_operation_id_with_nul_does_not_fail_the_other_entries(site: Site):
+    operation_id = site.submitted(1).operation_id
+    node = site.connect()
+    site.commands(node)
+
+    answer = site.report(node, progress(1, operation_id, 2, 30), progress(2, "a\0b"), revision=1)
+
+    assert (answer, site.row(1).progress) == (AckResult.APPLIED, 30)

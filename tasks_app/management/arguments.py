@@ -11,7 +11,7 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 from django.db import OperationalError, ProgrammingError
 
-from tasks_app.databases.transactions import CommitOutcomeUnknown
+from tasks_app.databases.transactions import CommitOutcomeUnknown, error_code
 from tasks_app.errors import OrbitError
 from tasks_app.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
 from tasks_app.states import Action
@@ -19,7 +19,7 @@ from tasks_app.states import Action
 NONE: Final = "none"
 DEFAULT_ACTIONS: Final = tuple(a for a in Action.values if a.startswith(("tasks:", "queues:", "plans:", "operations:")))
 WORKER_ACTIONS: Final = (Action.WORKERS_CONNECT.value, Action.WORKERS_CONSUME.value)
-_NO_SUCH_TABLE: Final = ("no such table", "1146", "doesn't exist")
+_NO_SUCH_TABLE: Final = ("no such table", "1146", "doesn't exist", "42P01")
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _PERIOD: Final = re.compile(r"(?P<count>[0-9]{1,18})?(?P<unit>ms|[smhd])")
 
@@ -112,7 +112,7 @@ def as_command_errors() -> Iterator[None]:
         message = f"the database did not confirm the commit ({error}); run the command again to check the result"
         raise CommandError(message) from error
     except (OperationalError, ProgrammingError) as error:
-        if any(part in str(error) for part in _NO_SUCH_TABLE):
+        if any(part in f"{error_code(error)} {error}" for part in _NO_SUCH_TABLE):
             raise CommandError(
                 f"the database schema is missing or out of date ({error}); run the server's manage.py migrate"
                 " (in a Django project, manage.py orbit_server migrate)"

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from django.db import OperationalError
+from django.db import OperationalError, connection
 
 from tasks_app.api import task_views
 from tasks_app.domain.tasks.submission import batches, submission
@@ -230,12 +230,12 @@ def test_time_up_leaves_the_rest_unattempted(caller: Caller, apart: None, monkey
     assert statuses(answer) == ["ACCEPTED", "ACCEPTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED"]
 
 
-@pytest.mark.mariadb_only("a row lock of somebody else is a server's")
+@pytest.mark.server_only("a row lock of somebody else is a server's")
 def test_a_lock_that_somebody_holds_is_not_awaited_past_the_time_for_a_batch(
     caller: Caller, tenant: Tenant, settings: Any
 ):
     settings.ORBIT = dataclasses.replace(settings.ORBIT, batch_budget_ms=500)
-    waits = DATABASE_RETRIES.labels(code="1205")._value
+    waits = DATABASE_RETRIES.labels(code="55P03" if connection.vendor == "postgresql" else "1205")._value
     before = waits.get()
     with connect_outside() as other:
         cursor = other.cursor()

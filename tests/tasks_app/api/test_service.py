@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from django.contrib.staticfiles import finders
-from django.db import OperationalError
+from django.db import OperationalError, connection
 from django.test import Client
 
 from tasks_app.api.docs_views import _GUIDE
@@ -34,7 +34,7 @@ def test_a_live_process_says_so_without_asking_the_database(path: str, client: C
     def fail(*_: Any) -> None:
         raise OperationalError("down")
 
-    monkeypatch.setattr(readiness, "reading", fail)
+    monkeypatch.setattr(readiness, "run_idempotent_transaction", fail)
     answer = client.get(path)
     assert (answer.status_code, answer.json()) == (200, {"status": "ok"})
 
@@ -59,18 +59,19 @@ def test_a_database_that_does_not_answer_makes_a_node_unready_and_the_reason_hol
     assert answer.headers["Cache-Control"] == "no-store"
 
 
-@pytest.mark.mariadb_only("a file has no replicas")
+@pytest.mark.server_only("a file has no replicas")
 def test_a_server_that_takes_no_changes_makes_a_node_unready_unless_another_one_answers(proxy: MysqlProxy):
     """Cut off from its cluster it still answers SELECT 1, while every submit fails."""
 
     def database() -> str | None:
         return readiness.findings()["database"]
 
+    code = "25006" if connection.vendor == "postgresql" else 1047
     assert database() is None
-    proxy.demote(1047)
+    proxy.demote(code)
     assert database() is None, "a new connection leads to another server"
-    proxy.demote(1047, to_another=False)
-    assert database() == "the database refuses writes (error 1047)"
+    proxy.demote(code, to_another=False)
+    assert database() == f"the database refuses writes (error {code})"
 
 
 def test_migrations_that_are_missing_make_a_node_unready_until_they_are_applied(client: Client, monkeypatch):

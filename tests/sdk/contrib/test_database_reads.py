@@ -251,7 +251,7 @@ def test_a_reference_means_the_newest_task(site, orbit):
     assert same_document(orbit, reference_of("reused"))["task_id"] == newest
 
 
-@pytest.mark.parametrize(("application", "namespace"), [("django", "Production"), ("other", "production")])
+@pytest.mark.parametrize(("application", "namespace"), [("django", "staging"), ("other", "production")])
 def test_another_namespace_is_invisible(site, orbit, application, namespace):
     site.add_tenant(application, namespace, "STRICT")
     names = {"APPLICATION": application, "NAMESPACE": namespace}

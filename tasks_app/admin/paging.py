@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import NotRelationField, get_fields_from_path
-from django.contrib.admin.views.main import ERROR_FLAG
+from django.contrib.admin.views.main import ERROR_FLAG, SEARCH_VAR
 from django.core.exceptions import FieldDoesNotExist, ValidationError
 from django.db.models import CharField, Q, QuerySet, TextField
 from django.http import HttpRequest
@@ -111,7 +111,12 @@ class KeysetChangeList(ChangeList):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
         self.scan = vars(request)["orbit_scan"] = Scan()
-        return super().get_queryset(request, exclude_parameters)
+        rows = super().get_queryset(request, exclude_parameters)
+        # Django reports a search with NUL and then ignores it, so a bulk action would select every row.
+        if "\0" in request.GET.get(SEARCH_VAR, ""):
+            self.scan.is_indexed = True
+            return rows.none()
+        return rows
 
     def apply_select_related(self, qs: QuerySet[Any]) -> QuerySet[Any]:
         """Loads related rows separately. With a join, the optimizer may start at their table and sort the large one."""

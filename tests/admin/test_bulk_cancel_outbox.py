@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 
 import pytest
-from django.conf import settings
 
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.relay import Outbox
@@ -12,6 +11,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from tasks_app.models import AuditEntry, Namespace, Task
 from tests.admin.world import World, url
+from tests.support.sdk.relays import collected_database
 
 
 @pytest.fixture(autouse=True)
@@ -30,6 +30,7 @@ def emptied_outbox(world: World) -> Iterator[None]:
     ],
 )
 def test_the_filters_apply_to_earlier_entries(world: World, operator, query: str, expected: set[str]) -> None:
+    database = collected_database()
     queue, listed = world.tenant.queue_id, world.ready(fairness_key="a", priority=2)
     namespace = Namespace.objects.get(pk=world.tenant.namespace_id)
     for key in "ab":
@@ -39,7 +40,7 @@ def test_the_filters_apply_to_earlier_entries(world: World, operator, query: str
     outbox.add("later", SubmitTask(queue, "h", None, fairness_key="a", priority=2))
 
     assert operator.post(address, {"drawn": drawn, "reason": "wrong audience"}).status_code == 302
-    Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)).send()
+    Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", database)).send()
 
     states = {entry.key: Task.objects.get(pk=entry.task_id).state for entry in OutboxEntry.objects.all()}
     assert {key for key, state in states.items() if state == "CANCELED"} == expected

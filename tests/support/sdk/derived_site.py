@@ -18,9 +18,9 @@ from tests.support import engine
 from tests.support.databases import connect, private_database
 from tests.support.fixtures import copy_schema
 from tests.support.server import ServerProcess, bootstrap
+from tests.support.waiting import eventually
 
 PROJECT = "project"  # the alias of the project's database
-DATABASE_ID = "d" * 32
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,15 @@ class DerivedSite:
         issued = bootstrap(self.database_url, application=application, namespace=namespace, policy=policy)
         digests = token_digest(node.tokens[0]), token_digest(issued.token)
         self.execute("UPDATE orbit_credential SET token_digest = %s WHERE token_digest = %s", *digests)
-        NodeDatabase.objects.create(namespace=node.name, database_id=DATABASE_ID)
+        (database_id,) = eventually(self._identity)
+        NodeDatabase.objects.create(namespace=node.name, database_id=database_id)
+
+    def _identity(self) -> tuple[str] | None:
+        with closing(connect(self.database_url)) as connection:
+            cursor = connection.cursor()
+            cursor.execute("SELECT database_id FROM orbit_database_identity")
+            row: tuple[str] | None = cursor.fetchone()
+        return row
 
 
 class _OutboxRouter:
@@ -85,6 +93,5 @@ def derived_site() -> Iterator[DerivedSite]:
                 url = stack.enter_context(private_database(PROJECT))
         copy_schema(url)
         site = DerivedSite(url, stack.enter_context(ServerProcess(url, ORBIT_LEASE_MS="600000")))
-        site.execute("INSERT INTO orbit_database_identity (identity_id, database_id) VALUES (1, %s)", DATABASE_ID)
         site.add_tenant("django", "production")
         yield site

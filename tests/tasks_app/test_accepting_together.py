@@ -5,7 +5,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from django.db import OperationalError
+from django.db import OperationalError, connection
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -26,7 +26,7 @@ from tests.tasks_app.concurrency import await_lock_wait, beside, holding, togeth
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
 
-SERVER = pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
+SERVER = pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 
 
 def submissions(tenant: Tenant, *keys: str) -> list[Submission]:
@@ -177,7 +177,7 @@ def test_what_breaks_the_transaction_is_found_and_the_others_are_accepted(tenant
     assert len(f.rows_of("orbit_task")) == 5
 
 
-@pytest.mark.mariadb_only("a row lock of somebody else is a server's")
+@pytest.mark.server_only("a row lock of somebody else is a server's")
 def test_a_key_that_somebody_holds_stops_its_item_and_none_before_it(tenant: Tenant):
     f.submit(tenant, key=KEYS[2])
     ends_at = time.monotonic() + 2
@@ -187,7 +187,7 @@ def test_a_key_that_somebody_holds_stops_its_item_and_none_before_it(tenant: Ten
     assert verdicts(results) == ["NEW", "NEW", "UNKNOWN", "NOT_ATTEMPTED"]
 
 
-@pytest.mark.mariadb_only("SQLite admits one writer")
+@pytest.mark.server_only("SQLite admits one writer")
 def test_places_that_another_takes_meanwhile_are_reported_exactly(tenant: Tenant, points: Points):
     """The batch has read that there is room; a submit takes a place before the batch comes to the counter."""
     f.submit(tenant)
@@ -202,7 +202,7 @@ def test_places_that_another_takes_meanwhile_are_reported_exactly(tenant: Tenant
 
 def test_two_batches_with_the_same_keys_in_opposite_order_do_not_wait_in_a_circle(tenant: Tenant):
     f.submit(tenant)  # the handler's row exists
-    deadlocks = DATABASE_RETRIES.labels(code="1213")._value
+    deadlocks = DATABASE_RETRIES.labels(code="40P01" if connection.vendor == "postgresql" else "1213")._value
     before = deadlocks.get()
     for round_ in range(10):
         keys = [f"{round_}-{number}" for number in range(16)]
@@ -262,7 +262,7 @@ def test_a_credential_that_ends_before_the_lookup_gets_no_claim_that_nothing_was
 # -- what it costs
 
 
-@SERVER
+@pytest.mark.mariadb_only("only InnoDB locks the rows that a scan passes")
 @pytest.mark.parametrize("records", [1, 1000])
 def test_the_keys_are_looked_up_one_by_one_in_their_index(tenant: Tenant, records: int):
     """A scan would wait for keys that other requests are writing."""

@@ -24,7 +24,7 @@ from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, SECOND, Tenant, make_t
 
 pytestmark = pytest.mark.main_job
 
-SERVER = pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
+SERVER = pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 LEASE_US, GRACE_US = settings.ORBIT.lease_ms * 1000, settings.ORBIT.finish_grace_ms * 1000
 
 
@@ -202,12 +202,17 @@ def somebody_is_faster(tenant: Tenant) -> Iterator[None]:
     """Whenever a task starts, the budget of the queue is spent between the look at it and its update."""
     spend = "UPDATE orbit_queue SET start_level = 0, start_level_at = start_level_at + 1000000000000"
     body = f"{spend} WHERE queue_id = '{tenant.queue_id}'"
-    body = body if connection.vendor == "mysql" else f"BEGIN {body}; END"
+    drop = "DROP TRIGGER faster"
+    if connection.vendor == "postgresql":
+        f.execute(f"CREATE FUNCTION faster() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body}; RETURN NULL; END$$")
+        body, drop = "EXECUTE FUNCTION faster()", "DROP FUNCTION faster CASCADE"
+    elif connection.vendor == "sqlite":
+        body = f"BEGIN {body}; END"
     f.execute(f"CREATE TRIGGER faster AFTER UPDATE ON orbit_task FOR EACH ROW {body}")
     try:
         yield
     finally:
-        f.execute("DROP TRIGGER faster")
+        f.execute(drop)
 
 
 # -- leases

@@ -42,7 +42,7 @@ def test_a_cancel_and_a_start_at_the_same_moment_leave_one_of_two_truths(tenant:
             assert f.state(task_id) is S.CANCELED
 
 
-@pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
+@pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("state", [S.READY, S.RUNNING])
 def test_a_cancel_whose_answer_was_lost_is_done_once(tenant: Tenant, proxy: MysqlProxy, when: When, state: TaskState):

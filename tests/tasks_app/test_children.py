@@ -171,7 +171,7 @@ def test_a_family_with_a_task_out_of_scope_is_left_alone(tenant: Tenant):
         children.cancel_family(narrow, parent_id, revision=f.row(parent_id).revision, reason=None, actor=SYSTEM)
 
 
-@pytest.mark.mariadb_only("on SQLite one writer is let in at a time")
+@pytest.mark.server_only("on SQLite one writer is let in at a time")
 def test_two_last_children_that_end_at_the_same_moment_bring_the_parent_back(
     tenant: Tenant, parents: ParentWaker, monkeypatch: pytest.MonkeyPatch
 ):

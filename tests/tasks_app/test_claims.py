@@ -24,7 +24,7 @@ from tests.tasks_app.factories import SECOND, Tenant, make_tenant
 pytestmark = pytest.mark.main_job
 
 S = TaskState
-SERVER = pytest.mark.mariadb_only("row locks and lost answers are a server's")
+SERVER = pytest.mark.server_only("row locks and lost answers are a server's")
 
 # -- the order of an AGED namespace, row by row
 

@@ -106,7 +106,7 @@ def test_the_use_of_a_credential_is_noted_once_a_minute(tenant: Tenant):
     assert credential(tenant.credential_id).last_used_at >= used_at
 
 
-@pytest.mark.mariadb_only("a row lock of somebody else is a server's")
+@pytest.mark.server_only("a row lock of somebody else is a server's")
 def test_a_credential_is_valid_while_somebody_holds_its_row(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(credentials, "_record_again_at", 0.0)  # and back to what it was afterwards
     set_credential(tenant, last_used_at=None)

@@ -16,7 +16,7 @@ from tests.tasks_app.concurrency import await_lock_wait, beside, holding, togeth
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant
 
-ROW_LOCKS = pytest.mark.mariadb_only("SQLite admits one writer at a time")
+ROW_LOCKS = pytest.mark.server_only("SQLite admits one writer at a time")
 
 
 def assert_one_chain(task_ids: list[str]) -> None:

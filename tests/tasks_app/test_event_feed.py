@@ -80,7 +80,7 @@ def test_end_of_the_feed_is_where_to_continue(tenant: Tenant) -> None:
     assert event.event_id == late
 
 
-@pytest.mark.mariadb_only("SQLite admits one writer: nothing can commit while another transaction is open")
+@pytest.mark.server_only("SQLite admits one writer: nothing can commit while another transaction is open")
 def test_a_reader_does_not_pass_over_an_event_whose_transaction_commits_late(tenant: Tenant) -> None:
     """A inserts and stays open; B commits a later event; a reader reads; A commits; the reader reads on."""
 
@@ -228,8 +228,23 @@ def test_looking_for_events_without_a_position_sorts_nothing(tenant: Tenant) -> 
     with statements() as seen:
         run_transaction(lambda tx: event_feed._unsequenced(tx, tenant.namespace_id, 50))
     plans = [" ".join(plan_of(sql, params)) for sql, params in seen if "orbit_event" in sql]
-    seek = (
-        ("event_position_unique", "const,const") if connection.vendor == "mysql" else ("namespace_id=? AND position=?",)
-    )
+    seek = {
+        "mysql": ("event_position_unique", "const,const"),
+        "postgresql": ("event_unsequenced",),
+        "sqlite": ("namespace_id=? AND position=?",),
+    }[connection.vendor]
     assert all(part in plans[0] for part in seek)
-    assert not any("filesort" in plan or "TEMP B-TREE" in plan for plan in plans)
+    assert not any("sort" in plan.lower() or "TEMP B-TREE" in plan for plan in plans)
+
+
+def test_revisions_stay_in_order_if_the_earlier_event_is_stored_last(tenant: Tenant, monkeypatch) -> None:
+    """PostgreSQL moves an updated row, and puts new rows where deleted ones were."""
+    monkeypatch.setattr(event_feed, "SEQUENCE_BATCH", 1)
+    finish(f.running(tenant))
+    first = Event.objects.filter(pk=Event.objects.earliest("revision").pk)
+    first.update(position=1)
+    first.update(position=None)
+
+    events, _ = read_all(tenant.principal)
+
+    assert [event.revision for event in events] == sorted(Event.objects.values_list("revision", flat=True))

@@ -204,7 +204,7 @@ def test_one_batch_of_finishes_tells_apart_queues_and_similar_keys(tenant):
     }
 
 
-@pytest.mark.mariadb_only("SQLite has no round trips")
+@pytest.mark.server_only("SQLite has no round trips")
 def test_a_key_without_settings_adds_no_round_trip_to_a_finish(tenant):
     def round_trips(**fields):
         f.submit_many(tenant, 2, **fields)

@@ -64,7 +64,7 @@ def test_what_cannot_be_claimed_does_not_hold_back_what_has_ended(tenant: Tenant
     assert (f.state(ended), f.state(waiting)) == (TaskState.SUCCEEDED, TaskState.READY)
 
 
-@pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
+@pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("key", [None, "k"])
 def test_a_lost_answer_leaves_neither_in_doubt(tenant: Tenant, proxy: MysqlProxy, when: When, key: str | None):

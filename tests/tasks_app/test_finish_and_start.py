@@ -115,7 +115,7 @@ def test_a_start_that_needs_more_work_is_left_to_a_separate_transaction(tenant: 
     assert (answers(result), f.state(following)) == ((Answer.COMMITTED, None), TaskState.RESERVED)
 
 
-@pytest.mark.mariadb_only("SQLite has no row locks")
+@pytest.mark.server_only("SQLite has no row locks")
 @pytest.mark.parametrize(("locked", "expected"), [(0, Answer.LOCKED), (1, Answer.COMMITTED)], ids=["ended", "next"])
 def test_nothing_starts_while_either_task_is_locked(tenant: Tenant, finish: Finish, locked: int, expected: Answer):
     tasks = f.running(tenant), f.reserved(tenant)
@@ -135,7 +135,7 @@ def test_a_failure_before_the_commit_leaves_neither_change(tenant: Tenant, monke
         attempts.finish([item])
 
 
-@pytest.mark.mariadb_only("replies to COMMIT are lost between a client and a server")
+@pytest.mark.server_only("replies to COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 def test_a_lost_reply_to_commit_starts_the_next_task_once(
     tenant: Tenant, proxy: MysqlProxy, finish: Finish, when: When

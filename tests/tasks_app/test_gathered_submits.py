@@ -60,7 +60,7 @@ def test_a_transaction_that_fails_is_taken_apart(
     assert told(actors) == ["new", "new", "new", "ZeroDivisionError", "new"]
 
 
-@pytest.mark.mariadb_only("SQLite admits one writer")
+@pytest.mark.server_only("SQLite admits one writer")
 def test_no_tenant_waits_for_another(database: None, points: Points, patient: None):
     one, other = make_tenant(), make_tenant()
     f.submit(one), f.submit(other)
@@ -78,7 +78,7 @@ def held_key(tenant: Tenant) -> Iterator[Callable[[], None]]:
         yield other.rollback
 
 
-ROW_LOCK = pytest.mark.mariadb_only("a row lock of somebody else is a server's")
+ROW_LOCK = pytest.mark.server_only("a row lock of somebody else is a server's")
 
 
 @ROW_LOCK

@@ -141,7 +141,7 @@ def test_the_clock_of_a_transaction_is_close_to_the_processes_and_has_its_resolu
     assert any(at_us % 1_000 for at_us in read), "microseconds, not rounded milliseconds"
 
 
-@pytest.mark.mariadb_only("on SQLite the process's clock is the database's")
+@pytest.mark.server_only("on SQLite the process's clock is the database's")
 @pytest.mark.parametrize("skew_us", [3_600_000_000, -3_600_000_000])
 @pytest.mark.usefixtures("default_leases")
 def test_a_node_with_a_wrong_clock_decides_by_the_databases(

@@ -148,7 +148,7 @@ def test_a_key_cannot_refill_its_start_rate_by_going_idle_or_by_a_change_of_sett
     assert claim_keys(tenant) == []
 
 
-@pytest.mark.mariadb_only("SQLite runs one transaction at a time")
+@pytest.mark.server_only("SQLite runs one transaction at a time")
 @pytest.mark.parametrize("settings", [{"max_running": 3}, {"start_rate": (3, HOUR_MS)}], ids=str)
 @pytest.mark.parametrize("starts", [False, True], ids=["reserving", "starting"])
 def test_a_limit_is_exact_for_concurrent_claims(tenant, settings, starts):
@@ -160,7 +160,7 @@ def test_a_limit_is_exact_for_concurrent_claims(tenant, settings, starts):
     assert claimed == 3
 
 
-@pytest.mark.mariadb_only("SQLite runs one transaction at a time")
+@pytest.mark.server_only("SQLite runs one transaction at a time")
 @pytest.mark.parametrize("settings", [{"max_running": 1}, {"start_rate": (1, HOUR_MS)}], ids=str)
 def test_a_claim_that_read_a_key_before_its_last_permit_was_committed_gets_nothing(tenant, points, settings):
     f.set_key(tenant, "a", **settings)
@@ -172,7 +172,7 @@ def test_a_claim_that_read_a_key_before_its_last_permit_was_committed_gets_nothi
     assert [len(claim.result().offers) for claim in (first, second)] == [1, 0]
 
 
-@pytest.mark.mariadb_only("SQLite runs one transaction at a time")
+@pytest.mark.server_only("SQLite runs one transaction at a time")
 def test_a_submit_that_races_with_the_claim_of_a_keys_last_task_is_not_lost(tenant):
     f.submit(tenant, fairness_key="a")
     claimed = 0
@@ -182,7 +182,7 @@ def test_a_submit_that_races_with_the_claim_of_a_keys_last_task_is_not_lost(tena
     assert claimed + len(f.claim(tenant, limit=30).offers) == 26
 
 
-@pytest.mark.mariadb_only("SQLite runs one transaction at a time")
+@pytest.mark.server_only("SQLite runs one transaction at a time")
 def test_a_keyed_finish_locks_its_queue_even_if_it_changes_no_counter(tenant):
     """Otherwise a concurrent submit could count the ended attempt and hold the key, and nothing would reopen it."""
     f.set_key(tenant, "a", max_running=1)

@@ -18,7 +18,7 @@ from tests.tasks_app.concurrency import await_lock_wait, beside, holding, togeth
 from tests.tasks_app.factories import Tenant
 
 CALLERS = 10
-ROW_LOCKS = pytest.mark.mariadb_only("SQLite has one writer at a time")
+ROW_LOCKS = pytest.mark.server_only("SQLite has one writer at a time")
 
 
 def at_once(call: Callable[[], Any]) -> list[Any]:

@@ -8,6 +8,7 @@ import time
 from functools import partial
 
 import pytest
+from django.db import connection
 
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import claims
@@ -25,7 +26,7 @@ KEYS = (None, None, "k0", "k1", "k2")
 
 
 def deadlocks() -> float:
-    return DATABASE_RETRIES.labels(code="1213")._value.get()
+    return DATABASE_RETRIES.labels(code="40P01" if connection.vendor == "postgresql" else "1213")._value.get()
 
 
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])

@@ -195,7 +195,7 @@ def test_many_nodes_fire_once(tenant: Tenant):
         assert get(tenant, plan).next_fire_times[0] > now()
 
 
-@pytest.mark.mariadb_only("SQLite admits one writer: nobody can come in between")
+@pytest.mark.server_only("SQLite admits one writer: nobody can come in between")
 def test_a_node_that_comes_second_to_a_firing_has_nothing_to_complain_about(tenant: Tenant, monkeypatch):
     """It found no receipt of the instant, and waits for the plan while the first one accepts the task."""
     failed: list[Exception] = []
@@ -397,7 +397,7 @@ def test_an_application_that_floods_the_node_fires_one_frequent_plan_in_a_pass(t
     assert [sum(len(tasks_of(plan)) for plan in group) for group in groups] == [2, 6, 6]
 
 
-@pytest.mark.mariadb_only("SQLite has no row locks")
+@pytest.mark.server_only("SQLite has no row locks")
 def test_plans_whose_application_is_locked_do_not_hold_the_others_up(tenant: Tenant):
     other = make_tenant()
     stuck = [make(tenant, f"plan {number}") for number in range(20)]

@@ -89,7 +89,7 @@ def test_of_two_simultaneous_decisions_one_counts(tenant: Tenant):
     assert len(f.rows_of("orbit_event", "type = 'RECONCILED'")) == 1
 
 
-@pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
+@pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("decision", list(Decision))
 def test_a_decision_whose_answer_was_lost_is_made_once_and_reported(
@@ -105,7 +105,7 @@ def test_a_decision_whose_answer_was_lost_is_made_once_and_reported(
     assert len(f.rows_of("orbit_event", "type = 'RECONCILED'")) == 1
 
 
-@pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
+@pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 def test_somebody_elses_decision_is_not_taken_for_ones_own(tenant: Tenant, proxy: MysqlProxy):
     """The lost decision did not take effect, and another person decided before the look-up."""
     offer = unknown(tenant)

@@ -31,7 +31,7 @@ from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
 
 S = TaskState
-SERVER = pytest.mark.mariadb_only("SQLite admits one writer: nobody can come in between")
+SERVER = pytest.mark.server_only("SQLite admits one writer: nobody can come in between")
 
 
 def waiting(tenant: Tenant, count: int, **fields: Any) -> list[str]:

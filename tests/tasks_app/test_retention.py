@@ -334,7 +334,7 @@ def test_two_nodes_at_once_delete_each_row_once(tenant: Tenant, monkeypatch) -> 
     assert rows_of("orbit_task", "finished_at IS NOT NULL") == []
 
 
-@pytest.mark.mariadb_only("SQLite locks no rows")
+@pytest.mark.server_only("SQLite locks no rows")
 def test_a_row_that_somebody_holds_is_left_for_the_next_run(tenant: Tenant) -> None:
     made = old_tasks(tenant, 3)
     with transaction.atomic(durable=True):

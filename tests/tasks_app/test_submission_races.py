@@ -28,7 +28,7 @@ def while_another_writes_the_key(tenant: Tenant, points: Points, *, rolls_back: 
 
     def meet() -> None:
         second.append(beside(lambda: f.accept(tenant, key="k")))
-        if connection.vendor == "mysql":
+        if connection.vendor != "sqlite":
             beside(await_lock_wait).result()
         if rolls_back:
             raise crash_points.FaultInjected
@@ -238,7 +238,7 @@ def test_many_submits_with_lost_answers_make_one_task_a_key(tenant: Tenant, prox
     assert len(f.rows_of("orbit_task")) == 7
 
 
-@pytest.mark.mariadb_only("SQLite admits one writer and promises nothing else")
+@pytest.mark.server_only("SQLite admits one writer and promises nothing else")
 def test_tenants_do_not_wait_for_each_other(database: None, points: Points):
     """An open acceptance of one application locks nothing that another one needs."""
     one, other = make_tenant(), make_tenant()

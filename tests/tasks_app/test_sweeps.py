@@ -4,6 +4,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from tasks_app.databases.dialect import placeholders
 from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.sweeps import selection, sweeps
 from tasks_app.observability import telemetry
@@ -20,7 +21,7 @@ from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
 
 S = TaskState
-ROWS_ARE_LOCKED = pytest.mark.mariadb_only("SQLite admits one writer: nobody can come in between")
+ROWS_ARE_LOCKED = pytest.mark.server_only("SQLite admits one writer: nobody can come in between")
 
 
 def due(tenant: Tenant, count: int = 1, *, seconds_ago: float = 1) -> list[str]:
@@ -184,7 +185,7 @@ def test_rows_that_a_dead_session_holds_do_not_hide_those_behind_them(tenant: Te
     monkeypatch.setattr(selection, "BATCH", 3)
     held, (free,) = due(tenant, 7, seconds_ago=10), due(tenant)
     # By the primary key: a scan of another index would lock the free row as well.
-    with holding("orbit_task FORCE INDEX (PRIMARY)", "task_id IN %s", [held]):
+    with holding(f"orbit_task{connection.dialect.force_primary_key()}", f"task_id IN ({placeholders(held)})", held):
         while sweeps.sweep_due().more:
             pass
         assert (f.state(held[0]), f.state(free)) == (S.SCHEDULED, S.READY)
@@ -199,7 +200,7 @@ def test_a_row_whose_lock_is_gone_comes_due_although_the_backlog_of_another_tena
     monkeypatch.setattr(selection, "LOCKED_SECONDS", 0)
     due(tenant, 12)
     (held,) = due(make_tenant())
-    with holding("orbit_task FORCE INDEX (PRIMARY)", "task_id = %s", [held]):
+    with holding(f"orbit_task{connection.dialect.force_primary_key()}", "task_id = %s", [held]):
         assert sweeps.sweep_due().more
     assert f.state(held) is S.SCHEDULED
     assert sweeps.sweep_due().more, "the backlog is still there"
@@ -215,6 +216,13 @@ def break_row(task_id: str) -> None:
         if connection.vendor == "mysql"
         else ("PRAGMA ignore_check_constraints = ON", "PRAGMA ignore_check_constraints = OFF")
     )
+    if connection.vendor == "postgresql":
+        checks = "(SELECT conname, pg_get_expr(conbin, conrelid) AS rule FROM pg_constraint) checks"
+        broken = f.rows_of(checks, "rule LIKE %s", ["%visible_at%"])
+        off = "ALTER TABLE orbit_task " + ", ".join(f"DROP CONSTRAINT {one.conname}" for one in broken)
+        on = "ALTER TABLE orbit_task " + ", ".join(
+            f"ADD CONSTRAINT {one.conname} CHECK ({one.rule}) NOT VALID" for one in broken
+        )
     with connection.cursor() as cursor:
         cursor.execute(off)
         cursor.execute("UPDATE orbit_task SET visible_at = 1 WHERE task_id = %s", [task_id])

@@ -22,8 +22,12 @@ from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
 from tests.tasks_app.concurrency import await_lock_wait, beside, connect_outside, together
 from tests.tasks_app.factories import Tenant, rows_of
 
-SERVER = pytest.mark.mariadb_only("row locks, deadlocks and lost connections are a server's")
+SERVER = pytest.mark.server_only("row locks, deadlocks and lost connections are a server's")
+IS_POSTGRESQL = connection.vendor == "postgresql"
 
+SESSION_ID = "SELECT pg_backend_pid()" if IS_POSTGRESQL else "SELECT CONNECTION_ID()"
+KILL = "SELECT pg_terminate_backend(%s, 60000)" if IS_POSTGRESQL else "KILL CONNECTION %s"
+DEADLOCK = "40P01" if IS_POSTGRESQL else 1213
 INSERT = "INSERT INTO orbit_resource_key (namespace_id, resource_key, held) VALUES (%s, %s, %s)"
 
 
@@ -56,7 +60,7 @@ def keys() -> list[str]:
     return sorted(row.resource_key for row in rows_of("orbit_resource_key"))
 
 
-def retries(code: int) -> float:
+def retries(code: int | str) -> float:
     return DATABASE_RETRIES.labels(code=str(code))._value.get()
 
 
@@ -147,7 +151,7 @@ def test_a_script_that_fails_in_the_middle_leaves_nothing(tenant: Tenant):
     assert run_transaction(lambda tx: add_key(tx, tenant, "d")) is None, "the connection is usable afterwards"
 
 
-@SERVER
+@pytest.mark.mariadb_only("Galera is a MariaDB cluster")
 def test_what_follows_an_abort_inside_a_script_does_not_take_effect_alone(tenant: Tenant):
     """Galera takes a transaction back between two statements of a packet, runs the rest, and tells the error last."""
 
@@ -159,7 +163,7 @@ def test_what_follows_an_abort_inside_a_script_does_not_take_effect_alone(tenant
     assert keys() == []
 
 
-@SERVER
+@pytest.mark.mariadb_only("the session's autocommit mode is switched lazily")
 def test_what_is_read_after_a_transaction_opens_no_transaction(tenant: Tenant):
     """An open one would keep old rows and locks on tables for as long as the thread idles."""
     assert run_transaction(lambda tx: tx.row("SELECT @@autocommit")) == (0,)
@@ -170,7 +174,9 @@ def test_what_is_read_after_a_transaction_opens_no_transaction(tenant: Tenant):
 
 
 def test_text_that_looks_like_sql_or_a_placeholder_is_only_text(tenant: Tenant):
-    names = ["'; DROP TABLE orbit_task; --", "100%s", "%", "a;b", "\\", "\0", '"', "\u2028"]
+    names = ["'; DROP TABLE orbit_task; --", "100%s", "%", "a;b", "\\", '"', "\u2028"]
+    if not IS_POSTGRESQL:
+        names.append("\0")
     run_transaction(lambda tx: tx.script([(INSERT, [tenant.namespace_id, name, 0]) for name in names]))
     assert keys() == sorted(names)
 
@@ -238,6 +244,8 @@ def lock_wait_seconds() -> int:
     """How long a unit of this thread would wait for a lock."""
     if connection.vendor == "sqlite":
         return int(run_transaction(lambda tx: tx.row("PRAGMA busy_timeout"))[0]) // 1000
+    if IS_POSTGRESQL:
+        return int(run_transaction(lambda tx: tx.row("SHOW lock_timeout"))[0].removesuffix("s"))
     return int(run_transaction(lambda tx: tx.row("SELECT @@innodb_lock_wait_timeout"))[0])
 
 
@@ -264,7 +272,7 @@ def test_a_deadlock_is_resolved_by_running_the_victim_again(tenant: Tenant):
         run_transaction(lambda tx, name=name: add_key(tx, tenant, name))
     refs = {row.resource_key: row.resource_ref for row in rows_of("orbit_resource_key")}
     both_hold_one = threading.Barrier(2)
-    before = retries(1213)
+    before = retries(DEADLOCK)
 
     def moves(first: str, second: str) -> Callable[[], None]:
         met: list[bool] = []
@@ -281,7 +289,7 @@ def test_a_deadlock_is_resolved_by_running_the_victim_again(tenant: Tenant):
 
     assert together([moves("a", "b"), moves("b", "a")]) == [None, None]
     assert [row.recheck_at for row in rows_of("orbit_resource_key")] == [2, 2]
-    assert retries(1213) - before >= 1
+    assert retries(DEADLOCK) - before >= 1
 
 
 @SERVER
@@ -297,7 +305,7 @@ def test_a_lock_that_is_waited_for_too_long_rolls_the_whole_transaction_back_and
         runs.append(1)
         add_key(tx, tenant, f"run {len(runs)}")
         if len(runs) == 1:
-            tx.execute("SET innodb_lock_wait_timeout = 1")
+            tx.execute("SET LOCAL lock_timeout = 100" if IS_POSTGRESQL else "SET innodb_lock_wait_timeout = 1")
         else:
             holder.execute("ROLLBACK")
         touch(tx, "locked")
@@ -320,17 +328,17 @@ def test_a_connection_killed_inside_the_transaction_leaves_nothing_half_done(
         runs.append(1)
         add_key(tx, tenant, f"first {len(runs)}")
         if len(runs) == 1:
-            (number,) = tx.row("SELECT CONNECTION_ID()")
+            (number,) = tx.row(SESSION_ID)
             if pending:
                 with connect_outside() as holder:
                     hold(holder, "locked")
-                    killer = beside(lambda: (await_lock_wait(), outside.cursor().execute(f"KILL CONNECTION {number}")))
+                    killer = beside(lambda: (await_lock_wait(), outside.cursor().execute(KILL, [number])))
                     try:
                         touch(tx, "locked")
                     finally:
                         killer.result()
             else:
-                outside.cursor().execute(f"KILL CONNECTION {number}")
+                outside.cursor().execute(KILL, [number])
         add_key(tx, tenant, f"second {len(runs)}")
 
     run_transaction(run)
@@ -419,7 +427,7 @@ def test_a_database_that_stays_away_is_reported_at_once(tenant: Tenant, proxy: M
 
 
 @SERVER
-@pytest.mark.parametrize("code", [1047, 1290, 1836, 1792, 1015, 1036, 3989, 3796])
+@pytest.mark.parametrize("code", ["25006"] if IS_POSTGRESQL else [1047, 1290, 1836, 1792, 1015, 1036, 3989, 3796])
 def test_a_server_that_takes_no_changes_is_left_at_once_by_transactions_reads_and_the_orm(
     tenant: Tenant, proxy: MysqlProxy, code: int
 ):
@@ -491,7 +499,7 @@ def test_a_commit_that_the_server_refused_is_a_definite_rollback(tenant: Tenant,
     assert keys() == ["run 2"]
 
 
-@SERVER
+@pytest.mark.mariadb_only("these errors come from MariaDB and MySQL clusters")
 @pytest.mark.parametrize("code", [1180, 3100], ids=["Galera", "Group Replication"])
 @pytest.mark.parametrize("committed", [True, False])
 def test_a_commit_that_a_server_without_its_cluster_refused_is_looked_up(
@@ -514,9 +522,9 @@ def test_a_commit_that_a_server_without_its_cluster_refused_is_looked_up(
 @SERVER
 def test_a_connection_that_idled_too_long_serves_the_next_transaction(tenant: Tenant, outside: Any, monkeypatch):
     """The server closes idle connections."""
-    monkeypatch.setattr("tasks_app.databases.mysql.base.IDLE_SECONDS_BEFORE_PING", 0.0)
-    (number,) = run_transaction(lambda tx: tx.row("SELECT CONNECTION_ID()"))
-    outside.cursor().execute(f"KILL CONNECTION {number}")
+    monkeypatch.setattr(f"tasks_app.databases.{connection.vendor}.base.IDLE_SECONDS_BEFORE_PING", 0.0)
+    (number,) = run_transaction(lambda tx: tx.row(SESSION_ID))
+    outside.cursor().execute(KILL, [number])
     run_transaction(Body(tenant))
     assert keys() == ["run 1"]
 
@@ -526,7 +534,7 @@ def test_djangos_per_request_checks_need_no_database(
     tenant: Tenant, proxy: MysqlProxy, monkeypatch: pytest.MonkeyPatch
 ):
     """Where it failed, every answer during an outage was 500, that of an unknown path too."""
-    monkeypatch.setattr("tasks_app.databases.mysql.base.IDLE_SECONDS_BEFORE_PING", 0.0)
+    monkeypatch.setattr(f"tasks_app.databases.{connection.vendor}.base.IDLE_SECONDS_BEFORE_PING", 0.0)
     run_transaction(lambda tx: add_key(tx, tenant, "a"))
     proxy.refuse()
     proxy.cut()

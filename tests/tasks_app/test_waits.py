@@ -119,7 +119,7 @@ def test_a_repeated_signal_is_counted_once(tenant: Tenant, running: Offer):
     assert SIGNALS._value.get() == before + 1
 
 
-@pytest.mark.mariadb_only("replies to COMMIT are lost between a client and a server")
+@pytest.mark.server_only("replies to COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 def test_a_signal_is_counted_once_if_the_reply_to_commit_is_lost(
     tenant: Tenant, running: Offer, proxy: MysqlProxy, when: When
@@ -149,7 +149,7 @@ def test_a_task_that_has_ended_takes_no_signal(tenant: Tenant, running: Offer):
         f.signal(tenant, running, "approved")
 
 
-@pytest.mark.mariadb_only("on SQLite one writer is let in at a time")
+@pytest.mark.server_only("on SQLite one writer is let in at a time")
 def test_a_signal_that_comes_in_the_moment_of_the_wait_is_never_missed(tenant: Tenant):
     """Both take the row of the task: whoever is second sees what the first one wrote."""
     f.submit_many(tenant, 30)

@@ -112,10 +112,6 @@ class Dialect(ABC):
     def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
         """The column type for up to 16 MiB of exact text."""
 
-    @abstractmethod
-    def drop_index(self, table: str, name: str) -> str:
-        """The statement that removes an index."""
-
     def force_primary_key(self) -> str:
         """The hint for `WHERE id IN (…)`. Without it, InnoDB scans a table that its statistics describe as small."""
         return self.force_unique_index("PRIMARY")

@@ -72,6 +72,3 @@ class MySQLDialect(Dialect):
 
     def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
         return self.exact_text_type("mediumtext", connection)
-
-    def drop_index(self, table: str, name: str) -> str:
-        return f"DROP INDEX {name} ON {table}"

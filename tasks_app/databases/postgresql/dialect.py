@@ -77,6 +77,3 @@ class PostgreSQLDialect(Dialect):
 
     def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
         return self.exact_text_type("text", connection)
-
-    def drop_index(self, table: str, name: str) -> str:
-        return f"DROP INDEX {name}"

@@ -73,6 +73,3 @@ class SQLiteDialect(Dialect):
 
     def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
         return "text"
-
-    def drop_index(self, table: str, name: str) -> str:
-        return f"DROP INDEX {name}"

@@ -50,10 +50,10 @@ def test_a_server_waits_on_a_copy_until_it_is_confirmed():
 
         node = ServerProcess(url).start(wait=False)
         try:
+            assert eventually(node.readiness, SECONDS) == 503
             eventually(
                 lambda: any(one.get("loop") == "plans" for one in node.log_events()), SECONDS, describe=node.log_tail
             )
-            assert eventually(node.readiness, SECONDS) == 503
             assert manage(url, "orbit_confirm_copy", "0" * 32, check=False).returncode == 2
             assert firings(url) == copied
 

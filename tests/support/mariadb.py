@@ -130,8 +130,8 @@ def start_private_mariadb(
             f"CREATE DATABASE IF NOT EXISTS `{DATABASE}` CHARACTER SET utf8mb4;\n"
             f"CREATE USER IF NOT EXISTS '{USER}'@'127.0.0.1' IDENTIFIED BY '';\n"
             f"CREATE USER IF NOT EXISTS '{USER}'@'localhost' IDENTIFIED BY '';\n"
-            f"GRANT ALL PRIVILEGES ON *.* TO '{USER}'@'127.0.0.1';\n"
-            f"GRANT ALL PRIVILEGES ON *.* TO '{USER}'@'localhost';\n"
+            f"GRANT ALL PRIVILEGES ON *.* TO '{USER}'@'127.0.0.1' WITH GRANT OPTION;\n"
+            f"GRANT ALL PRIVILEGES ON *.* TO '{USER}'@'localhost' WITH GRANT OPTION;\n"
         )
         arguments = [
             server,

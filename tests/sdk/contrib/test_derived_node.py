@@ -12,6 +12,7 @@ from orbit_project.config.database_urls import parse_database_url
 from tests.support import engine, psycopg2_driver
 from tests.support.databases import Copy, connect, private_database
 from tests.support.fixtures import copy_schema
+from tests.support.mariadb import start_private_mariadb
 from tests.support.sdk.node_project import SECONDS, SETTINGS, TASKS, Project
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
@@ -131,13 +132,10 @@ def test_staging_runs_and_sends_nothing_of_production_until_it_is_confirmed(tmp_
 
 @pytest.mark.mariadb_only("derives a second database")
 def test_a_user_who_cannot_create_the_database_is_given_the_grant(tmp_path, stack):
-    url = stack.enter_context(private_database("grant"))
-    user = f"shop_{os.getpid()}"
-    for host in ("%", "localhost"):
-        account = f"'{user}'@'{host}'"
-        execute(url, f"CREATE USER {account} IDENTIFIED BY 'p@ss/#'", f"GRANT ALL ON * TO {account}")
-        stack.callback(execute, url, f"DROP USER {account}")
-    project = project_on(url, tmp_path, stack, USER=user, PASSWORD="p@ss/#")
+    server = stack.enter_context(start_private_mariadb(scratch=True, buffer_pool="32M"))
+    url = server.url
+    execute(url, "CREATE USER shop@'127.0.0.1' IDENTIFIED BY 'p@ss/#'", "GRANT ALL ON * TO shop@'127.0.0.1'")
+    project = project_on(url, tmp_path, stack, USER="shop", PASSWORD="p@ss/#")
     project.manage("migrate")
 
     (grant,) = re.findall(r"GRANT .*;", project.manage("orbit", status=2))

@@ -93,6 +93,14 @@ class Dialect(ABC):
         """Returns queries of which the last is this read, with subqueries that see commits during its lock wait."""
 
     @abstractmethod
+    def seek_lists(self, values: Collection[str]) -> list[Collection[str]]:
+        """Splits the values of `IN (…)` on a later column of an index into lists that are each read by seeks."""
+
+    @abstractmethod
+    def filter_only(self, column: str) -> str:
+        """The column, for a condition that must not draw the planner away from the index in `force_index`."""
+
+    @abstractmethod
     def row_list(self, rows: str) -> str:
         """The list in `(a, b) IN (…)`."""
 

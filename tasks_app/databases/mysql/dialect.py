@@ -56,6 +56,12 @@ class MySQLDialect(Dialect):
     def with_current_subqueries(self, locking_read: Query) -> list[Query]:
         return [locking_read]
 
+    def seek_lists(self, values: Collection[str]) -> list[Collection[str]]:
+        return [values]
+
+    def filter_only(self, column: str) -> str:
+        return column
+
     def row_list(self, rows: str) -> str:
         return rows
 

@@ -63,6 +63,12 @@ class PostgreSQLDialect(Dialect):
     def with_current_subqueries(self, locking_read: Query) -> list[Query]:
         return [locking_read, locking_read]  # After a wait, only the locked row is read again.
 
+    def seek_lists(self, values: Collection[str]) -> list[Collection[str]]:
+        return [[value] for value in values]  # Before version 17, a list can become a filter on the whole range.
+
+    def filter_only(self, column: str) -> str:
+        return f"COALESCE({column})"  # A test of the bare column would imply a partial index's IS NOT NULL.
+
     def row_list(self, rows: str) -> str:
         return rows
 

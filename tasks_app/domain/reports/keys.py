@@ -141,7 +141,11 @@ def _rank(queue_id: str, count: int) -> _Ranking:
 
 
 def _loads(tx: Tx, queue_id: str, keys: Collection[str]) -> dict[str, _Load]:
-    rows = tx.rows(_loads_sql(tx, f"fairness_key IN ({dialect.placeholders(keys)})"), [queue_id, *keys] * len(_ACTIVE))
+    queries = [
+        (_loads_sql(tx, f"fairness_key IN ({dialect.placeholders(some)})"), [queue_id, *some] * len(_ACTIVE))
+        for some in tx.dialect.seek_lists(keys)
+    ]
+    rows = [row for result in tx.queries(*queries) for row in result]
     return {key: _Load(int(ready), int(running), oldest_at) for key, ready, running, oldest_at in rows}
 
 

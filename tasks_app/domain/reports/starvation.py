@@ -65,7 +65,7 @@ def _has_task_not_held(tx: Tx, queue_id: str, priority: int, due_by: int) -> boo
     # The priority is computed from the columns of the index, so that no row is read.
     overdue = (
         f"SELECT fairness_key FROM orbit_task{index} WHERE queue_id = %s AND state = 'READY' AND available_at <= %s"
-        f" AND available_at - dispatch_at = (%s + tier) * {STEP_US}"
+        f" AND available_at - {tx.dialect.filter_only('dispatch_at')} = (%s + tier) * {STEP_US}"
     )
     params = [queue_id, due_by, priority]
     if tx.row(f"{overdue} AND fairness_key IS NULL LIMIT 1", params):

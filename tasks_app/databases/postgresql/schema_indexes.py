@@ -9,6 +9,7 @@ from typing import Final
 # Conditions that hold for every row, and that only `hint` adds to a query.
 _ON_REQUEST: Final = {
     "task_to_claim": "dispatch_at IS NOT NULL",
+    "task_of_fairness_key": "available_at <> -1",
     "task_in_namespace": "yields <> -1",
     "key_backlog_in_order": "turn_at <> -1",
 }
@@ -16,8 +17,9 @@ _ON_REQUEST: Final = {
 # No condition may test the state alone, or updates by id would read that whole index.
 CONDITIONS: Final = {
     **_ON_REQUEST,
-    # These also hold for every row. They require a query to test the index's first columns.
-    "task_of_fairness_key": "queue_id IS NOT NULL AND state IS NOT NULL",
+    # Without a hint, this serves only a queue's other states, so that it never competes for ready tasks.
+    "task_of_fairness_key": f"{_ON_REQUEST['task_of_fairness_key']} OR (queue_id IS NOT NULL AND state <> 'READY')",
+    # This holds for every row too. It requires a query to test the index's first column.
     "fairness_key_to_expire": "expires_at IS NULL OR expires_at IS NOT NULL",
     # An update writes to every index that has the row, so these leave out the rows that no query looks for.
     "task_to_wake": "wake_at IS NOT NULL",
@@ -38,12 +40,15 @@ FIRST_COLUMNS: Final = {
 # The tables and columns of the references whose index would compete with a unique one.
 UNINDEXED_REFERENCES: Final = {("orbit_resource_key", "namespace_id")}
 
-# By table. The feed needs the oldest events without a position, and only other engines order equal entries by age.
+# The statement that follows the creation of a table.
 ADDITIONAL: Final = {
+    # After sampling one large family, the planner would look for any parent's children in the primary key.
+    "orbit_child": "ALTER TABLE orbit_child ALTER parent_id SET (n_distinct = -0.5)",
+    # The feed needs the oldest events without a position, and only other engines order equal entries by age.
     "orbit_event": (
         "CREATE INDEX event_unsequenced ON orbit_event (namespace_id, event_id)"
         " WHERE position IS NULL AND namespace_id IS NOT NULL"
-    )
+    ),
 }
 
 

@@ -26,6 +26,7 @@ from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.simulation.store import TaskRow
 from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
+from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.handling.publishing import ChildPublisher
@@ -62,6 +63,10 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
     def _control(self) -> Control:
         return _FinishedControl() if self._orbit is None else _ResumingControl(self._orbit, self.metadata["task_id"])
 
+    def _reader(self) -> TaskReader:
+        assert self._orbit is not None, "a task that Django ran has no id in Orbit to read"
+        return TaskReader(self._orbit)
+
 
 class _ResumingControl(DirectControl):
     """Runs the task after each action, because no worker does."""
@@ -89,7 +94,7 @@ class _FinishedControl:
     def signal(self, name: str, payload: Any) -> None:
         self._refuse()
 
-    def progress(self) -> None:
+    def id_in_orbit(self) -> None:
         return None
 
     def refusals(self) -> list[Refusal]:

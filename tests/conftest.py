@@ -47,15 +47,6 @@ def is_on_the_edge(path: Path) -> bool:
     return any(edge in (path, *path.parents) for edge in EDGES)
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    for marker in (
-        "server_only(reason): needs a database server; runs on MariaDB and PostgreSQL",
-        "postgresql_only(reason): shows something that only PostgreSQL has",
-        "on_postgresql: `make test-all` runs it on PostgreSQL (put on by tests/conftest.py)",
-    ):
-        config.addinivalue_line("markers", marker)
-
-
 def pytest_report_header() -> str:
     where = "a file of its own" if engine.chosen_engine() == engine.SQLITE else str(engine.database_server())
     return f"orbit: engine {engine.chosen_engine()} ({where})"

@@ -64,8 +64,8 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     intents |= _lock_by_gid(OperationIntent, node.namespace_id, sorted(tasks.keys() - intents.keys()))
     # A row without an intent cannot adopt the operation id of another generation.
     taken: set[str] = set()
-    named = [one.operation_id for one in report.tasks if ids.is_id(one.operation_id) and one.gid not in intents]
-    for batch in batches(named):
+    named = [one.operation_id for one in report.tasks if one.operation_id and one.gid not in intents]
+    for batch in batches([one for one in named if ids.is_id(one)]):
         taken.update(OperationIntent.objects.filter(operation_id__in=batch).values_list("operation_id", flat=True))
     moved, result = ReportedRows(), AckResult.IGNORED
     for entry in report.tasks:

@@ -92,7 +92,7 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
             "write_timeout": time_limits.RESPONSE_TIMEOUT_SECONDS,
             "init_command": (
                 f"SET time_zone = '+00:00', sql_mode = '{SQL_MODE}',"
-                f" innodb_lock_wait_timeout = {time_limits.MYSQL_LOCK_SECONDS}, {time_limits.SESSION}"
+                f" innodb_lock_wait_timeout = {time_limits.ROW_LOCK_SECONDS}, {time_limits.SESSION}"
             ),
             **{name: value for name, value in url.options if name in OPTION_FILE_OPTIONS},
             **_tls_options(url),

@@ -10,7 +10,7 @@ import socket
 import sys
 from typing import Final
 
-MYSQL_LOCK_SECONDS: Final = 5  # for each row lock
+ROW_LOCK_SECONDS: Final = 5  # for each row lock
 SQLITE_LOCK_SECONDS: Final = 20  # for the write lock
 
 NEXT_STATEMENT_SECONDS: Final = 10  # how long the server waits for a client that holds locks, before rolling back
@@ -19,9 +19,7 @@ PEER_SILENCE_SECONDS: Final = 10  # how long a client's kernel waits for any pac
 IDLE_SECONDS: Final = 600  # how long MariaDB keeps an idle connection that holds no locks
 STATEMENT_SECONDS_MAX: Final = 86_400  # a change of a table of ten million rows is one statement
 
-assert MYSQL_LOCK_SECONDS * 2 < RESPONSE_TIMEOUT_SECONDS, (
-    "a client must still be listening when its lock wait times out"
-)
+assert ROW_LOCK_SECONDS * 2 < RESPONSE_TIMEOUT_SECONDS, "a client must still be listening when its lock wait times out"
 assert NEXT_STATEMENT_SECONDS < RESPONSE_TIMEOUT_SECONDS, (
     "a lost transaction must have ended before its outcome is looked up"
 )

@@ -40,7 +40,7 @@ BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
 # Requests that could share the next transaction wait this long for a running one, and then start alongside it.
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
-assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.MYSQL_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
+assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
     "must exceed the time until the server frees a dead client's locks"
 )
 
@@ -272,7 +272,7 @@ def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str 
 
 def error_code(error: Exception) -> ErrorCode:
     """Returns the error code from the server or client library, or 0 if there is none."""
-    return next(filter(None, (engine.code(error) for engine in ENGINES)), 0)
+    return next((code for engine in ENGINES if (code := engine.code(error))), 0)
 
 
 def run_insert_transaction(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:

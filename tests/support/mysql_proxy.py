@@ -12,10 +12,8 @@ import struct
 import sys
 
 from tests.support import mysql_tls
-from tests.support.database_proxy import CLEAR_TEXT, Commit, DatabaseProxy, How, Loss, ProxiedConnection, When
+from tests.support.database_proxy import CLEAR_TEXT, Commit, DatabaseProxy, ProxiedConnection, When
 from tests.support.tls_stream import TlsStream
-
-__all__ = ["CLEAR_TEXT", "How", "Loss", "MysqlProxy", "When"]
 
 _COM_QUERY = 0x03
 _OK, _ERR = 0x00, 0xFF

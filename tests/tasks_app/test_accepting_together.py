@@ -18,8 +18,8 @@ from tasks_app.models import Operation
 from tasks_app.observability import telemetry
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.runtime.hints import Hint
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.submissions import poison
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.support.plans import explain
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
@@ -223,7 +223,7 @@ def told_together(tenant: Tenant, *batches_of_keys: list[str]) -> Counter[str]:
 
 @SERVER
 @pytest.mark.parametrize("when", When)
-def test_a_lost_answer_is_resolved_for_every_item_by_its_key(tenant: Tenant, proxy: MysqlProxy, when: When):
+def test_a_lost_answer_is_resolved_for_every_item_by_its_key(tenant: Tenant, proxy: DatabaseProxy, when: When):
     f.submit(tenant)
     proxy.lose(Loss(when))
     results = accept_all(tenant, submissions(tenant, *KEYS))
@@ -236,7 +236,7 @@ def test_a_lost_answer_is_resolved_for_every_item_by_its_key(tenant: Tenant, pro
 @SERVER
 @pytest.mark.parametrize("when", When)
 def test_where_nothing_can_be_learned_every_item_of_the_transaction_is_unknown(
-    tenant: Tenant, proxy: MysqlProxy, when: When, monkeypatch: pytest.MonkeyPatch
+    tenant: Tenant, proxy: DatabaseProxy, when: When, monkeypatch: pytest.MonkeyPatch
 ):
     f.submit(tenant)
     monkeypatch.setattr(submission, "PAYLOAD_BYTES_MAX", 5 * len('{"n": 1}'))  # five items a transaction
@@ -250,7 +250,7 @@ def test_where_nothing_can_be_learned_every_item_of_the_transaction_is_unknown(
 @SERVER
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_credential_that_ends_before_the_lookup_gets_no_claim_that_nothing_was_accepted(
-    tenant: Tenant, proxy: MysqlProxy, count: int, monkeypatch: pytest.MonkeyPatch
+    tenant: Tenant, proxy: DatabaseProxy, count: int, monkeypatch: pytest.MonkeyPatch
 ):
     f.submit(tenant)
     proxy.lose(Loss(When.AFTER))

@@ -15,9 +15,9 @@ from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
 from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, StartItem
 from tasks_app.rules.endings import Report
 from tasks_app.states import Action, TaskState
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.claims import GATES as CLAIM_GATES
 from tests.support.in_turn import in_turn
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, SECOND, Tenant, make_tenant
@@ -445,7 +445,7 @@ def test_an_attempt_is_found_by_its_id_in_its_own_namespace_only(tenant: Tenant,
 
 @SERVER
 @pytest.mark.parametrize("when", When)
-def test_a_start_whose_answer_was_lost_starts_once(tenant: Tenant, proxy: MysqlProxy, when: When):
+def test_a_start_whose_answer_was_lost_starts_once(tenant: Tenant, proxy: DatabaseProxy, when: When):
     f.change_queue(tenant, start_rate=(5, 3_600_000))
     offer = f.reserved(tenant)
     proxy.lose(Loss(when))
@@ -458,7 +458,7 @@ def test_a_start_whose_answer_was_lost_starts_once(tenant: Tenant, proxy: MysqlP
 
 @SERVER
 @pytest.mark.parametrize("when", When)
-def test_a_finish_whose_answer_was_lost_reports_the_stored_outcome(tenant: Tenant, proxy: MysqlProxy, when: When):
+def test_a_finish_whose_answer_was_lost_reports_the_stored_outcome(tenant: Tenant, proxy: DatabaseProxy, when: When):
     offer = f.running(tenant)
     proxy.lose(Loss(when))
     result = f.finish(offer)
@@ -469,7 +469,7 @@ def test_a_finish_whose_answer_was_lost_reports_the_stored_outcome(tenant: Tenan
 
 @SERVER
 @pytest.mark.parametrize("when", When)
-def test_a_release_whose_answer_was_lost_takes_effect_once(tenant: Tenant, proxy: MysqlProxy, when: When):
+def test_a_release_whose_answer_was_lost_takes_effect_once(tenant: Tenant, proxy: DatabaseProxy, when: When):
     offer = f.reserved(tenant, resource_key="k")
     proxy.lose(Loss(when))
     (result,) = f.release(offer)

@@ -7,7 +7,7 @@ from tasks_app.errors import RevisionConflict
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import TaskState
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant
@@ -45,7 +45,9 @@ def test_a_cancel_and_a_start_at_the_same_moment_leave_one_of_two_truths(tenant:
 @pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("state", [S.READY, S.RUNNING])
-def test_a_cancel_whose_answer_was_lost_is_done_once(tenant: Tenant, proxy: MysqlProxy, when: When, state: TaskState):
+def test_a_cancel_whose_answer_was_lost_is_done_once(
+    tenant: Tenant, proxy: DatabaseProxy, when: When, state: TaskState
+):
     task_id = f.id_of(f.in_state(tenant, state))
     proxy.lose(Loss(when))
     f.cancel(tenant, task_id)

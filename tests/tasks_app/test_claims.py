@@ -14,9 +14,9 @@ from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.claims import GATES, close_queue_budget, close_queue_limit, race_after
 from tests.support.in_turn import in_turn
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SECOND, Tenant, make_tenant
@@ -307,7 +307,7 @@ def test_a_permit_that_another_node_took_since_the_read_is_not_taken_twice(tenan
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("resource_key", [None, "k"], ids=["plain", "keyed"])
 def test_a_claim_whose_answer_was_lost_offers_what_it_reserved_and_nothing_else(
-    tenant: Tenant, proxy: MysqlProxy, when: When, resource_key: str | None
+    tenant: Tenant, proxy: DatabaseProxy, when: When, resource_key: str | None
 ):
     task_id = f.submit(tenant, resource_key=resource_key)
     proxy.lose(Loss(when))

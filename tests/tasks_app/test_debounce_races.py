@@ -8,9 +8,9 @@ from tasks_app.domain.tasks.submission import gathered_submits
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.debounce import Debounce
 from tasks_app.states import TaskState
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.debounce import MINUTE, debounced, ready, successors
 from tests.support.domain.submissions import SERVER, accept, kinds, while_one_is_under_way
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.conftest import Points
@@ -109,7 +109,7 @@ def test_a_locked_burst_delays_no_other(tenant: Tenant):
 
 @SERVER
 @pytest.mark.parametrize("when", When)
-def test_a_submit_whose_commit_gets_no_reply_replaces_once(tenant: Tenant, proxy: MysqlProxy, when: When):
+def test_a_submit_whose_commit_gets_no_reply_replaces_once(tenant: Tenant, proxy: DatabaseProxy, when: When):
     old = debounced(tenant)
     proxy.lose(Loss(when))
     receipt = f.accept(tenant, debounce=MINUTE).receipt

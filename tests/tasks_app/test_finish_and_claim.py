@@ -11,8 +11,8 @@ from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.consistency import assert_sound
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 
@@ -67,7 +67,7 @@ def test_what_cannot_be_claimed_does_not_hold_back_what_has_ended(tenant: Tenant
 @pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("key", [None, "k"])
-def test_a_lost_answer_leaves_neither_in_doubt(tenant: Tenant, proxy: MysqlProxy, when: When, key: str | None):
+def test_a_lost_answer_leaves_neither_in_doubt(tenant: Tenant, proxy: DatabaseProxy, when: When, key: str | None):
     f.submit_many(tenant, 2, resource_key=key)
     running = f.run_one(tenant)
     proxy.lose(Loss(when, linger_seconds=0.2))

@@ -14,8 +14,8 @@ from tasks_app.rules.attempt_items import Answer, FinishItem, Result, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import TaskState
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.consistency import assert_sound
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import holding
 from tests.tasks_app.factories import Tenant
@@ -138,7 +138,7 @@ def test_a_failure_before_the_commit_leaves_neither_change(tenant: Tenant, monke
 @pytest.mark.server_only("replies to COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 def test_a_lost_reply_to_commit_starts_the_next_task_once(
-    tenant: Tenant, proxy: MysqlProxy, finish: Finish, when: When
+    tenant: Tenant, proxy: DatabaseProxy, finish: Finish, when: When
 ):
     ended, following = f.running(tenant), f.reserved(tenant)
     item = handing_over(tenant, ended, following)

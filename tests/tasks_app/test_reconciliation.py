@@ -9,7 +9,7 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.states import Lane, TaskState
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, together
 from tests.tasks_app.factories import Tenant
@@ -93,7 +93,7 @@ def test_of_two_simultaneous_decisions_one_counts(tenant: Tenant):
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("decision", list(Decision))
 def test_a_decision_whose_answer_was_lost_is_made_once_and_reported(
-    tenant: Tenant, proxy: MysqlProxy, when: When, decision: Decision
+    tenant: Tenant, proxy: DatabaseProxy, when: When, decision: Decision
 ):
     offer = f.running(tenant)
     if decision is Decision.CONTINUE:  # behind a step of which nobody knows whether it happened
@@ -106,7 +106,7 @@ def test_a_decision_whose_answer_was_lost_is_made_once_and_reported(
 
 
 @pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
-def test_somebody_elses_decision_is_not_taken_for_ones_own(tenant: Tenant, proxy: MysqlProxy):
+def test_somebody_elses_decision_is_not_taken_for_ones_own(tenant: Tenant, proxy: DatabaseProxy):
     """The lost decision did not take effect, and another person decided before the look-up."""
     offer = unknown(tenant)
     revision = f.row(offer).revision

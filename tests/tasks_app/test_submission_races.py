@@ -12,8 +12,8 @@ from tasks_app.domain.tasks.submission.values import KeyTaken
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, QueueFull, Unavailable
 from tasks_app.observability import telemetry
 from tasks_app.states import TaskState
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.submissions import SERVER, kinds
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, together
 from tests.tasks_app.conftest import Points
@@ -129,7 +129,7 @@ def withdraw_permission(tenant: Tenant) -> None:
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("resource_key", [None, "k"], ids=["plain", "keyed"])
 def test_an_unknown_commit_is_resolved_to_the_truth(
-    tenant: Tenant, proxy: MysqlProxy, when: When, resource_key: str | None
+    tenant: Tenant, proxy: DatabaseProxy, when: When, resource_key: str | None
 ):
     f.submit(tenant, resource_key=resource_key)  # the rows that are made on demand exist
     proxy.lose(Loss(when))
@@ -143,7 +143,7 @@ def test_an_unknown_commit_is_resolved_to_the_truth(
 
 
 @SERVER
-def test_a_lookup_whose_own_commit_is_lost_is_unavailable_too(tenant: Tenant, proxy: MysqlProxy):
+def test_a_lookup_whose_own_commit_is_lost_is_unavailable_too(tenant: Tenant, proxy: DatabaseProxy):
     f.submit(tenant)
     proxy.lose(Loss(When.AFTER), times=2)
     with pytest.raises(Unavailable) as unknown:
@@ -153,7 +153,7 @@ def test_a_lookup_whose_own_commit_is_lost_is_unavailable_too(tenant: Tenant, pr
 
 
 @SERVER
-def test_a_lost_commit_while_a_new_handler_is_registered_creates_one_task(tenant: Tenant, proxy: MysqlProxy):
+def test_a_lost_commit_while_a_new_handler_is_registered_creates_one_task(tenant: Tenant, proxy: DatabaseProxy):
     proxy.lose(Loss(When.AFTER), saying=b"INTO orbit_handler")
     receipt = f.accept(tenant, key="k", handler="new").receipt
     assert len(proxy.lost) == 1
@@ -165,7 +165,7 @@ def test_a_lost_commit_while_a_new_handler_is_registered_creates_one_task(tenant
 @pytest.mark.parametrize("race", [KeyTaken(), QueueFull(), None], ids=["key", "quota", "none"])
 @pytest.mark.parametrize("lose_access", [f.revoke, withdraw_permission])
 def test_tasks_of_a_lost_commit_are_not_refused_after_a_loss_of_access(
-    tenant: Tenant, proxy: MysqlProxy, monkeypatch, lose_access, race
+    tenant: Tenant, proxy: DatabaseProxy, monkeypatch, lose_access, race
 ):
     read_snapshot = admission.read_snapshot
 
@@ -188,7 +188,9 @@ def test_tasks_of_a_lost_commit_are_not_refused_after_a_loss_of_access(
 
 @SERVER
 @pytest.mark.parametrize("cause", ["lookup lost", "permission withdrawn"])
-def test_a_task_that_may_exist_is_not_counted_as_rejected(tenant: Tenant, proxy: MysqlProxy, monkeypatch, cause: str):
+def test_a_task_that_may_exist_is_not_counted_as_rejected(
+    tenant: Tenant, proxy: DatabaseProxy, monkeypatch, cause: str
+):
     f.submit(tenant)
     rejected = telemetry.REJECTED.labels(code=Unavailable.code)._value
     before = rejected.get()
@@ -203,7 +205,7 @@ def test_a_task_that_may_exist_is_not_counted_as_rejected(tenant: Tenant, proxy:
 
 
 @SERVER
-def test_a_refusal_is_a_refusal_whatever_happens_to_the_connection(tenant: Tenant, proxy: MysqlProxy):
+def test_a_refusal_is_a_refusal_whatever_happens_to_the_connection(tenant: Tenant, proxy: DatabaseProxy):
     """A unit that is refused never comes to COMMIT."""
     f.change_queue(tenant, max_unfinished=0)
     proxy.lose(Loss(When.AFTER))
@@ -213,7 +215,7 @@ def test_a_refusal_is_a_refusal_whatever_happens_to_the_connection(tenant: Tenan
 
 
 @SERVER
-def test_many_submits_with_lost_answers_make_one_task_a_key(tenant: Tenant, proxy: MysqlProxy):
+def test_many_submits_with_lost_answers_make_one_task_a_key(tenant: Tenant, proxy: DatabaseProxy):
     """Half of the lost answers belong to commits that took effect; repeats of the same keys tell the rest."""
     f.submit(tenant)
     number = iter(range(10_000))

@@ -18,7 +18,7 @@ from tasks_app.databases.time_limits import enable_keepalive
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, run_transaction, transaction_deadline
 from tasks_app.models import Queue
 from tasks_app.observability.telemetry import COMMITS_UNKNOWN, DATABASE_RETRIES
-from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
+from tests.support.database_proxy import DatabaseProxy, How, Loss, When
 from tests.tasks_app.concurrency import await_lock_wait, beside, connect_outside, together
 from tests.tasks_app.factories import Tenant, rows_of
 
@@ -346,7 +346,7 @@ def test_a_connection_killed_inside_the_transaction_leaves_nothing_half_done(
 
 
 @SERVER
-def test_a_read_finds_the_database_again_that_was_away_while_its_thread_was_idle(tenant: Tenant, proxy: MysqlProxy):
+def test_a_read_finds_the_database_again_that_was_away_while_its_thread_was_idle(tenant: Tenant, proxy: DatabaseProxy):
     with reading() as tx:
         assert tx.row("SELECT 1") == (1,)
         proxy.cut()
@@ -354,7 +354,7 @@ def test_a_read_finds_the_database_again_that_was_away_while_its_thread_was_idle
 
 
 @SERVER
-def test_a_connection_cut_anywhere_in_an_answer_never_leaves_out_what_follows(tenant: Tenant, proxy: MysqlProxy):
+def test_a_connection_cut_anywhere_in_an_answer_never_leaves_out_what_follows(tenant: Tenant, proxy: DatabaseProxy):
     """In the middle of the names of columns the driver takes the end of the connection for the end of the answers."""
     asked = [(f"SELECT {number} AS x, {number} AS y", ()) for number in range(3)]
     answers: list[list[list[tuple[Any, ...]]]] = []
@@ -376,7 +376,7 @@ def test_a_connection_cut_anywhere_in_an_answer_never_leaves_out_what_follows(te
 
 
 @SERVER
-def test_a_read_through_a_model_is_run_again_wherever_its_answer_was_cut(tenant: Tenant, proxy: MysqlProxy):
+def test_a_read_through_a_model_is_run_again_wherever_its_answer_was_cut(tenant: Tenant, proxy: DatabaseProxy):
     """Django closes the cursor of a query that failed, and the driver then looks for more answers on the connection."""
     runs: list[int] = []
 
@@ -397,7 +397,7 @@ def test_a_read_through_a_model_is_run_again_wherever_its_answer_was_cut(tenant:
 
 
 @SERVER
-def test_a_change_outside_a_transaction_is_never_sent_again(tenant: Tenant, proxy: MysqlProxy):
+def test_a_change_outside_a_transaction_is_never_sent_again(tenant: Tenant, proxy: DatabaseProxy):
     with reading() as tx:
         tx.row("SELECT 1")
         proxy.cut()
@@ -406,7 +406,7 @@ def test_a_change_outside_a_transaction_is_never_sent_again(tenant: Tenant, prox
 
 
 @SERVER
-def test_a_database_that_stays_away_is_reported_at_once(tenant: Tenant, proxy: MysqlProxy):
+def test_a_database_that_stays_away_is_reported_at_once(tenant: Tenant, proxy: DatabaseProxy):
     runs: list[int] = []
 
     def run(tx: Tx) -> None:
@@ -429,7 +429,7 @@ def test_a_database_that_stays_away_is_reported_at_once(tenant: Tenant, proxy: M
 @SERVER
 @pytest.mark.parametrize("code", ["25006"] if IS_POSTGRESQL else [1047, 1290, 1836, 1792, 1015, 1036, 3989, 3796])
 def test_a_server_that_takes_no_changes_is_left_at_once_by_transactions_reads_and_the_orm(
-    tenant: Tenant, proxy: MysqlProxy, code: int
+    tenant: Tenant, proxy: DatabaseProxy, code: int
 ):
     """It answers pings: a connection that was kept would stay with it for as long as it lives."""
     run_transaction(lambda tx: add_key(tx, tenant, "before"))
@@ -452,7 +452,7 @@ def test_a_server_that_takes_no_changes_is_left_at_once_by_transactions_reads_an
 @pytest.mark.parametrize("how", [How.CLOSE, How.RESET])
 @pytest.mark.parametrize("when", When)
 def test_a_commit_whose_answer_was_lost_is_never_run_again_blindly(
-    tenant: Tenant, proxy: MysqlProxy, when: When, how: How
+    tenant: Tenant, proxy: DatabaseProxy, when: When, how: How
 ):
     body = Body(tenant)
     proxy.lose(Loss(when, how))
@@ -474,7 +474,7 @@ def test_a_long_running_command_detects_a_silent_network(tenant, proxy, monkeypa
 
 @SERVER
 @pytest.mark.parametrize("when", When)
-def test_the_identity_is_looked_up_on_a_new_connection(tenant: Tenant, proxy: MysqlProxy, when: When):
+def test_the_identity_is_looked_up_on_a_new_connection(tenant: Tenant, proxy: DatabaseProxy, when: When):
     proxy.lose(Loss(when))
     assert run_transaction(
         lambda tx: add_key(tx, tenant, "a"), on_unknown=lambda: run_transaction(lambda tx: keys())
@@ -531,7 +531,7 @@ def test_a_connection_that_idled_too_long_serves_the_next_transaction(tenant: Te
 
 @SERVER
 def test_djangos_per_request_checks_need_no_database(
-    tenant: Tenant, proxy: MysqlProxy, monkeypatch: pytest.MonkeyPatch
+    tenant: Tenant, proxy: DatabaseProxy, monkeypatch: pytest.MonkeyPatch
 ):
     """Where it failed, every answer during an outage was 500, that of an unknown path too."""
     monkeypatch.setattr(f"tasks_app.databases.{connection.vendor}.base.IDLE_SECONDS_BEFORE_PING", 0.0)

@@ -14,7 +14,7 @@ from tasks_app.rules.attempt_items import Answer, RecordedStep, StepEvent, StepI
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import UNFINISHED, TaskState
-from tests.support.mysql_proxy import Loss, MysqlProxy, When
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE_AT_ONCE, SECOND, Tenant
@@ -122,7 +122,7 @@ def test_a_repeated_signal_is_counted_once(tenant: Tenant, running: Offer):
 @pytest.mark.server_only("replies to COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 def test_a_signal_is_counted_once_if_the_reply_to_commit_is_lost(
-    tenant: Tenant, running: Offer, proxy: MysqlProxy, when: When
+    tenant: Tenant, running: Offer, proxy: DatabaseProxy, when: When
 ):
     before = SIGNALS._value.get()
     proxy.lose(Loss(when))

@@ -38,7 +38,7 @@ from tasks_app.databases.mysql.errors import LOST_CODES
 from tasks_app.databases.mysql.schema import DatabaseSchemaEditor
 from tasks_app.databases.mysql.upkeep import MySQLUpkeep
 from tasks_app.databases.pooled_wrapper import PooledWrapper
-from tasks_app.databases.time_limits import MYSQL_LOCK_SECONDS
+from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 
 IDLE_SECONDS_BEFORE_PING = 3.0
 assert IDLE_SECONDS_BEFORE_PING < time_limits.NEXT_STATEMENT_SECONDS, "MySQL ends idle sessions after that"
@@ -138,7 +138,7 @@ class DatabaseWrapper(PooledWrapper, mysql_base.DatabaseWrapper, Backend):
     SchemaEditorClass = DatabaseSchemaEditor
     _used_at = 0.0
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
-    _lock_wait = _lock_wait_wanted = MYSQL_LOCK_SECONDS  # as set in the session; for the next transaction
+    _lock_wait = _lock_wait_wanted = ROW_LOCK_SECONDS  # as set in the session; for the next transaction
 
     def get_connection_params(self) -> dict[str, Any]:
         params = super().get_connection_params()
@@ -147,7 +147,7 @@ class DatabaseWrapper(PooledWrapper, mysql_base.DatabaseWrapper, Backend):
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        self._lock_wait = MYSQL_LOCK_SECONDS
+        self._lock_wait = ROW_LOCK_SECONDS
         self.is_lost = False
         connection = super().get_new_connection(conn_params)
         time_limits.enable_keepalive(connection.fileno())
@@ -158,7 +158,7 @@ class DatabaseWrapper(PooledWrapper, mysql_base.DatabaseWrapper, Backend):
         return MySQLUpkeep(self)
 
     def writing(self, seconds: float) -> AbstractContextManager[None]:
-        self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=MYSQL_LOCK_SECONDS)
+        self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         return nullcontext()
 
     def transaction_end_sql(self) -> None:

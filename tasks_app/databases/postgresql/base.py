@@ -28,7 +28,7 @@ from tasks_app.databases.postgresql.dialect import PostgreSQLDialect
 from tasks_app.databases.postgresql.schema import DatabaseSchemaEditor
 from tasks_app.databases.postgresql.upkeep import PostgreSQLUpkeep
 from tasks_app.databases.postgresql.watchdog import watchdog
-from tasks_app.databases.time_limits import MYSQL_LOCK_SECONDS
+from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 
 IDLE_SECONDS_BEFORE_PING: Final = 3.0
 
@@ -63,7 +63,7 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
     has_result_sets = not drivers.IS_PSYCOPG2
     session_attributes = ("_used_at",)
     _used_at = 0.0
-    _lock_wait = MYSQL_LOCK_SECONDS
+    _lock_wait = ROW_LOCK_SECONDS
     _transaction_lock = ""  # locks a random number until the current transaction ends
 
     @property
@@ -95,11 +95,11 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def writing(self, seconds: float) -> Iterator[None]:
-        self._lock_wait = time_limits.lock_seconds(seconds, default=MYSQL_LOCK_SECONDS)
+        self._lock_wait = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         try:
             yield
         finally:
-            self._lock_wait = MYSQL_LOCK_SECONDS
+            self._lock_wait = ROW_LOCK_SECONDS
 
     def transaction_end_sql(self) -> str:
         """A wait for a standby that is canceled or terminated leaves the commit visible but unreplicated.

@@ -14,8 +14,8 @@ from django.test import Client
 from tasks_app.api.docs_views import _GUIDE
 from tasks_app.api.errors import STATUS
 from tasks_app.runtime import readiness
+from tests.support.database_proxy import DatabaseProxy
 from tests.support.in_turn import in_turn
-from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app.api.callers import Caller
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -60,7 +60,7 @@ def test_a_database_that_does_not_answer_makes_a_node_unready_and_the_reason_hol
 
 
 @pytest.mark.server_only("a file has no replicas")
-def test_a_server_that_takes_no_changes_makes_a_node_unready_unless_another_one_answers(proxy: MysqlProxy):
+def test_a_server_that_takes_no_changes_makes_a_node_unready_unless_another_one_answers(proxy: DatabaseProxy):
     """Cut off from its cluster it still answers SELECT 1, while every submit fails."""
 
     def database() -> str | None:

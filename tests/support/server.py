@@ -127,6 +127,7 @@ class ServerProcess:
         self.websocket_url = f"ws://127.0.0.1:{self.port}"
         # A port comes back when its server is gone; the log of that one must not be read for this one's.
         self.log = engine.directory() / f"server-{os.getpid()}-{next(_numbers)}.log"
+        self.log.touch()
         self._program = program
         self._arguments = arguments
         self._settings = settings

@@ -15,6 +15,7 @@ from tasks_app.domain.tasks.event_feed import _Unsequenced, has_new_events, head
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event
 from tests.support.domain.query_costs import plan_of, statements
+from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, beside, together
 from tests.tasks_app.factories import Tenant, finish, make_credential, make_tenant, now, run_one, submit
@@ -220,6 +221,7 @@ def test_two_givers_of_positions_take_turns(tenant: Tenant, points: Any) -> None
     assert [event.position for event in events] == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.usefixtures("misleading_statistics")
 def test_looking_for_events_without_a_position_sorts_nothing(tenant: Tenant) -> None:
     """With a million kept events a sort of the backlog for every batch would make reading it quadratic."""
     write_events(tenant, 200)

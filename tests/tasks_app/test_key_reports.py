@@ -9,6 +9,7 @@ from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, work_of
+from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 
@@ -84,6 +85,7 @@ def test_a_long_queue_keeps_its_counts_for_a_while_but_not_its_settings(
     assert (report.ready, report.paused) == (1, True)
 
 
+@pytest.mark.usefixtures("misleading_statistics")
 def test_a_long_key_does_not_slow_the_pages_or_task_lists_of_other_keys(
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):

@@ -9,6 +9,7 @@ from tasks_app.domain.reports import attention, starvation, statistics
 from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tasks.wait_reasons import Reason, Waiting, explain
 from tests.support.domain.query_costs import assert_not_more, work_of
+from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant, make_tenant
 
@@ -97,6 +98,7 @@ def test_a_paused_key_does_not_hide_that_other_tasks_starve(
     assert starving(tenant) == [2, 1]
 
 
+@pytest.mark.usefixtures("misleading_statistics")
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
 def test_a_starving_priority_is_found_without_reading_the_backlog_of_another_one(
     policy: str, database: None, monkeypatch: pytest.MonkeyPatch
@@ -114,6 +116,7 @@ def test_a_starving_priority_is_found_without_reading_the_backlog_of_another_one
     assert attention.starving().count == 2
 
 
+@pytest.mark.usefixtures("misleading_statistics")
 def test_the_backlog_of_a_paused_key_is_skipped_in_the_search_for_starving_tasks(
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):

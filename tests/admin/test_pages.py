@@ -155,7 +155,8 @@ class TestStartPage:
 
     def test_a_user_without_view_permission_gets_no_notice(self, world: World, client_of):
         world.unknown()
-        assert self.tiles(client_of(rights=("view_queue",))).keys() == {"starving", "full", "paused", "stranded"}
+        about_queues = {"starving", "full", "paused", "stranded", "snapshots"}
+        assert self.tiles(client_of(rights=("view_queue",))).keys() == about_queues
 
     def test_counts_stop(self, world: World, monkeypatch):
         monkeypatch.setattr("tasks_app.domain.reports.attention.COUNTED_MAX", 1)

@@ -21,8 +21,9 @@ def test_a_workflow_shows_its_state_and_next_action_first_and_then_one_timeline(
         page.set_viewport_size({"width": width, "height": height})
         assert overflow(page) <= 0
         for first in (".orbit-title", ".orbit-task-header .orbit-state", "#orbit-why", "a[href$='/do/signal/']"):
-            box = page.locator(first).bounding_box()
-            assert box["y"] + box["height"] <= height, first
+            # One call, because the live page can replace the element between finding and measuring it.
+            box = page.evaluate("first => document.querySelector(first).getBoundingClientRect().toJSON()", first)
+            assert box["top"] < box["bottom"] <= height, first
     assert page.faults == []
 
 

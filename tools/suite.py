@@ -54,9 +54,8 @@ WHOLE = (
     Part(
         "parallel", "not serial and not browser and (database or processes or mariadb_only or server_only)", "mysql", 4
     ),
-    Part("parallel", "on_postgresql and not serial", "postgresql", 3),
+    Part("parallel", "on_postgresql", "postgresql", 3),
     Part("fault runs", "serial", "mysql", 2, ("tests/faults",)),
-    Part("fault runs", "serial and on_postgresql", "postgresql", 0, ("tests/faults",)),
 )
 # Run separately because Playwright's event loop stays in the thread, and on one engine because pages look the same on
 # all.

@@ -21,5 +21,5 @@ def release_pooled_connections() -> None:
 
 
 def _close_if_idle(connection: BaseDatabaseWrapper) -> None:
-    if connection.connection is not None and not connection.in_atomic_block and connection.get_autocommit():
+    if connection.connection is not None and not connection.in_atomic_block and connection.autocommit:
         connection.close()

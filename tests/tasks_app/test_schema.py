@@ -80,8 +80,12 @@ def test_every_column_has_a_comment(database: None):
 
 def test_every_index_of_a_task_is_named_after_what_it_serves(database: None):
     with connection.cursor() as cursor:
-        constraints = connection.introspection.get_constraints(cursor, "orbit_task")
-    named = {name for name, kind in constraints.items() if kind["index"] and not kind["primary_key"]}
+        if connection.vendor == "sqlite":  # Django's introspection cannot parse this table's definition.
+            cursor.execute("SELECT name FROM pragma_index_list('orbit_task') WHERE origin = 'c'")
+            named = {name for (name,) in cursor.fetchall()}
+        else:
+            constraints = connection.introspection.get_constraints(cursor, "orbit_task")
+            named = {name for name, kind in constraints.items() if kind["index"] and not kind["primary_key"]}
     served = ("to_claim", "to_wake", "waiting_for_resource", "in_namespace", "needing_attention", "by_reference")
     assert named == {f"task_{what}" for what in (*served, "of_fairness_key")}
 

@@ -34,12 +34,19 @@ class Pulse:
 
     def begin(self, attempt_id: str, timeout_seconds: float) -> None:
         """Call this before the handler starts, because it may not let the event loop run again."""
-        deadline = self._deadlines[attempt_id] = time.monotonic() + timeout_seconds
-        if deadline > self._reported_deadline:
-            self._report()
+        self._deadlines[attempt_id] = time.monotonic() + timeout_seconds
+        self._correct_deadline()
 
     def end(self, attempt_id: str) -> None:
         self._deadlines.pop(attempt_id, None)
+        if self._deadlines:
+            self._correct_deadline()
+
+    def _correct_deadline(self) -> None:
+        """Too early a deadline would get the process killed. Too late a one would keep a hung process alive."""
+        deadline = max(self._deadlines.values())
+        if not deadline <= self._reported_deadline <= deadline + 2 * BEAT_SECONDS:
+            self._report()
 
     def _report(self) -> None:
         now = self._reported_at = time.monotonic()

@@ -39,6 +39,19 @@ def test_a_later_timeout_is_reported_before_its_handler_starts():
     assert unlimited == math.inf
 
 
+@pytest.mark.parametrize("overlap", [False, True])
+def test_the_timeout_of_an_attempt_that_has_ended_is_withdrawn(overlap):
+    beats = []
+    pulse = Pulse(beats.append)
+    events = [lambda: pulse.end("unlimited"), lambda: pulse.begin("limited", 5)]
+
+    pulse.begin("unlimited", math.inf)
+    for event in reversed(events) if overlap else events:
+        event()
+
+    assert beats[-1].timeout_seconds <= 6
+
+
 @pytest.mark.parametrize(("address", "host"), [("81", ""), (":81", ""), ("web:81", "web"), ("[::1]:81", "::1")])
 def test_the_host_of_an_address_is_optional(address, host):
     assert parse_address(address) == (host, 81)

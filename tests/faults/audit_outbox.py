@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from tests.faults.auditor import Database, Report
 
 OVERTAKEN = "REFUSED", "CANCELED"  # the state and error code of an entry that a newer one replaced before it was sent
+LOSSES_MAX = 3  # the default of ORBIT_MAX_LOSSES
 
 
 class Enqueue(NamedTuple):
@@ -36,6 +37,7 @@ class Task(NamedTuple):
     state: str
     superseded_by: str | None
     error_code: str | None
+    lost_attempts: int
 
 
 def audit_outbox(database: Database, project: Database, history: list[dict[str, Any]]) -> Report:
@@ -96,7 +98,8 @@ def _tasks(database: Database) -> dict[str, list[Task]]:
     """The project's tasks by label."""
     tasks = defaultdict(list)
     for payload, *columns in database.rows(
-        "SELECT t.payload, t.task_id, t.fairness_key, t.state, t.superseded_by, t.error_code FROM orbit_task t"
+        "SELECT t.payload, t.task_id, t.fairness_key, t.state, t.superseded_by, t.error_code,"
+        " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.task_id = t.task_id AND a.state = 'LOST') FROM orbit_task t"
         " JOIN orbit_handler h ON h.handler_ref = t.handler_ref WHERE h.handler LIKE '%.shop.tasks.%'"
     ):
         tasks[json.loads(payload)["args"][0]].append(Task(*columns))
@@ -118,7 +121,8 @@ def _ran_as_enqueued(enqueue: Enqueue, task: Task) -> list[str]:
     faults = []
     if task.fairness_key != enqueue.customer:
         faults.append(f"enqueue {enqueue.label} had the fairness key {enqueue.customer}, its task {task.fairness_key}")
-    if task.state != "SUCCEEDED" and task.superseded_by is None:
+    was_given_up = task.error_code == "WORKER_LOST" and task.lost_attempts >= LOSSES_MAX
+    if task.state != "SUCCEEDED" and task.superseded_by is None and not was_given_up:
         faults.append(f"enqueue {enqueue.label}: its task is {task.state} {task.error_code}")
     return faults
 

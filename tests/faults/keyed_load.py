@@ -74,7 +74,7 @@ class KeyOperator:
             paused_at = time.time()
             stopped.wait(dice.uniform(1, 5))
             self._history.write("resuming", queue_id=self._queue_id, key=key, paused_at=paused_at)
-            self._set(key, dice.choice([{}, {"weight": dice.randint(2, 100)}]))
+            self._set(key, dice.choice([{}, {"paused": False, "weight": dice.randint(2, 100)}]))
             if stopped.is_set():
                 return
 

@@ -250,3 +250,16 @@ def test_revisions_stay_in_order_if_the_earlier_event_is_stored_last(tenant: Ten
     events, _ = read_all(tenant.principal)
 
     assert [event.revision for event in events] == sorted(Event.objects.values_list("revision", flat=True))
+
+
+@pytest.mark.postgresql_only("the other engines obey an index hint")
+def test_the_oldest_event_is_sequenced_first_even_if_the_planner_scans_the_table(tenant: Tenant) -> None:
+    write_events(tenant, 1)
+    oldest = write_events(tenant, 1, at=now() - 60_000_000)
+
+    def first_by_scan(tx: Tx) -> list[str]:
+        tx.execute("SET LOCAL enable_indexscan = off")
+        tx.execute("SET LOCAL enable_seqscan = on")
+        return event_feed._unsequenced_ids(tx, tenant.namespace_id, 1)
+
+    assert run_transaction(first_by_scan) == oldest

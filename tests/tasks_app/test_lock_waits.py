@@ -6,10 +6,14 @@ import pytest
 from django.db import OperationalError, connection
 
 from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.submission import admission
-from tasks_app.errors import InvalidArgument
+from tasks_app.domain.tasks.workflows import signals
+from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import ResourceKey
+from tasks_app.states import TaskState
 from tests.support.domain.submissions import kinds
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, holding
@@ -52,6 +56,34 @@ def test_a_repeat_is_not_refused_while_the_first_submit_may_still_commit(tenant:
     resume()
 
     assert kinds([first.outcome(), repeat.outcome()]) == {"new": 1, "repeated": 1}
+
+
+def test_a_signal_waits_for_an_uncommitted_one_with_the_same_key(tenant: Tenant, points: Points):
+    """The second goes to another task, so no row lock makes it wait."""
+    ended, waiting = f.in_state(tenant, TaskState.CANCELED), f.submit(tenant)
+    send = partial(signals.signal, tenant.principal, name="go", payload="null", key="k", actor=SYSTEM)
+    first, resume = points.pause("signal.before_commit", partial(send, waiting))
+
+    second = beside(partial(send, ended))
+    await_lock_wait()
+    resume()
+
+    first.result()
+    assert isinstance(second.outcome(), IdempotencyConflict)
+
+
+def test_a_repeated_bulk_replay_waits_for_the_first_selection(tenant: Tenant, points: Points, monkeypatch):
+    dead = f.id_of(f.in_state(tenant, TaskState.FAILED))
+    criteria = replays.ReplayCriteria(tenant.queue_id)
+    replay = partial(replays.replay_many, tenant.principal, criteria, key="k", is_over=lambda: False)
+    first, resume = points.pause("replay_many.before_commit", replay)
+    monkeypatch.delattr(replays, "_select")  # The repeat must not select again.
+
+    repeat = beside(replay)
+    await_lock_wait()
+    resume()
+
+    assert [item.source_task_id for item in first.result() + repeat.result()] == [dead, dead]
 
 
 def test_a_resource_limit_that_changed_during_the_wait_for_the_key_applies(tenant: Tenant):

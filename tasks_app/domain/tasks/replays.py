@@ -352,6 +352,7 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
         data = {"selected": len(selection), "states": states, "handler": criteria.handler, "limit": criteria.limit}
         audit.write(tx, actor, operation, "queue", criteria.queue_id, namespace_id=namespace_id, data=data)
+        crash_points.point("replay_many.before_commit")
         return selection
 
     try:

@@ -74,8 +74,10 @@ from orbit_sdk.worker import (
     Cancelled,
     ChildFailed,
     Context,
+    Done,
     DuplicateStep,
     Fail,
+    NotDone,
     Retry,
     TaskLogHandler,
     Unknown,
@@ -109,4 +111,4 @@ __all__ += ["UnsupportedMediaType", "UnverifiableResponse", "UpstreamFailed", "W
 
 # Workers and the handler API
 __all__ += ["Cancelled", "ChildFailed", "Context", "DuplicateStep", "Fail", "Retry", "TaskLogHandler", "Unknown"]
-__all__ += ["Worker", "WorkerRefused", "WorkerStuck"]
+__all__ += ["Done", "NotDone", "Worker", "WorkerRefused", "WorkerStuck"]

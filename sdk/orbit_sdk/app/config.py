@@ -62,6 +62,8 @@ class Config:
     `schedule_source` is the name under which the app owns the plans of its scheduled tasks.
 
     `middleware` lists context managers, or their dotted paths, that wrap each attempt. The first is the outermost.
+
+    With `late_results`, a task that succeeds after its lease has expired does not stay UNKNOWN.
     """
 
     credentials: Credentials | None = None
@@ -75,6 +77,7 @@ class Config:
     outbox: bool = False
     schedule_source: str | None = None
     middleware: Sequence[Any] = ()
+    late_results: bool = True
 
     @classmethod
     def from_env(cls, **settings: Any) -> Self:
@@ -99,6 +102,8 @@ class Config:
         _check_seconds(self.submit_seconds, "Config.submit_seconds")
         _check_seconds(self.drain_timeout, "Config.drain_timeout")
         _check_boolean(self.outbox, "Config.outbox")
+        if type(self.late_results) is not bool:
+            raise ConfigError(f"Config.late_results must be True or False, not {self.late_results!r}")
         if self.schedule_source is not None:
             checked_name(self.schedule_source, "Config.schedule_source")
         if not isinstance(self.middleware, list | tuple):  # Its items are imported when a worker starts.

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
+from datetime import timedelta
 from typing import Any, Self, TypeVar
 
 from orbit_sdk.client.queue_names import with_queue_lookup
@@ -21,6 +22,7 @@ from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
 from orbit_sdk.worker.json_output import use_json_output
 from orbit_sdk.worker.pulse import Beat
@@ -46,7 +48,8 @@ class Worker:
     only). `normal_reserved_slots` (STRICT namespaces) are reserved for tasks with priority 0 or lower.
 
     `drain_timeout` is how many seconds a shutdown waits for running attempts. Orbit handles any that remain when their
-    leases expire. `tracebacks` adds a truncated traceback to the details of unexpected errors.
+    leases expire. `tracebacks` adds a truncated traceback to the details of unexpected errors. With `late_results`, a
+    handler that succeeds after its lease has expired resolves its UNKNOWN task.
 
         worker = Worker.from_env(queues=["reports"], concurrency=16)
 
@@ -71,6 +74,7 @@ class Worker:
         drain_timeout: float = DEFAULT_DRAIN_SECONDS,
         tracebacks: bool = True,
         decimals: bool = False,
+        late_results: bool = True,
     ) -> None:
         token = Secret(token)
         credentials = credentials or Credentials(url=url, token=token)
@@ -88,6 +92,9 @@ class Worker:
         if len(set(self.queue_ids)) != len(self.queue_ids):
             raise ConfigError("queues must not list a queue twice")
         self.resource_keys = resource_keys
+        if type(late_results) is not bool:
+            raise ConfigError(f"late_results must be True or False, not {late_results!r}")
+        self._late_results = late_results
         if not drain_timeout >= 0:
             raise ConfigError("drain_timeout must not be negative")
         self._settings = RuntimeSettings(drain_timeout, tracebacks, decimals)
@@ -129,7 +136,14 @@ class Worker:
     # -- Handlers
 
     def handler(
-        self, name: str, *, version: str = "v1", process: bool = False, steps: bool = False
+        self,
+        name: str,
+        *,
+        version: str = "v1",
+        process: bool = False,
+        steps: bool = False,
+        reconcile: Callable[[Context, Any], object] | None = None,
+        reconcile_after: float | timedelta | None = None,
     ) -> Callable[[F], F]:
         """Register a function `(ctx, payload)` under a handler name. The decorator returns the function unchanged.
 
@@ -138,11 +152,22 @@ class Worker:
         pydantic model) is validated before the call.
 
         With `steps=True`, the handler can record steps (`ctx.step`). Code outside steps runs again after a lost worker,
-        so submit its tasks as safe to repeat. Raises ConfigError.
+        so submit its tasks as safe to repeat.
+
+        `reconcile(ctx, payload)` is called when a task becomes UNKNOWN, and returns Done, NotDone or None. NotDone
+        counts only after `reconcile_after` (seconds or a timedelta, five minutes by default). Raises ConfigError.
         """
 
         def register(function: F) -> F:
-            self.handlers.add(function, name=name, version=version, process=process, steps=steps)
+            self.handlers.add(
+                function,
+                name=name,
+                version=version,
+                process=process,
+                steps=steps,
+                reconcile=reconcile,
+                reconcile_after=reconcile_after,
+            )
             return function
 
         return register

@@ -26,6 +26,7 @@ from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_chil
 from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.handling.step_options import StepFunction
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
 
@@ -47,6 +48,7 @@ class OfferedTask:
     attempt_timeout_ms: int | None = None
     resource_key: str | None = None
     parent_task_id: str | None = None
+    origin: str | None = None  # identifies the work across replays, for the completion record of an atomic task
     traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
 
     def __init__(self, members: Mapping[str, Any]) -> None:
@@ -89,6 +91,7 @@ class Context:
         self._report_progress = on_progress
         self._write_log = on_log
         self._steps: Steps | None = None  # set only for a handler with steps
+        self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
         self._called: list[Coroutine[Any, Any, Any]] = []  # steps and waits of a coroutine
         self._running: set[asyncio.Future[None]] = set()  # one for each of those that has started
         self._cancel_reason: str | None = None
@@ -219,6 +222,7 @@ class Context:
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
+        function = self._adapt_step(function)
         return self._run(steps.step(name, function, args, kwargs, once=once, refused=_exception_classes(refused)))
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
@@ -480,6 +484,10 @@ class AttemptState:
 
     def forbid_steps(self) -> None:
         self._context._steps = None
+
+    def adapt_steps(self, adapt: Callable[[StepFunction], StepFunction]) -> None:
+        """Let `adapt` replace the function of each step, after the step's options have been applied to it."""
+        self._context._adapt_step = adapt
 
     def await_handler(self, handler: Awaitable[T]) -> Awaitable[T]:
         """Await a coroutine handler and the steps that it has started."""

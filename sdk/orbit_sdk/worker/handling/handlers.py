@@ -4,7 +4,8 @@ import enum
 import inspect
 import typing
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from datetime import timedelta
 from inspect import Parameter
 from typing import Any
 
@@ -14,15 +15,30 @@ from orbit_sdk.encoding.typed_json import Reader, TypeMismatch, reader_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
 from orbit_sdk.signatures import signature_of
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.reconciling import accepts, checked_after_ms
 from orbit_sdk.worker.outcomes import Fail
 
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
+_DECLARATION_BYTES = len(',"reconcile_after_ms":86400000')
 
 
 class RunIn(enum.Enum):
     THREAD = "thread"
     COROUTINE = "coroutine"
     PROCESS = "process"
+
+
+@dataclass(frozen=True, slots=True)
+class Reconciler:
+    """Finds out whether an interrupted task took effect. It runs in a thread of the worker, also with `process=True`.
+
+    `function` returns Done, NotDone or None, or an awaitable of one. With `atomic`, it reads the completion record.
+    """
+
+    function: Callable[[Context, Any], object]
+    after_ms: int
+    atomic: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +51,7 @@ class Handler:
     run_in: RunIn
     reader: Reader | None  # of the payload
     steps: bool = False  # records steps
+    reconciler: Reconciler | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A reader cannot be pickled, so a child process makes its own."""
@@ -71,7 +88,16 @@ class Handlers:
         return self._handlers.get((name, version))
 
     def add(
-        self, function: Callable[..., Any], *, name: str, version: str, process: bool = False, steps: bool = False
+        self,
+        function: Callable[..., Any],
+        *,
+        name: str,
+        version: str,
+        process: bool = False,
+        steps: bool = False,
+        reconcile: Callable[[Context, Any], object] | None = None,
+        reconcile_after: float | timedelta | None = None,
+        atomic: bool = False,
     ) -> Handler:
         """Raises ConfigError for an invalid name, a wrong signature, or a name and version that are taken."""
         checked_name(name, "a handler's name")
@@ -81,6 +107,7 @@ class Handlers:
         if len(self._handlers) >= HELLO_HANDLERS_MAX:
             raise ConfigError(f"a worker can have at most {HELLO_HANDLERS_MAX} handlers")
         size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1
+        size += 0 if reconcile is None else _DECLARATION_BYTES
         if self._announced_bytes + size > _ANNOUNCED_BYTES_MAX:
             raise ConfigError(f"the names of a worker's handlers must fit into {_ANNOUNCED_BYTES_MAX} bytes of JSON")
         is_coroutine = inspect.iscoroutinefunction(function)
@@ -88,8 +115,14 @@ class Handlers:
             raise ConfigError(f"{name}: an async handler cannot run in a separate process")
         if steps and process:
             raise ConfigError(f"{name}: a handler with steps cannot run in a separate process")
+        if reconcile is None and reconcile_after is not None:
+            raise ConfigError(f"{name}: reconcile_after needs reconcile")
+        if reconcile is not None and not accepts(reconcile, (None, None), {}):
+            raise ConfigError(f"{name}: reconcile must be a function that takes the context and the payload")
+        reconciler = None if reconcile is None else Reconciler(reconcile, checked_after_ms(reconcile_after), atomic)
         run_in = RunIn.PROCESS if process else RunIn.COROUTINE if is_coroutine else RunIn.THREAD
-        handler = self._handlers[name, version] = _handler(name, version, function, run_in, steps)
+        handler = replace(_handler(name, version, function, run_in, steps), reconciler=reconciler)
+        self._handlers[name, version] = handler
         self._announced_bytes += size
         return handler
 

@@ -1,0 +1,42 @@
+"""Defines the answers of a reconcile function, and checks the options that declare one."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.signatures import signature_of
+
+AFTER_MS_DEFAULT = 300_000
+AFTER_MS_MAX = 86_400_000
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    """The interrupted work took effect. `result` (any JSON value) becomes the result of the task or step."""
+
+    result: object = None
+
+
+@dataclass(frozen=True, slots=True)
+class NotDone:
+    """The interrupted work did not take effect. It runs again if that is still the answer after `reconcile_after`."""
+
+
+def checked_after_ms(after: object) -> int:
+    """Convert `reconcile_after`, which is seconds, a timedelta, or None for the default. Raises ConfigError."""
+    if after is None:
+        return AFTER_MS_DEFAULT
+    seconds = after.total_seconds() if isinstance(after, timedelta) else after
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds * 1000 <= AFTER_MS_MAX:
+        raise ConfigError(f"reconcile_after must be 0 to {AFTER_MS_MAX // 1000} seconds or a timedelta, not {after!r}")
+    return round(seconds * 1000)
+
+
+def accepts(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
+    """Whether `function` can be called with these arguments. A mistake would otherwise show only after a crash."""
+    try:
+        signature_of(function).bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True

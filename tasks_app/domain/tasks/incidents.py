@@ -1,0 +1,127 @@
+"""Groups the UNKNOWN tasks into incidents: the tasks of a namespace that have the same cause.
+
+Incidents are computed from the tasks and their last attempts, so the transaction that ends a task writes nothing for
+them. An incident ends when its last task is resolved.
+"""
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from django.db.models import F, FilteredRelation, Q
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.instants import from_datetime
+from tasks_app.models import Task
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT
+from tasks_app.states import AttemptState, Steps
+
+PAGE_PATH: Final = "/admin/tasks_app/task/unknown/"  # Sent alerts link to it.
+READ_TASKS: Final = 2000
+
+
+class Cause(StrEnum):
+    WORKER_LOST = "WORKER_LOST"  # one incident for each worker session
+    TIMEOUT = "TIMEOUT"  # one for each handler
+    REPORTED = "REPORTED"  # the task raised Unknown, or ended with an open step; one for each handler
+    RESTORED = "RESTORED"  # the database was restored from a backup; one for the namespace
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownTask:
+    task_id: str
+    revision: int
+    namespace_id: str
+    queue_id: str
+    handler: str
+    error_code: str | None
+    has_open_step: bool
+    since: int
+    cause: Cause
+    session_id: str | None
+    worker_name: str | None
+    needs_person: bool
+
+    @property
+    def incident_id(self) -> str:
+        origin = {Cause.WORKER_LOST: self.session_id, Cause.RESTORED: ""}.get(self.cause, self.handler)
+        return hashlib.sha256(f"{self.namespace_id} {self.cause} {origin}".encode()).hexdigest()[:32]
+
+
+@dataclass(frozen=True, slots=True)
+class Incident:
+    incident_id: str
+    namespace_id: str
+    cause: Cause
+    tasks: tuple[UnknownTask, ...]
+
+    @property
+    def first_at(self) -> int:
+        return min(task.since for task in self.tasks)
+
+    @property
+    def last_at(self) -> int:
+        return max(task.since for task in self.tasks)
+
+    @property
+    def workers(self) -> dict[str, str]:
+        """The workers' names, by session id."""
+        return {task.session_id: task.worker_name or task.session_id for task in self.tasks if task.session_id}
+
+    @property
+    def by_handler(self) -> dict[str, list[UnknownTask]]:
+        """The largest group comes first."""
+        groups: dict[str, list[UnknownTask]] = defaultdict(list)
+        for task in self.tasks:
+            groups[task.handler].append(task)
+        return dict(sorted(groups.items(), key=lambda group: (-len(group[1]), group[0])))
+
+
+def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
+    """Returns every incident of these namespaces, oldest first."""
+    groups: dict[str, list[UnknownTask]] = defaultdict(list)
+    for namespace_id in namespace_ids:
+        for task in _unknown_tasks(namespace_id):
+            groups[task.incident_id].append(task)
+    found = [Incident(key, tasks[0].namespace_id, tasks[0].cause, tuple(tasks)) for key, tasks in groups.items()]
+    return sorted(found, key=lambda incident: (incident.first_at, incident.incident_id))
+
+
+def _unknown_tasks(namespace_id: str) -> Iterator[UnknownTask]:
+    unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
+    last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
+    columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
+    columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
+    rows = using_index(unknown.annotate(last=last_attempt), "task_needing_attention").values(*columns)
+    after: str | None = ""
+    while after is not None:
+        page = list(rows.filter(task_id__gt=after)[:READ_TASKS])
+        for row in page:
+            cause = _cause(row["error_code"], row["last__state"])
+            has_attempt = cause is not Cause.RESTORED  # The attempts since the backup are not recorded.
+            yield UnknownTask(
+                task_id=row["task_id"],
+                revision=row["revision"],
+                namespace_id=namespace_id,
+                queue_id=row["queue_id"],
+                handler=row["handler__handler"],
+                error_code=row["error_code"],
+                has_open_step=row["steps"] == Steps.OPEN,
+                since=from_datetime((has_attempt and row["last__finished_at"]) or row["updated_at"]),
+                cause=cause,
+                session_id=row["last__session_id"] if has_attempt else None,
+                worker_name=row["last__worker_name"] if has_attempt else None,
+                needs_person=True,
+            )
+        after = page[-1]["task_id"] if len(page) == READ_TASKS else None
+
+
+def _cause(error_code: str | None, attempt_state: str | None) -> Cause:
+    if attempt_state is None or error_code == Cause.RESTORED:
+        return Cause.RESTORED
+    if error_code == ATTEMPT_TIMEOUT:
+        return Cause.TIMEOUT
+    return Cause.WORKER_LOST if attempt_state == AttemptState.LOST else Cause.REPORTED

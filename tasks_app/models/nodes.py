@@ -54,6 +54,8 @@ class DatabaseIdentity(models.Model):
     identity_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
     database_id = IdField(db_comment="random; chosen by the first node that a project runs")
     fingerprint = LongTextField(null=True, db_comment="JSON: where nodes have used the database, to detect a copy")
+    recovering_since = InstantField(null=True, db_comment="start of an unfinished orbit_recover; nodes wait for it")
+    recovered_at = InstantField(null=True, db_comment="start of the last orbit_recover that finished")
 
     class Meta:
         db_table = "orbit_database_identity"

@@ -21,7 +21,7 @@ class RunningLimit(Exception):
 
 
 def counter_statements(
-    queues: Mapping[str, Sequence[int]], applications: Mapping[str, Sequence[int]]
+    queues: Mapping[str, Sequence[int]], applications: Mapping[str, Sequence[int]], *, checks_limits: bool = True
 ) -> tuple[list[Query], Callable[[Sequence[int]], None]]:
     """Returns statements that add (unfinished, running) deltas, and a function that checks their row counts.
 
@@ -44,11 +44,12 @@ def counter_statements(
                 if amount > 0:
                     changes.append(f"{column} = {column} + %s")
                     params.append(amount)
-                    guard += f" AND (max_{column} IS NULL OR {column} + %s <= max_{column})"
+                    if checks_limits:
+                        guard += f" AND (max_{column} IS NULL OR {column} + %s <= max_{column})"
                 elif amount < 0:
                     changes.append(f"{column} = CASE WHEN {column} > %s THEN {column} - %s ELSE 0 END")
                     params += [-amount, -amount]
-            params += [identity, *(amount for amount in (unfinished, running) if amount > 0)]
+            params += [identity, *(amount for amount in (unfinished, running) if amount > 0 and checks_limits)]
             statements.append((f"UPDATE {table} SET {', '.join(changes)} WHERE {key} = %s{guard}", params))
             refusals.append(full() if unfinished > 0 else RunningLimit(table))
 

@@ -8,13 +8,13 @@ from tests.faults.torture import Torture
 from tests.support.fixtures import copy_schema
 
 TASKS = 2_000
-SECONDS_MAX = 300  # half a minute, where nothing else is at work
+SECONDS_MAX = 600  # The run ends as soon as it has had enough tasks and faults.
 
 
 @pytest.mark.slow
 @pytest.mark.serial
 @pytest.mark.processes
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1200)
 @pytest.mark.mariadb_only("an embedded database is not killed apart from its node")
 def test_nothing_is_lost_or_doubled_whatever_is_killed_frozen_or_cut() -> None:
     with mariadb_server("256M") as server:

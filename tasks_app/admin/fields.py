@@ -20,7 +20,7 @@ from tasks_app.limits import NAME_LENGTH_MAX, REASON_LENGTH_MAX
 from tasks_app.models import Application, Namespace, Queue
 from tasks_app.wire.strict_json import parse_document
 
-_WHOLE_NUMBER: Final = re.compile(r"[+-]?\d+")
+_WHOLE_NUMBER: Final = re.compile(r"[+-]?(\d+|[1-9]\d{0,2}(,\d{3})+)")
 
 
 class Text(forms.CharField):
@@ -48,7 +48,7 @@ class FairnessKey(Name):
 
 
 class Integer(forms.IntegerField):
-    """Accepts only digits and a sign. Django's field reads `10.000` as 10, which many users write for ten thousand."""
+    """Accepts `10,000`, as the site displays it. Refuses `10.000`, which Django's field reads as 10."""
 
     # In an input of type "number", the browser drops or reinterprets separators before the server sees them.
     widget = widgets.UnfoldAdminTextInputWidget
@@ -63,7 +63,7 @@ class Integer(forms.IntegerField):
         text = "" if value is None else str(value).strip()
         if text and not _WHOLE_NUMBER.fullmatch(text):
             raise forms.ValidationError(self.error_messages["invalid"], code="invalid")
-        return super().to_python(text)
+        return super().to_python(text.replace(",", ""))
 
 
 class Select(forms.ChoiceField):

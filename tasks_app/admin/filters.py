@@ -3,8 +3,6 @@
 Every filter is a URL parameter, so a filtered list can be shared.
 """
 
-import json
-import re
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from copy import copy
@@ -15,7 +13,6 @@ from typing import Any
 
 from django.contrib import admin
 from django.db.models import BigIntegerField, Q, QuerySet, Value
-from django.db.models.functions import Lower
 from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.text import capfirst
@@ -28,7 +25,6 @@ from tasks_app.admin.paging import scan_of
 from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, seconds_ago
-from tasks_app.fields import LongTextField
 from tasks_app.ids import id_floor
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Handler
@@ -144,25 +140,6 @@ def handlers_named(request: HttpRequest, name: str) -> list[int]:
     named = Q(handler=name) | (Q(handler=handler, handler_version=version) if at else Q())
     handlers = Handler.objects.filter(named, namespace_id__in=namespace_ids(request))
     return list(handlers.values_list("handler_ref", flat=True))
-
-
-def json_contains(lookup: str, text: str) -> Q:
-    """Matches JSON that contains `text`. JSON is stored as it was sent, so this also tries the common escapes."""
-    escaped = json.dumps(text)[1:-1]
-    upper_case_hex = re.sub(r"(?<=\\u)[0-9a-f]{4}", lambda digits: digits[0].upper(), escaped)
-    spellings = {text, json.dumps(text, ensure_ascii=False)[1:-1], escaped, upper_case_hex, escaped.replace("/", "\\/")}
-    # JSON never contains a raw NUL, and SQLite would cut the pattern there.
-    return Q(*((lookup, one) for one in sorted(spellings) if "\0" not in one), _connector=Q.OR)
-
-
-def json_contains_in_any_case(field: str, text: str) -> Q:
-    """`icontains` alone is case-sensitive on MariaDB and MySQL, because Orbit's columns have a binary collation."""
-    # Lowering a column leaves its escapes unchanged, and on SQLite all letters outside ASCII.
-    spellings = {text.lower()} if text.isascii() else {text, text.lower()}
-    return Q(*(json_contains(f"{field}__lower__icontains", one) for one in sorted(spellings)), _connector=Q.OR)
-
-
-LongTextField.register_lookup(Lower)
 
 
 class OnlyFilter(admin.SimpleListFilter):

@@ -55,7 +55,7 @@ class TestAdd:
             *(("timezone", value) for value in ("", "Mars/Olympus", "../etc")),
             *(("payload", value) for value in ("", "{", json.dumps("x" * 300_000), "[" * 200 + "]" * 200)),
             *(("priority", value) for value in ("10", "1.000", "9" * 50)),
-            *(("interval_ms", value) for value in ("", "5", "1.5h", "999ms", "367d", "9" * 5000 + "s")),
+            *(("interval_ms", value) for value in ("", "5", "1,5h", "999ms", "367d", "9" * 5000 + "s")),
             ("queue", "😀"), ("handler", "a\tb"), ("resource_key", "a\tb"), ("max_attempts", "0"), ("kind", "other"),
         ]  # fmt: skip
         usual = as_rendered(administrator, ADD) | {"name": "n", "handler": "h", "cron": "@daily"}

@@ -141,7 +141,7 @@ def test_a_quota_form_does_not_overwrite_a_start_rate_that_was_set_meanwhile(wor
 
 
 def test_a_number_with_separators_is_rejected(world: World, administrator):
-    for typed in ("10.000", "10,000", "10 000", "10_000", "1e3", "10.", "10.5"):
+    for typed in ("10.000", "10,00", "0,500", "10 000", "10_000", "1e3", "10.", "10.5"):
         response = send(administrator, "queue.limits", world.queue(), max_running=typed)
         assert "without separators" in errors_of(response)["max_running"], typed
     assert world.queue().max_running is None

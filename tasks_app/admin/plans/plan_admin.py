@@ -17,9 +17,11 @@ from tasks_app.admin import columns, error_messages
 from tasks_app.admin.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
 from tasks_app.admin.base import Route
 from tasks_app.admin.creation import CreatingAdmin
+from tasks_app.admin.durations import short_duration
 from tasks_app.admin.json_viewer import highlighted
 from tasks_app.admin.plans import plan_forms
-from tasks_app.admin.plans.plan_schedule import Upcoming, describe, preview, short_duration
+from tasks_app.admin.plans.plan_schedule import Upcoming, describe, preview
+from tasks_app.admin.task_actions.task_forms import new_handler_warning, sentences
 from tasks_app.admin.tasks.reasons import suspended_ids
 from tasks_app.admin.tasks.task_summary import state_badge
 from tasks_app.domain.operators.rights import Operator, Right, allowed
@@ -54,8 +56,11 @@ def _revision(plan: Plan) -> str:
 )
 def _add(operator: Operator, target: None, data: FormData) -> Outcome:
     principal = allowed(operator, Right.EDIT_PLAN, data["queue"])
-    plan = plans.create(principal, data["name"], plan_forms.definition_of(data), actor=operator.actor).plan
-    return Outcome(_("The plan was added."), address=reverse("admin:tasks_app_plan_change", args=[plan.pk]))
+    definition = plan_forms.definition_of(data)
+    warning = new_handler_warning(principal.namespace_id, definition.task)
+    plan = plans.create(principal, data["name"], definition, actor=operator.actor).plan
+    page = reverse("admin:tasks_app_plan_change", args=[plan.pk])
+    return Outcome(sentences(_("The plan was added."), warning), address=page, is_warning=bool(warning))
 
 
 @ACTIONS.add(
@@ -71,10 +76,12 @@ def _add(operator: Operator, target: None, data: FormData) -> Outcome:
 def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     principal = allowed(operator, Right.EDIT_PLAN, plan)
     definition = plan_forms.definition_of(data, plans.active_definition(plan))
+    warning = new_handler_warning(principal.namespace_id, definition.task)
     edited = editing.edit(principal, plan.plan_id, definition, revision=plan.revision, actor=operator.actor)
     if edited.revision == plan.revision:
         return Outcome(_("The plan was not changed."))
-    return Outcome(_("The plan was saved. Version %(version)s is active.") % {"version": edited.active_version})
+    saved = _("The plan was saved. Version %(version)s is active.") % {"version": edited.active_version}
+    return Outcome(sentences(saved, warning), is_warning=bool(warning))
 
 
 @ACTIONS.add(

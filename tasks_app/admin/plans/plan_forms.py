@@ -12,7 +12,8 @@ from tasks_app import limits
 from tasks_app.admin import fields
 from tasks_app.admin.actions import ActionForm, FormData, operator_of_request
 from tasks_app.admin.creation import CreateForm
-from tasks_app.admin.plans.plan_schedule import CRON, INTERVAL, Duration, ScheduleForm, preview
+from tasks_app.admin.durations import Duration
+from tasks_app.admin.plans.plan_schedule import CRON, INTERVAL, ScheduleForm, preview
 from tasks_app.admin.task_actions.task_forms import (
     DEFAULT_VERSION,
     BoundedJson,
@@ -64,10 +65,7 @@ class PlanForm(ScheduleForm, ActionForm):
         bytes_max=limits.PAYLOAD_BYTES_MAX,
         level=3,  # definition.task.payload
         initial='{"args": [], "kwargs": {}}',
-        help_text=_(
-            'JSON. A function decorated with @app.task needs {"args": [], "kwargs": {}}. '
-            'One decorated with Django’s @task needs {"args": [], "kwargs": {}, "priority": 0}.'
-        ),
+        help_text=_('JSON. A task function needs its arguments as {"args": [], "kwargs": {}}.'),
     )
     overlap = fields.Select(
         label=_("If an earlier run is unfinished"), choices=OVERLAP_LABELS.items(), initial=Overlap.ALLOW.value

@@ -1,6 +1,5 @@
 """The schedule of a plan on the admin site: its form fields, its description and the preview of its next times."""
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,6 +12,7 @@ from unfold.widgets import UnfoldAdminTextInputWidget
 
 from tasks_app import limits
 from tasks_app.admin import fields
+from tasks_app.admin.durations import Duration, in_largest_unit
 from tasks_app.admin.plans.cron_words import in_words
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.plans import plans
@@ -21,8 +21,6 @@ from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Plan
 
 CRON, INTERVAL = "cron", "interval"
-_UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
-_DURATION: Final = re.compile(r"([0-9]{1,15}) ?(d|h|m|s|ms)")
 # By the last part of BadSchedule's message, which is English and comes mostly from cronsim.
 _CRON_ERRORS: Final = {
     "Bad minute": _("The minute field is not valid. Use 0 to 59."),
@@ -33,41 +31,6 @@ _CRON_ERRORS: Final = {
     "never matches any date": _("This expression never matches a date."),
 }
 _CRON_SHAPE_ERROR: Final = _("Enter five fields separated by spaces, such as 0 3 * * *, or a shortcut such as @daily.")
-
-
-def short_duration(ms: int) -> str:
-    """The exact duration in the largest unit that divides it, such as `90s` or `2h`."""
-    count, unit = _in_largest_unit(ms)
-    return f"{count}{unit}"
-
-
-def _in_largest_unit(ms: int) -> tuple[int, str]:
-    unit = next(unit for unit, size in _UNIT_MS.items() if ms % size == 0) if ms else "s"
-    return ms // _UNIT_MS[unit], unit
-
-
-class Duration(fields.Text):
-    """A whole number with a unit, cleaned to milliseconds; None if empty."""
-
-    def __init__(self, *, lowest_ms: int, highest_ms: int, **options: Any) -> None:
-        super().__init__(required=False, **options)
-        self.lowest_ms, self.highest_ms = lowest_ms, highest_ms
-
-    def prepare_value(self, value: Any) -> Any:
-        return short_duration(value) if isinstance(value, int) else value
-
-    def clean(self, value: Any) -> int | None:
-        text = super().clean(value)
-        if not text:
-            return None
-        match = _DURATION.fullmatch(text)
-        if match is None:
-            raise forms.ValidationError(_("Enter a whole number and a unit, such as 30s, 15m, 6h or 1d."))
-        ms = int(match[1]) * _UNIT_MS[match[2]]
-        if not self.lowest_ms <= ms <= self.highest_ms:
-            bounds = {"lowest": short_duration(self.lowest_ms), "highest": short_duration(self.highest_ms)}
-            raise forms.ValidationError(_("Enter a duration from %(lowest)s to %(highest)s.") % bounds)
-        return ms
 
 
 @dataclass(frozen=True)
@@ -94,7 +57,7 @@ def describe(schedule: Schedule) -> str:
 
 
 def _interval_in_words(ms: int) -> str:
-    count, unit = _in_largest_unit(ms)
+    count, unit = in_largest_unit(ms)
     phrases = {
         "d": ngettext("every %(count)s day", "every %(count)s days", count),
         "h": ngettext("every %(count)s hour", "every %(count)s hours", count),

@@ -11,12 +11,15 @@ from tasks_app import limits
 from tasks_app.admin import fields
 from tasks_app.admin.actions import AdminActions, FormData, Outcome
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
+from tasks_app.admin.durations import Seconds
 from tasks_app.admin.task_actions.task_forms import (
     DEFAULT_VERSION,
     BoundedJson,
     check_priority,
     handler_versions,
     listed,
+    new_handler_warning,
+    sentences,
     suggest_handlers,
 )
 from tasks_app.admin.tenant_scope import filter_by_tenant
@@ -59,10 +62,7 @@ class SubmitForm(CreateForm):
     payload = BoundedJson(
         label=_("Payload (JSON)"),
         required=False,
-        help_text=_(
-            'Leave empty for null. A function decorated with @app.task needs {"args": [], "kwargs": {}}. '
-            'One decorated with Django’s @task needs {"args": [], "kwargs": {}, "priority": 0}.'
-        ),
+        help_text=_('Leave empty for null. A task function needs its arguments as {"args": [], "kwargs": {}}.'),
         bytes_max=limits.PAYLOAD_BYTES_MAX,
         rows=6,
     )
@@ -72,7 +72,7 @@ class SubmitForm(CreateForm):
         help_text=_("Submitting the same key again creates no second task. Leave empty to generate one."),
     )
     priority = fields.Integer(label=_("Priority"), required=False, help_text=_("Higher numbers run first."))
-    delay = fields.Integer(label=_("Delay (seconds)"), required=False, min_value=0, max_value=_HORIZON_SECONDS_MAX)
+    delay = Seconds(label=_("Delay (seconds)"), required=False, min_value=0, max_value=_HORIZON_SECONDS_MAX)
     retry = fields.Radios(
         label=_("Retry policy"),
         initial=RetryMode.NEVER.value,
@@ -84,7 +84,7 @@ class SubmitForm(CreateForm):
     max_attempts = fields.Integer(
         label=_("Maximum attempts"), required=False, min_value=1, max_value=limits.RETRY_ATTEMPTS_MAX
     )
-    attempt_timeout = fields.Integer(
+    attempt_timeout = Seconds(
         label=_("Attempt timeout (seconds)"),
         required=False,
         min_value=1,
@@ -97,17 +97,17 @@ class SubmitForm(CreateForm):
     resource_key = fields.Name(
         label=_("Resource key"), required=False, help_text=_("Limits how many tasks with this key run at once.")
     )
-    expires_in = fields.Integer(
+    expires_in = Seconds(
         label=_("Expires after (seconds)"), required=False, min_value=1, max_value=_HORIZON_SECONDS_MAX
     )
     fairness_key = fields.FairnessKey()
     debounce_key = fields.Name(
         label=_("Debounce key"), required=False, help_text=_("Replaces the unstarted task with this handler and key.")
     )
-    debounce_wait = fields.Integer(
+    debounce_wait = Seconds(
         label=_("Wait (seconds)"), required=False, min_value=1, max_value=limits.DEBOUNCE_WAIT_MS_MAX // _MS_PER_SECOND
     )
-    debounce_max_wait = fields.Integer(
+    debounce_max_wait = Seconds(
         label=_("Maximum wait (seconds)"), required=False, min_value=1, max_value=_HORIZON_SECONDS_MAX
     )
 
@@ -198,18 +198,12 @@ def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
     principal = allowed(operator, Right.SUBMIT_TASK, data["queue"])
     request = _request(data)
     key = check_idempotency_key([data["idempotency_key"] or f"admin-{data['key']}"])
-    is_known = request.handler_version in handler_versions(data["queue"], request.handler)
+    warning = new_handler_warning(principal.namespace_id, request)
     receipt = accept(principal, Submission(key, request, digest(request, principal.policy), operator.actor)).receipt
     page = reverse("admin:tasks_app_task_change", args=[receipt.task_id])
     if receipt.deduplicated:
         return Outcome(_("This task was already submitted. No second task was created."), address=page, is_warning=True)
-    if is_known:
-        return Outcome(_("The task was submitted."), address=page)
-    message = _(
-        "The task was submitted. The handler “%(handler)s” (version %(version)s) is new to this namespace, so the "
-        "task waits until a worker registers it."
-    )
-    return Outcome(message % {"handler": request.handler, "version": request.handler_version}, address=page)
+    return Outcome(sentences(_("The task was submitted."), warning), address=page, is_warning=bool(warning))
 
 
 class SubmitPage(CreatingAdmin):

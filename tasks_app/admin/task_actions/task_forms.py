@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from difflib import get_close_matches
 from typing import Any, Final
 
 from django import forms
@@ -16,7 +17,7 @@ from tasks_app.domain.tasks.reconciliation import count_corrections
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
 from tasks_app.models import Handler, Namespace, Queue, Step, Task
-from tasks_app.rules.submission_request import priority_range
+from tasks_app.rules.submission_request import SubmitRequest, priority_range
 from tasks_app.states import Policy, Steps, StepState, TaskState
 from tasks_app.wire.strict_json import parse_document
 
@@ -110,3 +111,18 @@ def handler_versions(queue: Queue, handler: str) -> list[str]:
     """Returns the versions of a handler that workers or tasks have used in the queue's namespace."""
     known = Handler.objects.filter(namespace_id=queue.namespace_id, handler=handler)
     return sorted(set(known.values_list("handler_version", flat=True)))
+
+
+def new_handler_warning(namespace_id: str, task: SubmitRequest) -> str | None:
+    """Returns a warning if no worker or task has used the handler. It may be mistyped, or not deployed yet."""
+    known = Handler.objects.filter(namespace_id=namespace_id)
+    if known.filter(handler=task.handler, handler_version=task.handler_version).exists():
+        return None
+    warning = _(
+        "The handler “%(handler)s” (version %(version)s) is new to this namespace, so its tasks wait until a worker "
+        "registers it."
+    ) % {"handler": task.handler, "version": task.handler_version}
+    similar = get_close_matches(task.handler, set(known.values_list("handler", flat=True)), n=1)
+    if not similar or similar == [task.handler]:
+        return warning
+    return sentences(warning, _("Did you mean “%(handler)s”?") % {"handler": similar[0]})

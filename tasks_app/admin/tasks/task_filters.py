@@ -21,12 +21,12 @@ from tasks_app.admin.filters import (
     NameFilter,
     PlainLabel,
     handlers_named,
-    json_contains,
     parse_time,
     reject,
     sessions_named,
     within_keys,
 )
+from tasks_app.admin.json_search import json_contains
 from tasks_app.admin.labels import state_label
 from tasks_app.admin.paging import Scanned, mark_indexed, scan_of
 from tasks_app.admin.tenant_scope import TenantRelatedFilter, application_ids, namespace_ids
@@ -254,15 +254,19 @@ class PayloadFilter(NameFilter):
         return self.is_allowed
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        contains = json_contains("payload__contains", name)
-        if any(request.GET.get(start.parameter_name, "").strip() for start in (CreatedFilter, CreatedFromFilter)):
-            return contains
-        end_us = parse_time(request.GET.get(CreatedBeforeFilter.parameter_name, ""))
-        if end_us is None:
-            start_us = seconds_ago(PAYLOAD_RANGE_SECONDS)
-            note = gettext("The payload search covers only tasks created in the last 24 hours.")
-        else:
-            start_us = max(0, end_us - PAYLOAD_RANGE_SECONDS * US_PER_SECOND)
-            note = gettext("The payload search covers only the 24 hours before the end time.")
-        scan_of(request).notes.append(f"{note} {gettext('To search older tasks, set “Created from” under Filters.')}")
-        return contains & _created_from(request, start_us)
+        return json_contains("payload", name) & payload_search_range(request)
+
+
+def payload_search_range(request: HttpRequest) -> Q:
+    """Limits a search to one day, and says so, unless the filters already give it a start."""
+    if any(request.GET.get(start.parameter_name, "").strip() for start in (CreatedFilter, CreatedFromFilter)):
+        return Q()
+    end_us = parse_time(request.GET.get(CreatedBeforeFilter.parameter_name, ""))
+    if end_us is None:
+        start_us = seconds_ago(PAYLOAD_RANGE_SECONDS)
+        note = gettext("The payload search covers only tasks created in the last 24 hours.")
+    else:
+        start_us = max(0, end_us - PAYLOAD_RANGE_SECONDS * US_PER_SECOND)
+        note = gettext("The payload search covers only the 24 hours before the end time.")
+    scan_of(request).notes.append(f"{note} {gettext('To search older tasks, set “Created from” under Filters.')}")
+    return _created_from(request, start_us)

@@ -1,5 +1,6 @@
-"""Searches tasks by ID, idempotency key, resource key, handler or error."""
+"""Searches tasks by ID, idempotency key, resource key, handler, payload or error."""
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
@@ -9,8 +10,10 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import filters
 from tasks_app.admin.actions import operator_of_request
-from tasks_app.admin.paging import scan_of
+from tasks_app.admin.json_search import json_contains, json_contains_in_any_case
+from tasks_app.admin.paging import SEARCH_MODE, scan_of
 from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
+from tasks_app.admin.tasks.task_filters import payload_search_range
 from tasks_app.admin.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.ids import is_id
@@ -18,6 +21,8 @@ from tasks_app.models import Attempt, IdempotencyRecord, ResourceKey, Task
 from tasks_app.models.records import Operation
 
 ERROR_MODE: Final = "error"
+JSON_MODE: Final = "json"
+_JSON_MEMBER: Final = re.compile(r'[\s{\[]*"[^"]*"\s*:')
 CANDIDATES_MAX: Final = 500  # up to this many filtered tasks, looking up their keys is faster than a scan
 _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 
@@ -35,6 +40,7 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
         SearchMode("exact", _("ID or exact key"), _by_id_or_key),
         SearchMode("handler", _("Handler"), _by_handler),
         SearchMode("prefix", _("Key prefix"), _by_key_prefix),
+        *([SearchMode(JSON_MODE, "JSON", _by_json)] if _may_read_errors(request) else []),
         SearchMode(ERROR_MODE, _("Error") if _may_read_errors(request) else _("Error code"), _by_error),
     ]
 
@@ -91,10 +97,17 @@ def _around(lowest: str | None, highest: str | None) -> Q:
     return key_range
 
 
+def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    if request.GET.get(SEARCH_MODE) != JSON_MODE and not _JSON_MEMBER.match(term):
+        return None
+    contains = json_contains("payload", term) | json_contains("result", term) | json_contains("error", term)
+    return Match(contains & payload_search_range(request))
+
+
 def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
     condition = Q(error_code=term)
     if _may_read_errors(request):
-        condition |= filters.json_contains_in_any_case("error", term)
+        condition |= json_contains_in_any_case("error", term)
     return Match(condition)
 
 

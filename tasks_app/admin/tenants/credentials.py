@@ -14,6 +14,7 @@ from tasks_app.admin import columns, fields
 from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, ReasonForm, StrOrPromise
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
+from tasks_app.admin.durations import Seconds
 from tasks_app.admin.pages import NAMESPACE_ACTIONS
 from tasks_app.admin.tenants import credential_presets as presets
 from tasks_app.databases.transactions import database_now_us
@@ -113,7 +114,7 @@ class RevokeForm(ReasonForm):
 
 
 class RotateForm(ActionForm):
-    overlap_seconds = fields.Integer(
+    overlap_seconds = Seconds(
         label=_("Overlap (seconds)"),
         min_value=0,
         max_value=90 * DAY_SECONDS,

@@ -1,0 +1,53 @@
+"""Finds text in stored JSON, which has the escapes and the whitespace that its sender chose."""
+
+import json
+import re
+from typing import Final
+
+from django.db.models import Q, Transform
+from django.db.models.functions import Lower
+
+from tasks_app.fields import LongTextField
+
+_PUNCTUATION: Final = re.compile(r"[{}\[\],:]")
+_WHITESPACE: Final = re.compile(r"[ \t\r\n]")
+_PHRASES_MAX: Final = 50  # SQLite limits the size of a condition.
+
+
+class _Unspaced(Transform):
+    lookup_name = "unspaced"
+    template = "REPLACE(REPLACE(REPLACE(REPLACE(%(expressions)s, ' ', ''), '\t', ''), '\r', ''), '\n', '')"
+
+
+LongTextField.register_lookup(Lower)
+LongTextField.register_lookup(_Unspaced)
+
+
+def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
+    """Matches JSON that contains `text`, with any whitespace around JSON's punctuation."""
+    pieces = _PUNCTUATION.split(text)
+    phrases = sorted({piece.strip() for piece in pieces if _WHITESPACE.search(piece.strip())})
+    as_typed = _in_any_spelling(f"{field}__{lookup}", text)
+    if len(pieces) == 1 or len(phrases) > _PHRASES_MAX:
+        return as_typed
+    unspaced = _in_any_spelling(f"{field}__unspaced__{lookup}", _WHITESPACE.sub("", text))
+    # Spaces between words still count.
+    return as_typed | Q(unspaced, *(_in_any_spelling(f"{field}__{lookup}", phrase) for phrase in phrases))
+
+
+def json_contains_in_any_case(field: str, text: str) -> Q:
+    """`icontains` alone is case-sensitive on MariaDB and MySQL, because Orbit's columns have a binary collation."""
+    # Lowering a column leaves its escapes unchanged, and on SQLite all letters outside ASCII.
+    spellings = {text.lower()} if text.isascii() else {text, text.lower()}
+    return Q(*(json_contains(f"{field}__lower", one, "icontains") for one in sorted(spellings)), _connector=Q.OR)
+
+
+def _in_any_spelling(lookup: str, text: str) -> Q:
+    """`text` may be a part of a document, or of a string in it, where its quotes are escaped."""
+    spellings: set[str] = set()
+    for plain in (text, json.dumps(text, ensure_ascii=False)[1:-1]):
+        escaped = re.sub(r"[^\x00-\x7e]+", lambda letters: json.dumps(letters[0])[1:-1], plain)
+        upper_case_hex = re.sub(r"(?<=\\u)[0-9a-f]{4}", lambda digits: digits[0].upper(), escaped)
+        spellings |= {plain, escaped, upper_case_hex, escaped.replace("/", "\\/")}
+    # JSON never contains a raw NUL, and SQLite would cut the pattern there.
+    return Q(*((lookup, one) for one in sorted(spellings) if "\0" not in one), _connector=Q.OR)

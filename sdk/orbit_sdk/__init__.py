@@ -58,6 +58,7 @@ from orbit_sdk.models.tasks import (
     TaskSummary,
     Waiting,
 )
+from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
 from orbit_sdk.states import (
     BatchStatus,
     Decision,
@@ -93,7 +94,7 @@ __all__ += ["AsyncOrbitClient", "BatchItem", "Credentials", "Debounce", "OrbitCl
 __all__ += ["SubmitTask"]
 
 # Responses
-__all__ += ["CancelResult"]
+__all__ += ["CancelResult", "ReconcileResult", "SkippedTask", "UnknownTask"]
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
 __all__ += ["Attempt", "LateReport"]
 __all__ += ["Firing", "Operation", "Plan", "PlanSync", "PlanVersion"]

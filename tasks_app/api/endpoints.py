@@ -162,7 +162,7 @@ def revision_of(fields: Fields) -> int:
     """The required member `revision`: a decimal number as a string."""
     text = fields.required_string("revision")
     if _REVISION.fullmatch(text) is None:
-        raise errors.InvalidArgument.field("revision", 'must be a revision: a decimal number such as "7"')
+        raise errors.InvalidArgument.field(fields.path("revision"), 'must be a revision: a decimal number such as "7"')
     return int(text)
 
 

@@ -13,7 +13,9 @@ from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
 from tasks_app.domain.plans.syncing import PLANS_MAX
+from tasks_app.domain.tasks import bulk_reconciliation
 from tasks_app.domain.tasks.cancellation import CANCELABLE
+from tasks_app.domain.tasks.incidents import Cause
 from tasks_app.domain.tasks.wait_reasons import Reason
 from tasks_app.models import FiringStatus
 from tasks_app.states import REPLAYABLE, AttemptState, EventType, RetryPriority, TaskState
@@ -378,6 +380,33 @@ COMPONENTS: Final[dict[str, Schema]] = {
             request_object(["name"], name=ref("Name"), result=_ANY),
             "The open step that completed. Required with CONTINUE and not allowed otherwise.",
         ),
+    ),
+    "UnknownTask": response_object(
+        task_id=ref("Id"),
+        revision=ref("Revision"),
+        queue_id=ref("Id"),
+        handler=STRING,
+        incident_id=ref("Id"),
+        cause=one_of([cause.value for cause in Cause]),
+        worker_name=nullable(STRING),
+        since=ref("Instant"),
+        has_open_step=BOOLEAN,
+        needs_operator=described(BOOLEAN, "False while Orbit is still finding out the outcome itself."),
+    ),
+    "ReconcileSelection": request_object(
+        ["tasks", "decision", "reason"],
+        tasks={
+            **array_of(request_object(["task_id", "revision"], task_id=ref("Id"), revision=ref("Revision"))),
+            "minItems": 1,
+            "maxItems": bulk_reconciliation.REQUEST_TASKS_MAX,
+        },
+        decision=one_of([decision.value for decision in bulk_reconciliation.DECISIONS]),
+        reason=_REASON,
+    ),
+    "ReconcileResult": response_object(
+        resolved=array_of(ref("Id")),
+        skipped=array_of(response_object(task_id=ref("Id"), code=STRING, message=STRING)),
+        remaining=described(array_of(ref("Id")), "The tasks that this request had no time for."),
     ),
     "QueueRequest": request_object(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
     "QueueChange": request_object(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),

@@ -12,6 +12,7 @@ from tasks_app.api import (
     replay_views,
     service_views,
     task_views,
+    unknown_views,
 )
 from tasks_app.api.errors import unknown_path
 
@@ -38,6 +39,7 @@ urlpatterns = [
     path("v1/tasks", task_views.Tasks.as_view()),
     path("v1/tasks:batch", task_views.TaskBatch.as_view()),
     path("v1/tasks:cancel", cancel_views.TasksCancel.as_view()),
+    path("v1/tasks:reconcile", unknown_views.TasksReconcile.as_view()),
     path("v1/tasks:replay", replay_views.TasksReplay.as_view()),
     path("v1/tasks/<segment:task_id>", task_views.Task.as_view()),
     path("v1/tasks/<segment:task_id>:cancel", task_views.TaskCancel.as_view()),
@@ -49,6 +51,7 @@ urlpatterns = [
     path("v1/tasks/<segment:task_id>/attempts", task_views.TaskAttempts.as_view()),
     path("v1/tasks/<segment:task_id>/events", event_views.TaskEvents.as_view()),
     path("v1/tasks/<segment:task_id>/logs", event_views.TaskLogs.as_view()),
+    path("v1/unknown-tasks", unknown_views.UnknownTasks.as_view()),
     path("v1/events", event_views.Feed.as_view()),
     path("v1/queues", queue_views.Queues.as_view()),
     path("v1/queues/<segment:queue_id>", queue_views.Queue.as_view()),

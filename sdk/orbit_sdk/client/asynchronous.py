@@ -106,6 +106,8 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     list_tasks = _iterable(OrbitClient.list_tasks)
     cancel_task = _awaitable(OrbitClient.cancel_task)
     reconcile_task = _awaitable(OrbitClient.reconcile_task)
+    list_unknown_tasks = _iterable(OrbitClient.list_unknown_tasks)
+    reconcile_tasks = _awaitable(OrbitClient.reconcile_tasks)
     cancel_tasks = _awaitable(OrbitClient.cancel_tasks)
     signal_task = _awaitable(OrbitClient.signal_task)
     dismiss_task = _awaitable(OrbitClient.dismiss_task)

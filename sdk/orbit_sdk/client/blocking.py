@@ -20,6 +20,7 @@ from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.cancellations import cancel_all_pages
 from orbit_sdk.client.queue_keys import change_key
 from orbit_sdk.client.queue_lookup import after_lookup, fetch_queue_names, looks_up_queues
+from orbit_sdk.client.reconciliations import reconcile_in_batches
 from orbit_sdk.client.repeating import RetryBackoff, Script, until_answered, until_ended, until_known
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import HttpTransport, Transport
@@ -34,6 +35,7 @@ from orbit_sdk.models.operations import Operation, Reconciliation
 from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
 from orbit_sdk.models.queues import Queue, QueueKey, QueueStats, StartRate
 from orbit_sdk.models.tasks import Accepted, Attempt, Step, SubmitTask, Task, TaskSummary
+from orbit_sdk.models.unknown import ReconcileResult, UnknownTask
 from orbit_sdk.states import Decision, OperationDecision, OperationState, RetryPriority, TaskState
 
 T = TypeVar("T")
@@ -256,6 +258,29 @@ class OrbitClient(BaseClient[Transport]):
         outcome = {"result": result, "error": error} if step is None else {"step": {"name": step, "result": result}}
         call = _task_action(task_id, ":reconcile", revision=revision, decision=decision, reason=reason, **outcome)
         return self.call(call)
+
+    @looks_up_queues
+    def list_unknown_tasks(
+        self,
+        *,
+        incident_id: str | None = None,
+        handler: str | None = None,
+        queue: str | None = None,
+        page_size: int | None = None,
+        cursor: str | None = None,
+    ) -> Iterator[UnknownTask]:
+        """Iterate over the matching UNKNOWN tasks, oldest first, each with its incident and cause."""
+        queue_id = None if queue is None else self.credentials.queue_id(queue)
+        query = query_of(incident_id=incident_id, handler=handler, queue_id=queue_id)
+        return self._items(page("/v1/unknown-tasks", UnknownTask, page_size, cursor, query))
+
+    def reconcile_tasks(self, revisions: Mapping[str, str], decision: Decision | str, reason: str) -> ReconcileResult:
+        """Resolve many UNKNOWN tasks as SUCCEEDED, FAILED or RETRY. `revisions` maps each task's ID to its revision.
+
+        Check the result's `skipped`, which lists tasks that have changed or need a decision of their own. This can
+        take many requests and is not atomic. After an error, call it again with the same arguments.
+        """
+        return self._drive(reconcile_in_batches(revisions, decision, reason))
 
     def signal_task(self, key: str, task_id: str, name: str, payload: Any = None) -> Task:
         """Send the signal that `ctx.wait_for(name)` waits for.

@@ -32,6 +32,7 @@ from orbit_sdk.simulation.plans import ScheduleClock
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused, check_name
+from orbit_sdk.simulation.unknown_tasks import UnknownTasks
 from orbit_sdk.states import BatchStatus, Policy, TaskState
 from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
@@ -261,6 +262,10 @@ class _MemoryTransport:
                 return _task(task)
             case "POST /v1/tasks/{id}:reconcile":
                 return _task(store.reconcile(task_id, document))
+            case "POST /v1/tasks:reconcile":
+                return UnknownTasks(store).reconcile(document)
+            case "GET /v1/unknown-tasks":
+                return UnknownTasks(store).page(query)
             case "POST /v1/tasks/{id}:signal":
                 return _task(store.signal(key, task_id, **document))
             case "POST /v1/tasks/{id}:dismiss":

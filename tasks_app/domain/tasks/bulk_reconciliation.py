@@ -10,6 +10,7 @@ from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_
 from tasks_app.models import AuditEntry, Task
 from tasks_app.states import Steps, TaskState
 
+REQUEST_TASKS_MAX: Final = 200
 DECISIONS: Final = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)  # CONTINUE needs the result of each step
 CHANGED: Final = "the task changed after it was selected"
 HAS_OPEN_STEP: Final = "the task has an open step, and its remaining steps would not run; resolve it individually"

@@ -84,19 +84,19 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
     """Returns every incident of these namespaces, oldest first."""
     groups: dict[str, list[UnknownTask]] = defaultdict(list)
     for namespace_id in namespace_ids:
-        for task in _unknown_tasks(namespace_id):
+        for task in unknown_tasks(namespace_id):
             groups[task.incident_id].append(task)
     found = [Incident(key, tasks[0].namespace_id, tasks[0].cause, tuple(tasks)) for key, tasks in groups.items()]
     return sorted(found, key=lambda incident: (incident.first_at, incident.incident_id))
 
 
-def _unknown_tasks(namespace_id: str) -> Iterator[UnknownTask]:
+def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[UnknownTask]:
+    """Yields the tasks whose IDs come after a given one, in order."""
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
     rows = using_index(unknown.annotate(last=last_attempt), "task_needing_attention").values(*columns)
-    after: str | None = ""
     while after is not None:
         page = list(rows.filter(task_id__gt=after)[:READ_TASKS])
         for row in page:

@@ -21,6 +21,7 @@ CALLS = {
     "submit_task_until_known": lambda client, queue: client.submit_task_until_known(a_key(), a_task(queue), deadline=9),
     "submit_tasks": lambda client, queue: client.submit_tasks([BatchItem(a_key(), a_task(queue))]),
     "list_tasks": lambda client, queue: client.list_tasks(queue=queue),
+    "list_unknown_tasks": lambda client, queue: client.list_unknown_tasks(queue=queue),
     "cancel_tasks": lambda client, queue: client.cancel_tasks(queue=queue, dry_run=True),
     "replay_tasks": lambda client, queue: client.replay_tasks(a_key(), queue, limit=1),
     "get_queue": lambda client, queue: client.get_queue(queue),

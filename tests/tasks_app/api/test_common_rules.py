@@ -63,6 +63,7 @@ def selection(caller: Caller) -> dict[str, Any]:
 
 
 LOOKED = {"revision": "1", "reason": "looked"}
+DECIDED = {"tasks": [{"task_id": ABSENT, "revision": "1"}], "decision": "RETRY", "reason": "looked"}
 CASES = [
     SUBMIT := Case("POST", "/v1/tasks", Action.TASKS_SUBMIT, 201, Caller.task_body, key="k"),
     Case("POST", "/v1/tasks:batch", Action.TASKS_SUBMIT, 200, batch),
@@ -73,6 +74,8 @@ CASES = [
     CANCEL := Case("POST", "/v1/tasks/{task}:cancel", Action.TASKS_CANCEL, 200, {"revision": "1"}),
     Case("POST", "/v1/tasks:cancel", Action.TASKS_CANCEL, 200, {"all": True}, further_actions=(Action.TASKS_READ,)),
     Case("POST", "/v1/tasks/{task}:reconcile", Action.TASKS_RECONCILE, 409, {**LOOKED, "decision": "RETRY"}),
+    Case("POST", "/v1/tasks:reconcile", Action.TASKS_RECONCILE, 200, DECIDED),
+    Case("GET", "/v1/unknown-tasks", Action.TASKS_READ, 200),
     Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, {}, key="k"),
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),
     Case("POST", "/v1/tasks/{task}:dismiss", Action.TASKS_REPLAY, 409, LOOKED),

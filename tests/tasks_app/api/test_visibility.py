@@ -77,6 +77,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         seen = {"revision": str(f.row(offer).revision), "reason": "checked", **members}
         return Request("POST", f"/v1/tasks/{f.id_of(offer)}:{action}", seen)
 
+    listed = {"task_id": f.id_of(unknown), "revision": str(f.row(unknown).revision)}
     return [
         *(Request("GET", tasks + part) for part in ("", "/events", "/steps", "/logs")),
         *(Request("GET", f"/v1/tasks/{f.id_of(unknown)}{part}") for part in ("", "/attempts")),
@@ -90,6 +91,9 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         change(running, "cancel"),
         Request("POST", f"/v1/tasks/{f.id_of(unknown)}:signal", {"name": "go"}, f"{queue}-signal"),
         Request("POST", f"/v1/tasks/{f.id_of(running)}:signal", {"name": "go"}, f"{queue}-signal-2"),
+        Request("GET", "/v1/unknown-tasks"),
+        # The open step makes this skip the task, which is left for the next request.
+        Request("POST", "/v1/tasks:reconcile", {"tasks": [listed], "decision": "SUCCEEDED", "reason": "checked"}),
         change(unknown, "reconcile", decision="RETRY"),
         change(dead, "dismiss"),
         Request("POST", f"/v1/tasks/{f.id_of(replayed)}:replay", {}, f"{queue}-replay"),
@@ -208,6 +212,10 @@ def test_no_operation_on_another_queue_changes_or_names_anything(tenant: Tenant,
     foreign, before = ids_in(outside), f.rows_of("orbit_task")
     for request in requests:
         answer = request.send(scoped)
+        if request.path == "/v1/tasks:reconcile":  # Its result repeats the ID that the caller sent.
+            assert [task["code"] for task in answer.data["skipped"]] == ["PERMISSION_DENIED"]
+            assert {one for one in foreign if one in text_of(answer)} == {request.body["tasks"][0]["task_id"]}
+            continue
         assert answer.status == 403 or request.method == "GET" or request.path.endswith(":batch") or (
             answer.data["items"] == []
         ), request  # fmt: skip

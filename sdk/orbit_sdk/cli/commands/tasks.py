@@ -8,6 +8,7 @@ from typer import Argument, Exit, Option, Typer
 
 from orbit_sdk.cli import task_history
 from orbit_sdk.cli.commands.cancel_all import cancel_all
+from orbit_sdk.cli.commands.unknown import reconcile_all, unknown
 from orbit_sdk.cli.documents import parse_json
 from orbit_sdk.cli.options import Cursor, FairnessKeyFilter, Key, Limit, NewPriority, Queue, checked_wait, normalized_id
 from orbit_sdk.cli.session import ExitCode, session
@@ -279,6 +280,10 @@ def reconcile(
             f"SUCCEEDED ended the whole task, so its code after the open step {left_open!r} will not run. "
             "This cannot be undone. The decision that resumes a task after its open step is CONTINUE."
         )
+
+
+app.command("reconcile-all")(reconcile_all)
+app.command()(unknown)
 
 
 @app.command()

@@ -1,0 +1,137 @@
+"""`orbit task unknown` and `orbit task reconcile-all`: list UNKNOWN tasks by incident, and resolve many of them."""
+
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Annotated
+
+from typer import Argument, BadParameter, Exit, Option, confirm
+
+from orbit_sdk.cli.options import Queue, normalized_id
+from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.client.reconciliations import DECISIONS
+from orbit_sdk.errors import InvalidArgument, InvalidRequest, OrbitError, PermissionDenied
+from orbit_sdk.limits import PAGE_LIMIT_MAX
+from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
+from orbit_sdk.states import Decision
+
+Incident = Annotated[str | None, Option(metavar="ID", help="Only the tasks of this incident.")]
+Handler = Annotated[str | None, Option(help="Only tasks with this name, without @VERSION.")]
+
+_HEADERS = ("incident", "handler", "tasks", "cause", "worker", "since", "open steps", "automatic")
+_REJECTED_AT_ONCE = (InvalidArgument, InvalidRequest, PermissionDenied)
+
+
+def unknown(incident: Incident = None, handler: Handler = None, queue: Queue = None) -> None:
+    """List the UNKNOWN tasks, grouped by incident and handler. With --json, list each task."""
+    _show_groups(_matching(incident, handler, queue))
+
+
+def reconcile_all(
+    decision: Annotated[
+        Decision, Option(case_sensitive=False, metavar="OUTCOME", help="SUCCEEDED, FAILED or RETRY, for every task.")
+    ],
+    reason: Annotated[str, Option(help="Reason to record in the audit log.")],
+    task_ids: Annotated[list[str] | None, Argument(metavar="[ID]...", help="Only these tasks.")] = None,
+    incident: Incident = None,
+    handler: Handler = None,
+    queue: Queue = None,
+    all_: Annotated[bool, Option("--all", help="Allow resolving without IDs or a filter.")] = False,
+    automatic: Annotated[
+        bool, Option("--include-automatic", help="Include tasks that Orbit is still resolving automatically.")
+    ] = False,
+    dry_run: Annotated[bool, Option("--dry-run", help="Show the selection and resolve nothing.")] = False,
+    yes: Annotated[bool, Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Resolve many UNKNOWN tasks with one decision. Tasks that change meanwhile are skipped."""
+    if decision not in DECISIONS:
+        raise BadParameter("CONTINUE needs each step's result; use `orbit task reconcile`", param_hint="--decision")
+    if not (all_ or task_ids) and (incident, handler, queue) == (None, None, None):
+        raise BadParameter("pass task IDs, a filter such as --incident, or --all to resolve every UNKNOWN task")
+    if not (yes or dry_run or sys.stdin.isatty()):
+        raise BadParameter("pass --yes to resolve without confirmation, or --dry-run to see the selection")
+    tasks, left_out = _select(_matching(incident, handler, queue), task_ids or (), automatic=automatic)
+    if open_steps := sum(task.has_open_step for task in tasks):
+        effects = {Decision.SUCCEEDED: "they are skipped", Decision.RETRY: "that step runs again"}
+        session.warn(f"tasks with an open step: {open_steps}; {effects.get(decision, 'a replay runs that step again')}")
+    if dry_run:
+        _show_groups(tasks)
+        for task in left_out:
+            session.warn(f"{task.task_id} would be skipped: {task.message}")
+        return
+    if tasks and not yes:
+        _confirm(tasks, decision)
+    result = _reconcile(tasks, decision, reason)
+    skipped = [*left_out, *result.skipped]
+    _show_result(result.resolved, skipped)
+    raise Exit(ExitCode.REFUSED if skipped else ExitCode.OK)
+
+
+def _matching(incident: str | None, handler: str | None, queue: str | None) -> list[UnknownTask]:
+    incident_id = None if incident is None else normalized_id(incident)
+    client = session.client
+    return list(
+        client.list_unknown_tasks(incident_id=incident_id, handler=handler, queue=queue, page_size=PAGE_LIMIT_MAX)
+    )
+
+
+def _select(
+    matching: Iterable[UnknownTask], task_ids: Sequence[str], *, automatic: bool
+) -> tuple[list[UnknownTask], list[SkippedTask]]:
+    """Returns the tasks to resolve, and those that are left out."""
+    by_id = {task.task_id: task for task in matching}
+    selected, left_out = [], []
+    for task_id in dict.fromkeys(map(normalized_id, task_ids or by_id)):
+        if (task := by_id.get(task_id)) is None:
+            left_out.append(SkippedTask(task_id, "NOT_FOUND", "no matching UNKNOWN task has this ID"))
+        elif task.needs_operator or automatic:
+            selected.append(task)
+        else:
+            message = "Orbit is still resolving the task; pass --include-automatic to decide it yourself"
+            left_out.append(SkippedTask(task_id, "FAILED_PRECONDITION", message))
+    return selected, left_out
+
+
+def _confirm(tasks: Sequence[UnknownTask], decision: Decision) -> None:
+    if not session.json:
+        _show_groups(tasks)
+    count = "1 task" if len(tasks) == 1 else f"{len(tasks)} tasks"
+    if not confirm(f"Resolve {count} as {decision}?", err=True):
+        session.warn("nothing was resolved")
+        raise Exit(ExitCode.REFUSED)
+
+
+def _reconcile(tasks: Iterable[UnknownTask], decision: Decision, reason: str) -> ReconcileResult:
+    try:
+        with session.spinner("resolving"):
+            return session.client.reconcile_tasks({task.task_id: task.revision for task in tasks}, decision, reason)
+    except (OrbitError, KeyboardInterrupt) as error:
+        if not isinstance(error, _REJECTED_AT_ONCE):
+            session.warn("some tasks may already be resolved; `orbit task unknown` lists the rest")
+        raise
+
+
+def _show_result(resolved: Sequence[str], skipped: Sequence[SkippedTask]) -> None:
+    lines = [f"{task.task_id} skipped: {task.message}" for task in skipped]
+    lines.append(f"{len(resolved)} resolved, {len(skipped)} skipped")
+    items = [{"task_id": task.task_id, "code": task.code, "message": task.message} for task in skipped]
+    session.show("\n".join(lines), data={"resolved": list(resolved), "skipped": items})
+
+
+def _show_groups(tasks: Sequence[UnknownTask]) -> None:
+    groups: dict[tuple[str, str], list[UnknownTask]] = defaultdict(list)
+    for task in tasks:
+        groups[task.incident_id, task.handler].append(task)
+    rows = [
+        (
+            *key,
+            len(group),
+            group[0].cause,
+            ", ".join(sorted({task.worker_name for task in group if task.worker_name})) or None,
+            min(task.since for task in group),
+            sum(task.has_open_step for task in group),
+            sum(not task.needs_operator for task in group),
+        )
+        for key, group in sorted(groups.items())
+    ]
+    session.show_table(_HEADERS, rows, data={"items": [task.raw for task in tasks]})

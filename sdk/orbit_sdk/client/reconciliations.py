@@ -1,0 +1,50 @@
+"""Reconciles a selection of tasks, with as many requests as that takes."""
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from orbit_sdk.client.repeating import Script
+from orbit_sdk.encoding.wire import Answer, check_id, post
+from orbit_sdk.errors import InvalidRequest, UnverifiableResponse
+from orbit_sdk.models.unknown import ReconcileResult, SkippedTask
+from orbit_sdk.states import Decision
+
+DECISIONS = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)
+REQUEST_TASKS_MAX = 200
+_REVISION = re.compile("[1-9][0-9]{0,18}")
+
+
+def reconcile_in_batches(revisions: Mapping[str, str], decision: str, reason: str) -> Script[ReconcileResult]:
+    _check(revisions, decision)
+    resolved: list[str] = []
+    skipped: list[SkippedTask] = []
+    task_ids = list(revisions)
+    while (handled := len(resolved) + len(skipped)) < len(task_ids):
+        batch = task_ids[handled : handled + REQUEST_TASKS_MAX]
+        tasks = [{"task_id": task_id, "revision": revisions[task_id]} for task_id in batch]
+        document = {"tasks": tasks, "decision": decision, "reason": reason}
+        result = yield post("/v1/tasks:reconcile", document, partial(_read_result, batch))
+        resolved += result.resolved
+        skipped += result.skipped
+    return ReconcileResult(tuple(resolved), tuple(skipped))
+
+
+def _check(revisions: Mapping[str, str], decision: str) -> None:
+    """Checks the whole selection first, so that a mistake near its end does not leave it half resolved."""
+    if decision not in DECISIONS:
+        raise InvalidRequest("decision", f"must be one of {', '.join(DECISIONS)}")
+    if not isinstance(revisions, Mapping):
+        raise InvalidRequest("revisions", "must map task IDs to revisions")
+    for task_id, revision in revisions.items():
+        check_id(task_id, place="revisions")
+        if not isinstance(revision, str) or not _REVISION.fullmatch(revision):
+            raise InvalidRequest(f"revisions[{task_id}]", 'must be a revision: a decimal number such as "7"')
+
+
+def _read_result(sent: Sequence[str], answer: Answer) -> ReconcileResult:
+    resolved, skipped = answer.member("resolved", tuple[str, ...]), answer.member("skipped", tuple[SkippedTask, ...])
+    handled = sorted([*resolved, *(task.task_id for task in skipped)])
+    if not handled or handled != sorted(sent[: len(handled)]):
+        raise UnverifiableResponse("the results do not belong to the tasks that were sent")
+    return ReconcileResult(resolved, skipped)

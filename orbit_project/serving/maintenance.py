@@ -5,6 +5,7 @@ happens to it.
 """
 
 from tasks_app.databases.statistics import StatisticsRefresh
+from tasks_app.domain.operators import bulk_runner
 from tasks_app.domain.plans import firing
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.tasks.sweeps import sweeps
@@ -30,6 +31,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("fairness keys", 2.0, KeyUpkeep().step, load=load),
         Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),
         Loop("webhooks", 1.0, Deliveries().step, load=load),
+        Loop("bulk operations", 2.0, bulk_runner.step, load=load),
         Loop("observation", 5.0, _observe, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
         Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),

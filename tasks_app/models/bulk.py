@@ -11,10 +11,11 @@ class BulkVerb(models.TextChoices):
     REPLAY = "REPLAY", "Replay tasks"
     DISMISS = "DISMISS", "Dismiss tasks"
     CANCEL = "CANCEL", "Cancel tasks"
+    RESOLVE = "RESOLVE", "Resolve tasks"
 
 
 class BulkOperation(models.Model):
-    """A bulk operation, or one part of a large one. Only `domain/operators/bulk.py` writes it."""
+    """A bulk operation, or one part of a large one. The first part says whether the operation is running."""
 
     bulk_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     form_key = AsciiField(max_length=64, db_comment="of the confirmation: sent twice, it is one operation")
@@ -37,9 +38,16 @@ class BulkOperation(models.Model):
         db_default=0, db_comment="CANCEL: how many of done were running and asked to stop"
     )
     left_out = models.IntegerField(db_default=0, db_comment="matching tasks beyond the size limit of a selection")
+    decision = AsciiField(max_length=9, null=True, db_comment="RESOLVE: SUCCEEDED, FAILED or RETRY")
+    run_at = InstantField(null=True, db_comment="when a node may take the next step; NULL: stopped or completed")
+    run_by = ExactTextField(max_length=150, null=True, db_comment="user who started or resumed it, whose rights apply")
+    is_denied = models.BooleanField(
+        db_default=False, db_comment="it stopped because that user lost the right to run it"
+    )
 
     class Meta:
         db_table = "orbit_bulk_operation"
+        indexes = [models.Index(fields=["run_at"], name="bulk_to_run")]
         constraints = [
             models.UniqueConstraint(fields=["form_key"], name="bulk_form_key_unique"),
             is_member("bulk_verb_known", "verb", BulkVerb.values),

@@ -7,13 +7,13 @@ from django.core import signing
 from django.db import OperationalError
 from django.test import Client
 
-from tasks_app.admin.task_actions import bulk_operations, bulk_selection
+from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.tasks import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
 from tests.admin.world import BOSS, TASKS, World, task, text, url
-from tests.support.admin.bulk import confirm, confirmation, drawn, kept
+from tests.support.admin.bulk import confirm, confirmation, drawn, finished, kept
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import change_queue, rows_of, snapshot
 
@@ -37,13 +37,13 @@ class TestTheConfirmation:
         form = drawn(operator, confirmation())
         later = world.failed()
         address = operator.post(confirmation(), form)["Location"]
-        assert "1 of 1 replayed" in text(operator.post(address))
+        assert "1 of 1 replayed" in text(finished(operator, address))
         assert task(seen.task_id).replayed_as and not task(later.task_id).replayed_as
 
     def test_it_takes_what_a_list_shows_under_any_filter(self, world: World, operator):
         world.failed(priority=1)
         two = world.failed(priority=2)
-        operator.post(kept(operator, confirmation("dismiss", "?urgency=2")))
+        finished(operator, kept(operator, confirmation("dismiss", "?urgency=2")))
         assert [one.task_id for one in Task.objects.filter(dismissed_at__isnull=False)] == [two.task_id]
 
     def test_what_does_not_fit_is_not_selected(self, world: World, operator):
@@ -97,7 +97,7 @@ class TestTheConfirmation:
         monkeypatch.setattr(bulk_selection, "FORM_TASKS_MAX", 1)
         page = text(operator.get(confirmation()))
         assert "2 tasks are selected" in page and "for the other 1." in page
-        page = text(operator.post(kept(operator, confirmation())))
+        page = text(finished(operator, kept(operator, confirmation())))
         assert "did not fit into this operation: 1." in page
         assert task(first.task_id).replayed_as and not task(second.task_id).replayed_as
 
@@ -117,37 +117,27 @@ class TestTheConfirmation:
 
 
 class TestTheRun:
-    def test_a_get_changes_nothing_and_a_post_does_all_once(self, world: World, operator):
+    def test_a_get_changes_nothing_and_a_node_does_all_once(self, world: World, operator):
         world.failed(), world.failed()
         address = kept(operator, confirmation())
         assert "0 of 2 replayed" in text(operator.get(address))
         assert len(rows_of("orbit_task")) == 2
         for _ in range(2):
-            assert "2 of 2 replayed" in text(operator.post(address))
+            assert "2 of 2 replayed" in text(finished(operator, address))
         assert len(rows_of("orbit_task")) == 4
-
-    def test_stopped_half_way_it_continues_later(self, world: World, operator, monkeypatch):
-        world.failed(), world.failed(), world.failed()
-        address = kept(operator, confirmation())
-        monkeypatch.setattr(bulk_operations, "STEP_SECONDS", -1.0)
-        page = text(operator.post(address))
-        assert "0 of 3 replayed" in page and "data-orbit-follow" in page and ">Stop<" in page
-        monkeypatch.setattr(bulk_operations, "STEP_SECONDS", 60.0)
-        page = text(operator.post(address))
-        assert "3 of 3 replayed" in page and "data-orbit-follow" not in page
 
     def test_each_task_has_its_result(self, world: World, operator):
         world.failed(), world.failed()
         address = kept(operator, confirmation())
         change_queue(world.tenant, max_unfinished=1)
-        page = text(operator.post(address))
+        page = text(finished(operator, address))
         assert "1 of 2 replayed" in page and "Skipped (1)" in page and "limit reached" in page
         (row,) = BulkOperation.objects.all()
         assert (row.selected, row.done, row.refused) == (2, 1, 1)
 
     def test_a_priority_is_that_of_the_new_tasks(self, world: World, operator):
         seen = world.failed()
-        operator.post(kept(operator, confirmation(), priority="7"))
+        finished(operator, kept(operator, confirmation(), priority="7"))
         assert task(task(seen.task_id).replayed_as).priority == 7
 
     def test_a_dismissal_names_the_revision_that_was_seen(self, world: World):
@@ -254,6 +244,6 @@ def test_a_large_replay_leaves_out_a_task_that_was_dismissed_while_its_page_was_
         world.tenant.principal, dismissed.task_id, revision=dismissed.revision, reason="no", actor=BOSS.actor
     )
 
-    operator.post(operator.post(page, form)["Location"])
+    finished(operator, operator.post(page, form)["Location"])
 
     assert task(other.task_id).replayed_as and not task(dismissed.task_id).replayed_as

@@ -10,7 +10,7 @@ from tasks_app.errors import NotFound
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, ResourceKey, Task
 from tasks_app.rules.endings import Report
 from tests.admin.world import BOSS, TASKS, World, detail, task, text, url
-from tests.support.admin.bulk import confirm, confirmation, drawn, kept
+from tests.support.admin.bulk import confirm, confirmation, drawn, finished, kept
 from tests.tasks_app import factories as f
 
 EVERYTHING = "/admin/tasks_app/task/bulk/cancel/"
@@ -26,7 +26,7 @@ class TestCancel:
         queued, _other = world.ready(priority=2), world.ready(priority=1)
         assert f"{EVERYTHING}?urgency=2" in text(operator.get(TASKS, {"urgency": "2"}))
 
-        page = text(operator.post(kept(operator, f"{EVERYTHING}?urgency=2")))
+        page = text(finished(operator, kept(operator, f"{EVERYTHING}?urgency=2")))
 
         assert "1 of 2 canceled" in page and "Asked to stop" in page
         assert canceled() == {queued.task_id} and f.row(running).cancel_requested_at is not None
@@ -41,7 +41,7 @@ class TestCancel:
         running = world.started()
         address = kept(operator, EVERYTHING)
         f.finish(running, Report.SUCCEEDED)
-        page = text(operator.post(address))
+        page = text(finished(operator, address))
         assert "0 of 1 canceled" in page and "had already finished" in page
 
     @pytest.mark.parametrize("with_children", [False, True])
@@ -52,7 +52,7 @@ class TestCancel:
         address = f"{EVERYTHING}?state__exact=SCHEDULED"
         assert "2 unfinished children" in text(operator.get(address))
 
-        response = operator.post(kept(operator, address, children="on" if with_children else ""))
+        response = finished(operator, kept(operator, address, children="on" if with_children else ""))
 
         assert canceled() == {f.id_of(parent), *(child_ids if with_children else ())}
         assert response.context["progress"].children_canceled == (2 if with_children else 0)
@@ -66,7 +66,7 @@ class TestCancel:
     def test_ticked_tasks_lead_to_the_confirmation(self, world: World, operator):
         ticked, _other = world.ready(), world.ready()
         response = operator.post(TASKS, {"action": "cancel_selected", "_selected_action": [ticked.task_id]})
-        operator.post(kept(operator, response["Location"]))
+        finished(operator, kept(operator, response["Location"]))
         assert canceled() == {ticked.task_id}
 
     def test_a_form_sent_again_with_other_values_can_be_confirmed_afresh(self, world: World, operator):
@@ -82,7 +82,7 @@ def test_replaying_a_prefix_search_covers_dead_letters_behind_many_other_matches
     f.submit_together(world.tenant, *({"key": f"order-{n:03}", "delay_ms": 3_600_000} for n in range(205)))
     world.failed(key="order-900"), world.failed(key="order-901")
     other = world.failed(key="invoice-1")
-    operator.post(kept(operator, confirmation("replay", "?attention=DEAD&q=order-")))
+    finished(operator, kept(operator, confirmation("replay", "?attention=DEAD&q=order-")))
     assert [one.task_id for one in Task.objects.filter(attention="DEAD")] == [other.task_id]
 
 
@@ -100,7 +100,7 @@ class TestLargeSelections:
 
         address = operator.post(EVERYTHING, form)["Location"]
 
-        assert "5 of 5 canceled" in text(operator.post(address)) and canceled() == set(task_ids)
+        assert "5 of 5 canceled" in text(finished(operator, address)) and canceled() == set(task_ids)
         assert operator.post(EVERYTHING, form)["Location"] == address
         listed = operator.get(url("bulkoperation_changelist"))
         (operation,) = listed.context["cl"].result_list
@@ -113,7 +113,7 @@ class TestLargeSelections:
         form = drawn(operator, confirmation(action))
         f.finish(later, Report.FAILED)
 
-        operator.post(operator.post(confirmation(action), form)["Location"])
+        finished(operator, operator.post(confirmation(action), form)["Location"])
 
         assert [one.task_id for one in Task.objects.filter(attention="DEAD")] == [f.id_of(later)]
 
@@ -138,7 +138,7 @@ class TestLargeSelections:
         offers = [world.started() for _ in range(5)]
         address = kept(operator, EVERYTHING)
         f.finish(offers[4], Report.SUCCEEDED)
-        operator.post(address)
+        finished(operator, address)
 
         def shown(**query: str) -> list[str]:
             return [task_id for task_id, *_ in operator.get(address, query).context["rows"]]

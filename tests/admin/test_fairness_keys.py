@@ -12,7 +12,7 @@ from tasks_app.admin.tenants import key_summary
 from tasks_app.domain.reports import statistics
 from tasks_app.models import FairnessKey, Plan, Queue, Task
 from tests.admin.world import TASKS, World, address, detail, form_of, send, task, text, url
-from tests.support.admin.bulk import kept
+from tests.support.admin.bulk import finished, kept
 from tests.support.admin.lists import csv_rows
 from tests.support.admin.operators import tied
 from tests.support.admin.plan_forms import active, add, as_rendered, edit
@@ -215,7 +215,7 @@ class TestKeyPage:
         assert escape(confirmation) in text(operator.get(detail(key)))
         assert escape(confirmation) not in text(viewer.get(detail(key)))
 
-        operator.post(kept(operator, confirmation))
+        finished(operator, kept(operator, confirmation))
 
         assert set(Task.objects.filter(state="CANCELED").values_list("pk", flat=True)) == wanted
 

@@ -6,6 +6,7 @@ from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.models import Task
 from tests.admin.world import TASKS, World
+from tests.support.admin.bulk import run_operations
 from tests.tasks_app import factories as f
 
 pytestmark = pytest.mark.slow
@@ -26,8 +27,9 @@ def test_all_matching_tasks_are_canceled_with_their_children(world: World, log_i
     page.get_by_label("Also cancel their children").check()
     page.fill("textarea[name=reason]", "bad import")
     picture(page, "bulk-confirmation")
-    page.click("button:has-text('Continue')")
     page.click("button:has-text('Cancel tasks')")
+    page.wait_for_selector("text=0 of 5 canceled")
+    run_operations()
     page.wait_for_selector("text=5 of 5 canceled")
     picture(page, "bulk-operation")
 

@@ -8,6 +8,7 @@ import pytest
 from tasks_app.models import Credential
 from tasks_app.rules.endings import Report
 from tests.admin.world import TASKS, World, address, detail, task
+from tests.support.admin.bulk import run_operations
 from tests.tasks_app.factories import finish, rows_of
 
 pytestmark = pytest.mark.slow
@@ -54,21 +55,18 @@ def test_the_page_of_a_task_shows_by_itself_that_it_has_ended(world: World, log_
     assert page.locator("[data-orbit-live=ended]").count() == 1
 
 
-def test_a_group_of_dead_letters_is_stopped_and_continues(world: World, log_in, monkeypatch: pytest.MonkeyPatch):
+def test_a_group_of_dead_letters_is_stopped_and_continues(world: World, log_in):
     for _ in range(3):
         world.failed()
     page = log_in("operator")
     page.click(".orbit-tile:has-text('Dead letters')")
     page.click("a.orbit-button:has-text('Replay all')")
     page.fill("textarea[name=reason]", "mended")
-    page.click("button:has-text('Continue')")
-    page.wait_for_selector("text=0 of 3 replayed")
-    monkeypatch.setattr("tasks_app.admin.task_actions.bulk_operations.STEP_SECONDS", -1.0)  # nothing fits into a step
     page.click("button:has-text('Replay tasks')")
-    page.click("a.orbit-button:has-text('Stop')")
-    page.wait_for_selector("text=0 of 3 replayed")
-    monkeypatch.undo()
-    page.click("button:has-text('Replay tasks')")
+    page.click("button:text-is('Stop')")
+    page.click("button:text-is('Resume')")
+    page.wait_for_selector("text=In progress")
+    run_operations()
     page.wait_for_selector("text=3 of 3 replayed")
     assert len(rows_of("orbit_task")) == 6
 
@@ -80,8 +78,9 @@ def test_ticked_dead_letters_are_replayed_and_no_others(world: World, log_in):
     page.select_option("select[name=action]", "replay_selected")
     page.get_by_role("button", name="Run", exact=True).click()
     page.fill("textarea[name=reason]", "mended")
-    page.click("button:has-text('Continue')")
     page.click("button:has-text('Replay tasks')")
+    page.wait_for_selector("text=0 of 1 replayed")
+    run_operations()
     page.wait_for_selector("text=1 of 1 replayed")
     assert task(one.task_id).replayed_as and not task(other.task_id).replayed_as
 

@@ -1,9 +1,5 @@
-"""The list of bulk operations, and the page that runs one.
+"""The list of bulk operations, and the page on which an operator follows, stops and resumes one."""
 
-That page works for a second per request and then submits itself again. An operator can stop it and resume it later.
-"""
-
-import time
 from typing import Any, Final
 
 from django.contrib import admin
@@ -11,6 +7,8 @@ from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import gettext_noop
 
@@ -19,28 +17,41 @@ from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.tenant_scope import NO_TENANT, application_ids
+from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import NotFound
 from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 from tasks_app.ids import is_id
+from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import BulkOperation, BulkVerb
 
-STEP_SECONDS: Final = 1.0
+UNATTENDED_SECONDS: Final = 30  # without a step for this long, the page says that no node is running the operation
 RESULTS_PER_PAGE: Final = 50
 TITLES: Final = {
     BulkVerb.REPLAY: _("Replay tasks"),
     BulkVerb.DISMISS: _("Dismiss tasks"),
     BulkVerb.CANCEL: _("Cancel tasks"),
+    BulkVerb.RESOLVE: _("Resolve tasks"),
 }
+DECISION_LABELS: Final = {"SUCCEEDED": _("Succeeded"), "FAILED": _("Failed"), "RETRY": _("Run again")}
 gettext_noop("the task had already finished, or its outcome is unknown")  # bulk.NOT_CANCELABLE, for the catalog
 gettext_noop("somebody dismissed or changed the task after it was selected")  # bulk.CHANGED
+gettext_noop("the task was resolved or changed after it was selected")  # bulk.NOT_AS_SELECTED
 
 
 @admin.register(BulkOperation)
 class BulkOperationAdmin(OrbitModelAdmin):
     tenant_path = NO_TENANT  # an operation can span tenants; see `get_queryset`
-    list_display = ("shown_action", "shown_progress", "shown_refused", "shown_user", "shown_reason", "shown_created")
+    list_display = (
+        "shown_action",
+        "shown_status",
+        "shown_progress",
+        "shown_refused",
+        "shown_user",
+        "shown_reason",
+        "shown_created",
+    )
     list_filter = ("verb",)
     search_fields = ("=bulk_id", "=actor")
     search_help_text = _("Exact username or ID")
@@ -49,6 +60,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
     hidden_fields = (
         *("form_key", "selection", "results", "selected", "done", "refused"),
         *("cancel_requested", "children_canceled", "children", "left_out", "updated_at"),
+        *("decision", "run_at", "run_by", "is_denied"),
     )
     panel_template = "orbit/bulk_panel.html"
 
@@ -59,6 +71,10 @@ class BulkOperationAdmin(OrbitModelAdmin):
     @admin.display(description=_("action"))
     def shown_action(self, operation: BulkOperation) -> str:
         return str(TITLES[BulkVerb(operation.verb)])
+
+    @admin.display(description=_("Status"))
+    def shown_status(self, operation: Any) -> str:
+        return _status(operation.progress)
 
     @admin.display(description=_("progress"))
     def shown_progress(self, operation: Any) -> str:
@@ -92,22 +108,23 @@ class BulkOperationAdmin(OrbitModelAdmin):
         return [("<str:bulk_id>/run/", self.operation_view, "tasks_app_bulk_operation")]
 
     def operation_view(self, request: HttpRequest, bulk_id: str) -> HttpResponse:
-        """GET shows the progress. POST works for a second first. Both need the permission for the action."""
+        """GET shows the progress. POST stops or resumes the operation. Both need the permission for the action."""
         if not is_id(bulk_id):
             raise Http404
-        operator, until = operator_of_request(request), time.monotonic() + STEP_SECONDS
+        operator = operator_of_request(request)
         try:
             if request.method == "POST":
-                progress = bulk.run(operator, bulk_id, is_over=lambda: time.monotonic() >= until)
-                clear_attention_cache()
-            else:
-                progress = bulk.get(operator, bulk_id)
+                change = bulk.stop if "stop" in request.POST else bulk.resume
+                change(operator, bulk_id)
+                return redirect("admin:tasks_app_bulk_operation", bulk_id)
+            progress = bulk.get(operator, bulk_id)
         except NotFound:
             raise Http404 from None
         except DomainPermissionDenied as error:
             raise PermissionDenied from error
         context = _summary(progress) | _results_page(request, progress)
-        context["is_running"] = request.method == "POST" and progress.remaining > 0
+        if not progress.remaining:
+            clear_attention_cache()  # the page stops refreshing, so the menu must have its final counts
         return self.render(request, "operation.html", TITLES[BulkVerb(progress.operation.verb)], **context)
 
 
@@ -116,9 +133,29 @@ def _summary(progress: bulk.Progress) -> dict[str, Any]:
         "progress": progress,
         "operation": progress.operation,
         "created": columns.relative_time(progress.operation.created_at),
+        "status": _status(progress),
+        "is_unattended": _is_unattended(progress),
+        "decision": DECISION_LABELS.get(progress.operation.decision or ""),
         "tried": progress.selected - progress.remaining,
         "completed": progress.done - progress.cancel_requested,
     }
+
+
+def _status(progress: bulk.Progress) -> str:
+    if progress.is_running:
+        tone, label = "info", _("In progress")
+    elif progress.remaining:
+        tone, label = "warning", _("Stopped")
+    else:
+        tone, label = "warning" if progress.refused or progress.operation.left_out else "success", _("Completed")
+    return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
+
+
+def _is_unattended(progress: bulk.Progress) -> bool:
+    run_at = progress.operation.run_at
+    if run_at is None or not progress.remaining:
+        return False
+    return bool(run_at < to_datetime(database_now_us() - UNATTENDED_SECONDS * US_PER_SECOND))
 
 
 def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """The confirmation page for replaying, dismissing or canceling all tasks that match the task list's filters.
 
 Its form carries the selection, signed. A small selection is the list of task IDs. A large one is the filter and the
-time at which the page was rendered. The POST stores a bulk operation and changes no task (see `bulk_operations.py`).
+time at which the page was rendered. The POST stores a bulk operation, which the nodes then run.
 """
 
 import uuid
@@ -92,15 +92,15 @@ class BulkSelectionPages(OrbitModelAdmin):
 
     @admin.action(description=_("Replay selected tasks"), permissions=["replay_many"])
     def replay_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
-        return _to_confirmation(request, "replay", chosen)
+        return to_confirmation(request, "replay", chosen)
 
     @admin.action(description=_("Dismiss selected tasks"), permissions=["dismiss_many"])
     def dismiss_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
-        return _to_confirmation(request, "dismiss", chosen)
+        return to_confirmation(request, "dismiss", chosen)
 
     @admin.action(description=_("Cancel selected tasks"), permissions=["cancel_many"])
     def cancel_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
-        return _to_confirmation(request, "cancel", chosen)
+        return to_confirmation(request, "cancel", chosen)
 
     def has_replay_many_permission(self, request: HttpRequest) -> bool:
         return operator_of_request(request).may(Right.REPLAY_MANY)
@@ -123,7 +123,7 @@ class BulkSelectionPages(OrbitModelAdmin):
 
     def confirm_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """GET shows what the task list's query string selects. POST stores that and redirects to the operation."""
-        if action.upper() not in BulkVerb.values:
+        if action.upper() not in (BulkVerb.REPLAY, BulkVerb.DISMISS, BulkVerb.CANCEL):
             raise Http404
         verb, operator = BulkVerb(action.upper()), operator_of_request(request)
         self.authorize(request, bulk.RIGHTS[verb])
@@ -281,7 +281,7 @@ def _count_other_children(task_ids: list[str]) -> int:
     return children.exclude(child_id__in=task_ids).count()
 
 
-def _to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -> HttpResponse:
+def to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -> HttpResponse:
     address = reverse("admin:tasks_app_bulk", args=[action])
     if request.POST.get("select_across") == "1":
         return redirect(f"{address}?{request.GET.urlencode()}")

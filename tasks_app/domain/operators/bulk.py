@@ -1,9 +1,9 @@
-"""Replays, dismisses or cancels a fixed selection of tasks, in batches, with a result for each task.
+"""Replays, dismisses, cancels or resolves a fixed selection of tasks, in batches, with a result for each task.
 
-A selection is confirmed with a key, so that submitting the form twice creates one operation and one audit entry. A run
-resumes where the previous one stopped. Each replay has its own key, and dismissing and canceling are idempotent, so
-nothing is done twice if a run crashes before storing a result. A task whose revision has changed since it was
-selected is neither replayed nor dismissed.
+A selection is confirmed with a key, so that submitting the form twice creates one operation and one audit entry. Nodes
+then run it (`bulk_runner.py`). Each replay has its own key, and the other actions are idempotent, so nothing is done
+twice if a run crashes before storing a result. A task whose revision has changed since it was selected is skipped,
+except by a cancellation.
 
 A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
 part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
@@ -20,12 +20,19 @@ from django.db.models import F, Q
 
 from tasks_app import ids
 from tasks_app.databases.index_hints import with_ids
-from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, Tx, run_insert_transaction, run_transaction
+from tasks_app.databases.transactions import (
+    UNAVAILABLE_ERRORS,
+    Tx,
+    run_idempotent_transaction,
+    run_insert_transaction,
+    run_transaction,
+)
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, Right, clean_reason, require_own_namespace
-from tasks_app.domain.tasks import bulk_cancellation, replays
+from tasks_app.domain.tasks import bulk_cancellation, bulk_reconciliation, replays
 from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
+from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import (
     IdempotencyConflict,
@@ -46,10 +53,13 @@ RIGHTS: Final = {
     BulkVerb.REPLAY: Right.REPLAY_MANY,
     BulkVerb.DISMISS: Right.DISMISS_MANY,
     BulkVerb.CANCEL: Right.CANCEL_MANY,
+    BulkVerb.RESOLVE: Right.RECONCILE,
 }
+DECISIONS: Final = (Decision.SUCCEEDED.value, Decision.FAILED.value, Decision.RETRY.value)
 CANCEL_REQUESTED: Final = "CANCEL_REQUESTED"
 NOT_CANCELABLE: Final = "the task had already finished, or its outcome is unknown"
 CHANGED: Final = "somebody dismissed or changed the task after it was selected"
+NOT_AS_SELECTED: Final = "the task was resolved or changed after it was selected"
 
 
 class Result(NamedTuple):
@@ -90,6 +100,10 @@ class Progress:
         return self.selected - self.done - self.refused
 
     @property
+    def is_running(self) -> bool:
+        return self.operation.run_at is not None and self.remaining > 0
+
+    @property
     def cancel_requested(self) -> int:
         return sum(part.cancel_requested for part in self.parts)
 
@@ -107,20 +121,24 @@ def confirm(
     reason: str,
     priority: int | None = None,
     children: bool = False,
+    decision: str | None = None,
     left_out: int = 0,
 ) -> str:
-    """Stores a selection (task ID -> revision seen) and changes no task. The same key returns the same operation.
+    """Stores a selection (task ID -> revision seen) for the nodes to run. The same key returns the same operation.
 
     `left_out` is the number of further tasks that matched. Raises InvalidArgument if the selection is empty or too
     large, and IdempotencyConflict if the key belongs to a different operation.
     """
     operator.require(RIGHTS[verb])
+    if verb is BulkVerb.RESOLVE and decision not in DECISIONS:
+        raise InvalidArgument.field("decision", f"must be one of {', '.join(DECISIONS)}")
     if len(seen) > SELECTED_MAX:
         raise InvalidArgument.field("selection", f"must be 1 to {SELECTED_MAX} tasks", minimum=1, maximum=SELECTED_MAX)
     namespaces = dict(columns_of(list(seen), "task_id", "namespace_id"))
     _require_own(operator, namespaces.values())
     reason = clean_reason(reason)
-    asked = {"verb": verb, "actor": operator.name, "reason": reason, "priority": priority, "children": children}
+    options = {"priority": priority, "children": children, "decision": decision}
+    asked = {"verb": verb, "actor": operator.name, "reason": reason, **options}
     items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in seen if task_id in namespaces]
 
     def run(tx: Tx) -> str:
@@ -134,7 +152,8 @@ def confirm(
         if not items:
             raise InvalidArgument.field("selection", "none of the tasks exists any more")
         bulk_id = _create_parts(tx, key, items, left_out=left_out, **asked)
-        data = {"selected": len(items), "priority": priority, "children": children, "left_out": left_out}
+        BulkOperation.objects.filter(pk=bulk_id).update(run_at=tx.now_us, run_by=operator.name)
+        data = {"selected": len(items), **options, "left_out": left_out}
         audit.write(tx, operator.actor, f"tasks.bulk_{verb.lower()}", "bulk", bulk_id, reason=reason, data=data)
         return bulk_id
 
@@ -159,6 +178,29 @@ def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> s
         )
         part_ids.append(part.bulk_id)
     return part_ids[0]
+
+
+def stop(operator: Operator, bulk_id: str) -> None:
+    """Stops a running operation after its current step. Raises the same errors as `get`."""
+
+    def run(tx: Tx) -> None:
+        if BulkOperation.objects.filter(pk=bulk_id, run_at__isnull=False).update(run_at=None):
+            audit.write(tx, operator.actor, "bulk.stop", "bulk", bulk_id)
+
+    if get(operator, bulk_id).remaining:
+        run_idempotent_transaction(run)
+
+
+def resume(operator: Operator, bulk_id: str) -> None:
+    """Continues a stopped operation in this operator's name. Raises the same errors as `get`."""
+
+    def run(tx: Tx) -> None:
+        stopped = BulkOperation.objects.filter(pk=bulk_id, run_at__isnull=True)
+        if stopped.update(run_at=tx.now_us, run_by=operator.name, is_denied=False):
+            audit.write(tx, operator.actor, "bulk.resume", "bulk", bulk_id)
+
+    if get(operator, bulk_id).remaining:
+        run_idempotent_transaction(run)
 
 
 def columns_of(task_ids: Sequence[str], *columns: str) -> Iterator[tuple[Any, ...]]:
@@ -219,7 +261,7 @@ def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> Pro
     """
     progress = get(operator, bulk_id)
     for part, namespace_id, items in _remaining_batches(progress):
-        apply = _cancel if part.verb == BulkVerb.CANCEL else _replay_or_dismiss
+        apply = _cancel if part.verb == BulkVerb.CANCEL else _apply_one_by_one
         results, descendants = apply(part, operator_of(namespace_id), items, operator.actor, is_over)
         if results:
             _store(part.bulk_id, results, descendants)
@@ -242,7 +284,7 @@ def _remaining_batches(progress: Progress) -> Iterator[tuple[BulkOperation, str,
                 yield part, namespace_id, items[start : start + BATCH_MAX]
 
 
-def _replay_or_dismiss(
+def _apply_one_by_one(
     part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
 ) -> tuple[dict[str, Result], Counter[str]]:
     results: dict[str, Result] = {}
@@ -252,6 +294,11 @@ def _replay_or_dismiss(
         try:
             if part.verb == BulkVerb.DISMISS:
                 replays.dismiss(principal, task_id, revision=revision, reason=part.reason, actor=actor)
+                results[task_id] = Result(True, "")
+            elif part.verb == BulkVerb.RESOLVE:
+                bulk_reconciliation.resolve(
+                    principal, task_id, Decision(part.decision), revision=revision, reason=part.reason, actor=actor
+                )
                 results[task_id] = Result(True, "")
             else:
                 key = f"{part.bulk_id}-{task_id}"
@@ -268,7 +315,7 @@ def _replay_or_dismiss(
         except (Unavailable, *UNAVAILABLE_ERRORS):
             break
         except RevisionConflict:
-            results[task_id] = Result(False, CHANGED)
+            results[task_id] = Result(False, NOT_AS_SELECTED if part.verb == BulkVerb.RESOLVE else CHANGED)
         except OrbitError as error:
             results[task_id] = Result(False, error.message)
     return results, Counter()

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+from django.contrib.auth.models import User
 from django.db import IntegrityError
 
 from tasks_app import errors
@@ -92,6 +93,14 @@ def clean_reason(reason: str) -> str:
     reason = reason.strip()
     errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
     return reason
+
+
+def current_operator(name: str) -> Operator:
+    """Reads a user's permissions outside a request. A user who cannot use the admin site has none."""
+    user = User.objects.filter(username=name, is_active=True, is_staff=True).first()
+    if user is None:
+        return Operator(name, frozenset())
+    return Operator(name, frozenset(user.get_all_permissions()), application_ids=application_ids_of(user.pk))
 
 
 def application_ids_of(user_id: int) -> frozenset[str] | None:

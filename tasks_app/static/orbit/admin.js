@@ -12,14 +12,7 @@ document.addEventListener("click", (event) => {
   navigator.clipboard.writeText(source.textContent).then(() => button.classList.add("orbit-copied"));
 });
 addEventListener("DOMContentLoaded", () => {
-  // A bulk operation in progress submits its next batch automatically.
-  const following = document.querySelector("form[data-orbit-follow]");
-  if (following) {
-    const next = setTimeout(() => following.submit(), 400);
-    // Following a link, such as "Stop", cancels the next batch.
-    document.addEventListener("click", (event) => event.target.closest("a") && clearTimeout(next));
-  }
-  loadCounts(document).then(() => isLive() && setTimeout(refresh, REFRESH_MS));
+  loadCounts(document).then(() => isLive() && setTimeout(refresh, refreshMs()));
 });
 // A page leaves out counts that take long, and links to a page that has them. This puts them in place of the link.
 async function loadCounts(page) {
@@ -38,11 +31,13 @@ async function loadCounts(page) {
 // Live pages are fetched again every few seconds, and the parts that changed are replaced. Refreshing pauses while
 // the user types, has rows or text selected, or navigates by keyboard.
 const REFRESH_MS = 5000;
+const refreshMs = () => Number(document.querySelector("[data-orbit-refresh-ms]")?.dataset.orbitRefreshMs ?? REFRESH_MS);
 const LIVE_PARTS = ["#nav-sidebar-apps", "#changelist-form", "[data-orbit-live]", "#content-main > form > div"];
 // A page stops refreshing once its live part is marked "ended".
 const isLive = () => document.querySelector("#changelist-form, [data-orbit-live]:not([data-orbit-live=ended])");
 const isInUse = () =>
-  document.hidden || !getSelection().isCollapsed || document.querySelector("form[data-orbit-follow]") ||
+  document.hidden || !getSelection().isCollapsed ||
+  document.querySelector("#content :active") || // Replacing a button while it is pressed would lose the click.
   document.querySelector("input:not([type=checkbox]):focus, textarea:focus, select:focus, .action-select:checked, #content :focus-visible");
 let refreshes = 0;
 async function refresh() {
@@ -60,7 +55,7 @@ async function refresh() {
       }
     } catch { /* The server is unreachable. The next refresh tries again. */ }
   }
-  if (isLive()) setTimeout(refresh, Math.max(REFRESH_MS, 10 * (Date.now() - began)));
+  if (isLive()) setTimeout(refresh, Math.max(refreshMs(), 10 * (Date.now() - began)));
 }
 function replaceLiveParts(fresh) {
   if (isInUse()) return;

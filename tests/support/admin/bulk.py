@@ -1,12 +1,13 @@
-"""Confirms bulk operations."""
+"""Confirms and runs bulk operations."""
 
 from typing import Any
 
 from django.test import Client
 
-from tasks_app.domain.operators import bulk
-from tasks_app.models import BulkVerb, Task
+from tasks_app.domain.operators import bulk, bulk_runner
+from tasks_app.models import BulkOperation, BulkVerb, Task
 from tests.admin.world import BOSS, url
+from tests.support.waiting import eventually
 
 
 def confirm(action: BulkVerb, *seen: Task) -> str:
@@ -26,3 +27,19 @@ def kept(client: Client, address: str, **form: Any) -> str:
     response = client.post(address, {**drawn(client, address), **form})
     assert response.status_code == 302, response.content
     return response["Location"]
+
+
+def run_operations() -> None:
+    """Does a node's work until no operation is running."""
+
+    def is_idle() -> bool:
+        bulk_runner.step()
+        return not BulkOperation.objects.filter(run_at__isnull=False).exists()
+
+    eventually(is_idle)
+
+
+def finished(client: Client, address: str) -> Any:
+    """An operation's page after a node has run it."""
+    run_operations()
+    return client.get(address)

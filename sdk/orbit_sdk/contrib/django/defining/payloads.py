@@ -7,6 +7,7 @@ There are two shapes, and tasks of both may be queued at any time:
 
 Neither can gain a member. Deployed workers refuse members that they do not know, and a repeated key is the same task
 only while its payload is equal. A worker reads any other data from the outbox entry or from Orbit.
+A payload that an operator has typed may omit `priority`.
 """
 
 from dataclasses import dataclass
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
     from orbit_sdk.contrib.django.compat import DjangoTask
 
 VERSION = "v1"  # of the handler of every Django task
-EXPECTED = 'the payload must be {"args": […], "kwargs": {…}, "priority": …}, with or without "id"'
-_REQUIRED = {"args", "kwargs", "priority"}
+EXPECTED = 'the payload must be {"args": […], "kwargs": {…}}, with or without "priority" and "id"'
+_REQUIRED = {"args", "kwargs"}
 _PRIORITIES = range(-100, 101)
 
 # Every task that a backend has validated, by alias and module path. Backends are made per thread; tasks are not.
@@ -45,9 +46,9 @@ class Call:
 
 def read_payload(payload: Any) -> Call | None:
     """The call that a payload of either shape describes, or None if it is not the payload of a Django task."""
-    if not isinstance(payload, dict) or payload.keys() - {"id"} != _REQUIRED:
+    if not isinstance(payload, dict) or payload.keys() - {"id", "priority"} != _REQUIRED:
         return None
-    args, kwargs, priority = payload["args"], payload["kwargs"], payload["priority"]
+    args, kwargs, priority = payload["args"], payload["kwargs"], payload.get("priority", 0)
     has_arguments = isinstance(args, list) and isinstance(kwargs, dict)
     if not has_arguments or priority not in _PRIORITIES or not isinstance(payload.get("id", ""), str):
         return None
@@ -55,8 +56,8 @@ def read_payload(payload: Any) -> Call | None:
 
 
 def is_payload(payload: Any) -> bool:
-    """Whether `payload` is that of a Django task."""
-    return read_payload(payload) is not None
+    """Whether `payload` can only be that of a Django task. An App task's has no priority."""
+    return read_payload(payload) is not None and "priority" in payload
 
 
 def known_task(path: str) -> "DjangoTask | None":

@@ -51,7 +51,7 @@ def aware_run_after(task: "DjangoTask") -> datetime | None:
 def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     """The other submissions that mean the same call under `key`. Empty if `task` is not a Django task."""
     call = read_payload(decode(encode_text(task.payload)))  # the relay has the payload's numbers as text
-    if call is None:
+    if call is None or "priority" not in task.payload:  # An App task has none.
         return []
     direct = {name: value for name, value in task.payload.items() if name != "id"}
     through_outbox = {"id": hashlib.sha256(key.encode()).hexdigest()[:32], **direct}

@@ -87,6 +87,7 @@ class Task(models.Model):
     reference = IdField(null=True, db_comment="second ID: the first 32 hex digits of the idempotency key's SHA-256")
     fairness_key = ExactTextField(max_length=128, null=True, db_comment="tasks with one key share a part of the slots")
     superseded_by = IdField(null=True, db_comment="the later task of a debounced burst that replaced this one")
+    origin = AsciiField(max_length=64, null=True, db_comment="identifies the work across replays and restores")
 
     class Meta:
         db_table = "orbit_task"

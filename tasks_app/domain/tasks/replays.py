@@ -27,6 +27,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import idempotency_locks
 from tasks_app.domain.tasks.cancellation import cancel_locked
+from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
@@ -117,6 +118,7 @@ def replay(
         operation=operation,
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
+        origin=origin_of(source_id, source.origin),
         traceparent=traceparent,
         before_insert=lambda tx, task: _mark_replayed(tx, principal, source, task, revision, author, reason, changes),
         after_insert=inherit,

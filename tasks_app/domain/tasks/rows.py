@@ -56,6 +56,8 @@ class TaskRow:
     steps: int
     parent_task_id: str | None
     fairness_key: str | None
+    replayed_from: str | None
+    origin: str | None
 
     @property
     def attempt_timeout_at(self) -> int | None:

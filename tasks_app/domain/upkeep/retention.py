@@ -1,7 +1,7 @@
 """Deletes rows that are older than their retention period, in small batches, while Orbit is running.
 
     kind       kept for                     from                  never before
-    tasks      ORBIT_RETAIN_TASKS           the end of the task   (with their attempts)
+    tasks      ORBIT_RETAIN_TASKS           the end of the task   the deletion of its replay (attempts go with it)
       dead     ORBIT_RETAIN_DEAD_LETTERS    the end of the task   (if that is longer; an audit entry records the count)
     events     ORBIT_RETAIN_EVENTS          the event             the end of the task
     task logs  ORBIT_RETAIN_TASK_LOGS       the start of the attempt
@@ -132,10 +132,16 @@ def dead_letters_days() -> int:
 def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     """Tasks that ended before the cutoff; only so many that their attempts fit into one statement too."""
     dead_cutoff = cutoff - (dead_letters_days() - settings.ORBIT.retain_tasks_days) * US_PER_DAY
-    rows, last = _oldest(tx, "orbit_task", "task_id", "finished_at, attempts, attention", after, cutoff, size)
+    columns = "finished_at, attempts, attention, replayed_as"
+    rows, last = _oldest(tx, "orbit_task", "task_id", columns, after, cutoff, size)
+    # A task stays as long as its replay: projects delete the completion records that predate all of Orbit's tasks.
+    replay_ids = [replay_id for *_, replay_id in rows if replay_id is not None]
+    replays = set(with_ids(Task, replay_ids).values_list("pk", flat=True)) if replay_ids else set()
     expired: list[str] = []
     attempts = 0
-    for task_id, finished_at, starts, attention in rows:
+    for task_id, finished_at, starts, attention, replay_id in rows:
+        if replay_id in replays:
+            continue
         if finished_at is None or finished_at >= (cutoff if attention is None else dead_cutoff):
             continue
         attempts += starts

@@ -14,6 +14,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import quotas, resource_keys
+from tasks_app.domain.tasks.origins import child_origin, new_origin
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.rows import lock
@@ -48,19 +49,21 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> Non
     principal, bursts = snapshot.principal, snapshot.bursts
     references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     bursts.store(tx)
+    rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
     if bursts.replaced or any(new.canceled_by for new in new_tasks):
-        _insert_and_cancel(tx, principal, new_tasks, references, bursts)
+        _insert_and_cancel(tx, principal, new_tasks, rows, references, bursts)
     else:
-        _insert_tasks(tx, principal, new_tasks, references)
+        _insert_tasks(tx, principal, new_tasks, rows, references)
     for submission, task, _ in new_tasks:
         if submission.after_insert is not None:
             submission.after_insert(tx, task)
 
 
-def _insert_tasks(tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], references: References) -> None:
+def _insert_tasks(
+    tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], rows: Sequence[_Rows], references: References
+) -> None:
     """Inserts the tasks with one statement per table, and updates the quota counters. Raises if a quota is exceeded."""
     tasks = [new.task for new in new_tasks]
-    rows = [_rows_of(tx, principal, new, references) for new in new_tasks]
     task_inserts = _task_inserts(rows)
     related_inserts = _related_inserts(rows, tasks)
     counter_updates, check_quotas = quotas.counter_statements(
@@ -86,7 +89,12 @@ def _insert_tasks(tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], re
 
 
 def _insert_and_cancel(
-    tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], references: References, bursts: Bursts
+    tx: Tx,
+    principal: Principal,
+    new_tasks: Sequence[NewTask],
+    rows: Sequence[_Rows],
+    references: References,
+    bursts: Bursts,
 ) -> None:
     """Like `_insert_tasks`, but also cancels replaced debounced tasks, and new tasks that a bulk cancel covers.
 
@@ -94,7 +102,6 @@ def _insert_and_cancel(
     """
     ledger = Ledger(tx)
     tasks = [new.task for new in new_tasks]
-    rows = [_rows_of(tx, principal, new, references) for new in new_tasks]
     tx.script(_task_inserts(rows))
     for statement in _related_inserts(rows, tasks):
         ledger.also(*statement)
@@ -179,7 +186,7 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
         tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])
 
 
-def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References) -> _Rows:
+def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References, origin: str) -> _Rows:
     submission, task, _ = new
     now = tx.now_us
     namespace_id = principal.namespace_id
@@ -190,7 +197,7 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References)
     event = (task.task_id, task.queue_id, EventType.ACCEPTED.value, 1, str(task.state), now, event_data)
     return _Rows(
         record=(ids.new_id(now), namespace_id, *record),
-        task=_task_row(tx, principal, new, references),
+        task=_task_row(tx, principal, new, references, origin),
         event=(ids.new_id(now), namespace_id, *event),
         audit_entry=audit.entry(
             tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, revision_after=1
@@ -198,7 +205,7 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References)
     )
 
 
-def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References) -> _Row:
+def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References, origin: str) -> _Row:
     submission, task, _ = new
     retry = task.retry
     resource_ref = _resource_ref(task, references)
@@ -234,12 +241,26 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "attempt_timeout_ms": task.attempt_timeout_ms,
         "traceparent": submission.traceparent,
         "replayed_from": submission.replayed_from,
+        "origin": origin,
         "plan_id": task.plan_id,
         "parent_task_id": task.parent_task_id,
         "fairness_key": task.fairness_key,
         "reference": reference_of(submission.key) if submission.operation is Operation.TASK_SUBMIT else None,
     }
     return [columns[name] for name in TASK_INSERT_COLUMNS]
+
+
+def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
+    submission, task, _ = new
+    parent = snapshot.parents.get(task.parent_task_id or "")
+    inherited = (
+        submission.origin
+        if parent is None
+        else child_origin(parent, submission.key, task.handler, submission.request.payload)
+    )
+    return inherited or new_origin(
+        snapshot.principal.namespace_id, submission.operation.value, submission.key, tx.now_us
+    )
 
 
 def _tier(principal: Principal, task: TaskView) -> int:

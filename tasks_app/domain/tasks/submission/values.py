@@ -28,6 +28,7 @@ class Submission:
     operation: Operation = Operation.TASK_SUBMIT
     action: Action = Action.TASKS_SUBMIT
     replayed_from: str | None = None
+    origin: str | None = None  # of the task that it replays
     plan_id: str | None = None
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox

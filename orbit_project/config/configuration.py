@@ -16,6 +16,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
+from orbit_project.config import alert_values
 from orbit_project.config import setting_values as values
 from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
 from orbit_project.config.platforms import instance_name, service_links
@@ -286,6 +287,25 @@ class Configuration:
         "The bearer token that Prometheus must send to read /metrics from another machine or through a proxy",
         secret=True,
     )
+    site_url: str | None = _setting(
+        alert_values.SITE_URL, None, "The server's URL in an operator's browser, for the links in alerts"
+    )
+    alert_emails: tuple[str, ...] = _setting(
+        alert_values.MAIL_ADDRESS_LIST, None, "The recipients of alerts about all tenants. Needs ORBIT_SMTP_URL"
+    )
+    alert_sender: str | None = _setting(
+        alert_values.MAIL_ADDRESS, None, "The From address of alerts", default_note="the first recipient"
+    )
+    smtp_url: alert_values.MailServer | None = _setting(
+        alert_values.MAIL_SERVER,
+        None,
+        "The mail server for alerts. `smtps` uses TLS (default port 465). `smtp` requires STARTTLS if it has a login "
+        "(587), and is otherwise unencrypted (25)",
+        secret=True,
+    )
+    alert_webhook_url: str | None = _setting(
+        alert_values.CHAT_URL, None, "A Slack-compatible webhook that receives alerts about all tenants", secret=True
+    )
     # What the environment set, by attribute.
     given: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False, repr=False)
 
@@ -324,11 +344,22 @@ def _less(name: str, than: str) -> Relation:
     )
 
 
+def _required(name: str, by: str) -> Relation:
+    needed, given = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[by].attribute)
+    return Relation(
+        name, f"a value, because {by} is set", lambda c: bool(needed(c) or not given(c)), lambda c: "nothing"
+    )
+
+
 RELATIONS: Final[tuple[Relation, ...]] = (
     _less("ORBIT_SCAN_CYCLE_MS", than="ORBIT_RESERVATION_MS"),
     _less("ORBIT_RESERVATION_MS", than="ORBIT_LEASE_MS"),
     _less("ORBIT_FINISH_GRACE_MS", than="ORBIT_LEASE_MS"),
     _less("ORBIT_HELLO_TIMEOUT_MS", than="ORBIT_SILENCE_TIMEOUT_MS"),
+    _required("ORBIT_SMTP_URL", by="ORBIT_ALERT_EMAILS"),
+    _required("ORBIT_ALERT_EMAILS", by="ORBIT_SMTP_URL"),
+    _required("ORBIT_SITE_URL", by="ORBIT_ALERT_EMAILS"),
+    _required("ORBIT_SITE_URL", by="ORBIT_ALERT_WEBHOOK_URL"),
     Relation(
         "ORBIT_CLAIM_POOL",
         "at most ORBIT_CLAIM_PENDING",

@@ -126,7 +126,7 @@ def parse_address(value: str) -> Address:
 ADDRESS: Final = Kind("host:port", parse_address)
 
 
-def _list_of(what: str, parse_item: Callable[[str], Any], separator: str = r"[,\s]") -> Kind:
+def list_of(what: str, parse_item: Callable[[str], Any], separator: str = r"[,\s]") -> Kind:
     """A list of at least one item. Empty items, as after a trailing comma, are skipped."""
 
     def parse(value: str) -> tuple[Any, ...]:
@@ -169,9 +169,9 @@ def _parse_origin(value: str) -> str:
     return f"{parts.scheme}://{host_and_port(parts.hostname, parts.port)}"
 
 
-HOST_LIST: Final = _list_of("host names", _parse_host)
-NETWORK_LIST: Final = _list_of("IP addresses or networks such as 10.0.0.0/8", _parse_network)
-ORIGIN_LIST: Final = _list_of("origins (https://host[:port])", _parse_origin, separator=r"(?i),|\s(?=https?://)")
+HOST_LIST: Final = list_of("host names", _parse_host)
+NETWORK_LIST: Final = list_of("IP addresses or networks such as 10.0.0.0/8", _parse_network)
+ORIGIN_LIST: Final = list_of("origins (https://host[:port])", _parse_origin, separator=r"(?i),|\s(?=https?://)")
 
 
 def _parse_web_url(value: str) -> str:
@@ -237,6 +237,6 @@ def _parse_outbox(value: str) -> OutboxConfig:
 
 _ENCODE_COMMAS: Final = "Write a comma in a password as %2C."
 OUTBOX_LIST: Final = replace(
-    _list_of("application/namespace=mysql://user:password@host:port/name", _parse_outbox, separator=","),
+    list_of("application/namespace=mysql://user:password@host:port/name", _parse_outbox, separator=","),
     found=lambda text: HIDDEN,
 )

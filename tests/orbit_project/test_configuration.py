@@ -30,6 +30,11 @@ DEFAULTS = {
     "ORBIT_LOG_FORMAT": None,
     "ORBIT_LOG_LEVEL": "INFO",
     "ORBIT_METRICS_TOKEN": None,
+    "ORBIT_SITE_URL": None,
+    "ORBIT_ALERT_EMAILS": None,
+    "ORBIT_ALERT_SENDER": None,
+    "ORBIT_SMTP_URL": None,
+    "ORBIT_ALERT_WEBHOOK_URL": None,
     "ORBIT_ACCEPT_RELAXED_DURABILITY": "0",
 }
 # The same of numbers, with the lowest and the highest that is accepted beside the other defaults.

@@ -147,7 +147,10 @@ class SimulatedOrbit(OrbitClient):
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
         offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
-        offer |= {"payload": task.document["payload"], "attempt": task.attempts}
+        first = task
+        while first.replayed_from is not None:
+            first = self.store.tasks[first.replayed_from]
+        offer |= {"payload": task.document["payload"], "attempt": task.attempts, "origin": f"{first.task_id}:0"}
         crash = next((crash for crash in self.faults.deaths if crash[0] not in task.steps), None)
         publisher = self._new_publisher()
         attempt = LocalAttempt(

@@ -149,6 +149,7 @@ class Steps:
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._deadline_texts: dict[datetime, str] = {}  # a wait is reported as it was recorded
         self._named: set[str] = set()
+        self.atomic_names: set[str] = set()  # the steps that run in a transaction
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._gathers: Counter[str | None] = Counter()  # by the step that made the call, if any
         self._caught = CaughtExceptions(self.done, lambda name, value: report(name, "DONE", _encoded(name, value)))
@@ -190,6 +191,9 @@ class Steps:
     def use(self, name: str) -> None:
         """Claim a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
         self.raise_if_handed_back()
+        if self.current in self.atomic_names:
+            advice = "move it before or after that step"
+            raise ConfigError(f"{name!r} cannot be used inside a step with atomic=True: {advice}")
         if checked_name(name, "a step's name").startswith(SIGNAL_PREFIX):
             raise ConfigError(f"a step's name must not begin with {SIGNAL_PREFIX!r}")
         if name in self._named:
@@ -498,6 +502,10 @@ class Steps:
         yield from self._record_if_it_fits(outcomes_step, outcomes)  # Otherwise, later attempts read them again.
         # Numbers get the types with which a later attempt reads them from the record.
         return [ChildOutcome(**decode(encode_text(marked(outcome)), numbers=self._numbers)) for outcome in outcomes]
+
+    def suspended_until(self, until: datetime) -> Suspended:
+        """The exception that ends the attempt, for a step that cannot run yet."""
+        return self._suspended(until=until)
 
     def _suspended(
         self, *, until: datetime | None = None, signals: Sequence[str] = (), children: bool = False

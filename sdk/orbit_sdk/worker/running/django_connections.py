@@ -12,6 +12,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache
 from types import ModuleType
 from typing import Any, ParamSpec, TypeVar
@@ -24,6 +25,7 @@ T = TypeVar("T")
 
 _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
 _thread = threading.local()
+_borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
 _known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
 _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
 
@@ -48,9 +50,11 @@ def borrowed_connections() -> Iterator[None]:
     known = connections.all(initialized_only=True)
     depths = {one.alias: len(one.atomic_blocks) for one in known}
     in_transaction = {one.alias for one in known if _is_in_transaction(one)}
+    reset_token = _borrowed.set(depths)
     try:
         yield
     finally:
+        _borrowed.reset(reset_token)
         for one in connections.all(initialized_only=True):
             with errors_printed(f"resetting the database connection {one.alias!r}"):
                 _leave_atomic_blocks(one, depths.get(one.alias, 0))
@@ -58,6 +62,12 @@ def borrowed_connections() -> Iterator[None]:
                     one.rollback()
                     one.set_autocommit(True)
                     logger.warning(_LEFT_OPEN, one.alias)
+
+
+def borrowed_blocks(alias: str) -> int | None:
+    """How many atomic blocks the caller of `borrowed_connections` has open on a database. None in a worker."""
+    depths = _borrowed.get()
+    return None if depths is None else depths.get(alias, 0)
 
 
 def _leave_atomic_blocks(connection: Any, depth: int) -> None:

@@ -48,6 +48,15 @@ RETRY_MULTIPLIER_MIN, RETRY_MULTIPLIER_MAX, RETRY_MULTIPLIER_DEFAULT = 1, 10, 2
 RETRY_JITTER_RATIO = 0.2
 YIELD_JITTER_RATIO = 0.2  # of the delay after which a yielded task becomes visible again
 
+# -- Inquiries
+RECONCILE_AFTER_MS_MAX = 86_400_000
+RECONCILE_CALL_BYTES_MAX = 64 * KIB
+INQUIRY_LEASE_SECONDS = 60  # without an answer, another worker is asked after this long
+INQUIRY_BACKOFF_SECONDS_MAX = 600
+INQUIRY_SECONDS_MAX = 86_400  # how long Orbit keeps asking, in addition to the waiting time
+INQUIRY_OVERDUE_SECONDS = 300  # an inquiry that no worker takes for this long needs an operator
+INQUIRY_RETRIES_MAX = 3  # of one task or step
+
 # -- Steps
 SIGNAL_PREFIX = "signal:"  # name prefix of the steps that record signals
 SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)

@@ -13,7 +13,7 @@ class TaskState(models.TextChoices):
     READY = "READY", "Ready"  # in: accept (due), due, release, yield, reconcile. out: claim, cancel, deadline
     RESERVED = "RESERVED", "Reserved"  # in: claim. out: start, release, cancel, deadline
     RUNNING = "RUNNING", "Running"  # in: start, or a claim that starts at once. out: finish, lease end, release
-    UNKNOWN = "UNKNOWN", "Unknown"  # in: lease end of work that is not safe to repeat, an open step. out: reconcile
+    UNKNOWN = "UNKNOWN", "Unknown"  # in: work that may have taken effect and cannot just be retried. out: reconcile
     SUCCEEDED = "SUCCEEDED", "Succeeded"
     FAILED = "FAILED", "Failed"
     CANCELED = "CANCELED", "Canceled"
@@ -30,11 +30,11 @@ HOLDS_RESOURCE_KEY = frozenset({S.RESERVED, S.RUNNING, S.UNKNOWN})
 REPLAYABLE = frozenset({S.FAILED, S.EXPIRED, S.CANCELED})
 
 TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
-    S.SCHEDULED: frozenset({S.READY, S.CANCELED, S.EXPIRED}),
-    S.READY: frozenset({S.RESERVED, S.RUNNING, S.CANCELED, S.EXPIRED}),
-    S.RESERVED: frozenset({S.READY, S.RUNNING, S.CANCELED, S.EXPIRED}),
+    S.SCHEDULED: frozenset({S.READY, S.UNKNOWN, S.CANCELED, S.EXPIRED}),
+    S.READY: frozenset({S.RESERVED, S.RUNNING, S.UNKNOWN, S.CANCELED, S.EXPIRED}),
+    S.RESERVED: frozenset({S.READY, S.RUNNING, S.UNKNOWN, S.CANCELED, S.EXPIRED}),
     S.RUNNING: frozenset({S.SCHEDULED, S.READY, S.UNKNOWN, S.SUCCEEDED, S.FAILED, S.CANCELED, S.EXPIRED}),
-    S.UNKNOWN: frozenset({S.SUCCEEDED, S.FAILED, S.READY, S.CANCELED}),
+    S.UNKNOWN: frozenset({S.SUCCEEDED, S.FAILED, S.READY, S.CANCELED, S.EXPIRED}),
     S.SUCCEEDED: frozenset(),
     S.FAILED: frozenset(),
     S.CANCELED: frozenset(),
@@ -86,6 +86,24 @@ class Steps(models.IntegerChoices):
     SIGNALS = 1, "signals only"
     RECORDED = 2, "steps"
     OPEN = 3, "steps, one of them open"
+
+
+class InquiryKind(models.TextChoices):
+    """What a worker is asked about an UNKNOWN task."""
+
+    TASK = "TASK"  # whether the task took effect
+    STEP = "STEP"  # whether its open step did
+    ATOMIC = "ATOMIC"  # whether its transaction committed
+    RESTORED = "RESTORED"  # becomes TASK or ATOMIC, as declared by the first worker that takes it
+
+
+class Finding(models.TextChoices):
+    """A worker's answer to an inquiry."""
+
+    DONE = "DONE", "done"
+    NOT_DONE = "NOT_DONE", "not done"
+    FAILED = "FAILED", "failed"
+    UNDECIDED = "UNDECIDED", "undecided"
 
 
 class EventType(models.TextChoices):

@@ -1,7 +1,7 @@
 """Manages the workers that are connected to one node, and the timers of their connections.
 
 - every 100 ms: leases, deadlines and time-outs that have passed, and the events of other nodes;
-- every second: sessions that were taken over, credentials that are no longer valid, paused queues;
+- every second: sessions that were taken over, credentials that are no longer valid, paused queues, due inquiries;
 - every scan cycle: room for urgent tasks, and queues that were skipped;
 - on a drain: notify every worker, wait, then close with 1012.
 """
@@ -271,11 +271,15 @@ class WorkersHub:
         queues = {attempt.queue_id for one in self._sessions() for attempt in one.held if not attempt.is_running}
         self._watches += 1
         mark_seen = self._watches % sessions.SEEN_EVERY_SECONDS == 0
-        report = await self.watch_pool.run(lambda: sessions.watch(connected, held_queues=queues, mark_seen=mark_seen))
+        inquiries = any(session.inquiries.is_enabled for session in self._sessions())
+        report = await self.watch_pool.run(
+            lambda: sessions.watch(connected, held_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
+        )
         self.clock.sync(report.now_us)
         for connection in list(connections):
             if connection.session is None:
                 continue
+            connection.session.announce_inquiries(report.due_inquiries)
             if connection.connection_id in report.taken_over:
                 connection.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
             elif connection.connection_id in report.unauthorised:

@@ -15,6 +15,7 @@ from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.attempts.attempts import release_in
+from tasks_app.domain.tasks.inquiries.asking import due_subjects
 from tasks_app.domain.tasks.rows import TaskRow, held_by_session
 from tasks_app.domain.tasks.submission.registry import handler_refs
 from tasks_app.domain.tasks.transitions import Ledger
@@ -24,6 +25,7 @@ from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.limits import SESSION_RESUME_SECONDS
 from tasks_app.models import Queue
 from tasks_app.rules.attempt_items import AttemptRef, Claimant
+from tasks_app.rules.inquiries import Subject
 from tasks_app.states import Action
 from workers_app.models import WorkerSession
 from workers_app.protocol.client_messages import Capability, Hello
@@ -117,10 +119,13 @@ class WatchReport:
     unauthorised: frozenset[str]  # connections whose credential was revoked, has expired or has lost permissions
     drain_requested: frozenset[str | None]  # connections that an operator asked to drain
     paused_queues: frozenset[str]
+    due_inquiries: frozenset[Subject]
 
 
-def watch(connected: Sequence[Connected], *, held_queues: Collection[str], mark_seen: bool) -> WatchReport:
-    """Checks all connections of a node at once, and which of `held_queues` are paused."""
+def watch(
+    connected: Sequence[Connected], *, held_queues: Collection[str], mark_seen: bool, inquiries: bool = False
+) -> WatchReport:
+    """Checks all connections of a node at once, which `held_queues` are paused and, optionally, the inquiries."""
     sessions = WorkerSession.objects.filter(pk__in=[one.claimant.session_id for one in connected])
 
     def run(tx: Tx) -> WatchReport:
@@ -147,7 +152,8 @@ def watch(connected: Sequence[Connected], *, held_queues: Collection[str], mark_
             WorkerSession.objects.filter(pk__in=list(free.values_list("pk", flat=True))).update(seen_at=tx.now_us)
         drain_requested = frozenset(owner for _, owner, asked_at in rows if asked_at is not None)
         paused = Queue.objects.filter(pk__in=held_queues, paused=True).values_list("pk", flat=True)
-        return WatchReport(tx.now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused))
+        due = due_subjects(tx) if inquiries else frozenset()
+        return WatchReport(tx.now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused), due)
 
     return run_transaction(run)
 

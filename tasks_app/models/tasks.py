@@ -221,6 +221,8 @@ class Attempt(models.Model):
     error = LongTextField(null=True, db_comment="reported error")
     late_report = LongTextField(null=True, db_comment="a report that came too late: kept as evidence, changes nothing")
     late_report_at = InstantField(null=True, db_comment="when the late report came")
+    is_atomic = models.BooleanField(db_default=False, db_comment="its work commits with a completion record")
+    reconcile_after_ms = models.BigIntegerField(null=True, db_comment="waiting time of an inquiry; NULL: no inquiry")
 
     class Meta:
         db_table = "orbit_attempt"
@@ -251,6 +253,8 @@ class Step(models.Model):
     begun_at = InstantField(null=True, db_comment="when a step that must not run twice was begun")
     done_at = InstantField(null=True, db_comment="when its result was recorded")
     decided_by = ExactTextField(max_length=150, null=True, db_comment="who said that it did happen; NULL: its worker")
+    reconcile_after_ms = models.BigIntegerField(null=True, db_comment="waiting time of an inquiry; NULL: no inquiry")
+    reconcile_call = LongTextField(null=True, db_comment="OPEN: JSON that tells a worker how to answer the inquiry")
 
     class Meta:
         db_table = "orbit_step"

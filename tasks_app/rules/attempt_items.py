@@ -6,13 +6,14 @@ not send, the domain (`domain/tasks/attempts/attempts.py`) returns a `Result`, a
 
 import hashlib
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Final
+from typing import Final, NamedTuple
 
 from tasks_app.errors import OrbitError
 from tasks_app.rules.endings import Report
-from tasks_app.states import Policy, TaskState
+from tasks_app.states import InquiryKind, Policy, TaskState
 
 UNKNOWN_TASK: Final = ""  # no task has this id
 NO_TOKEN: Final = 0  # stands for an attempt id or fencing token that Orbit cannot have issued
@@ -66,6 +67,22 @@ class Claimant:
     resource_keys: bool
 
 
+class Declaration(NamedTuple):
+    """How a worker can find out whether an interrupted attempt of a handler took effect."""
+
+    is_atomic: bool = False
+    reconcile_after_ms: int | None = None
+
+    @property
+    def kind(self) -> InquiryKind | None:
+        if self.is_atomic:
+            return InquiryKind.ATOMIC
+        return None if self.reconcile_after_ms is None else InquiryKind.TASK
+
+
+UNDECLARED: Final = Declaration()
+
+
 @dataclass(frozen=True, slots=True)
 class Starter:
     """The session that starts attempts. Its credential is checked in the transaction that starts them."""
@@ -74,6 +91,7 @@ class Starter:
     session_id: str
     worker_name: str
     supports_steps: bool = False
+    declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)  # by handler reference
 
 
 @dataclass(slots=True)
@@ -119,6 +137,8 @@ class StepItem(Item):
     name: str
     event: StepEvent
     result: str | None = None  # JSON text as sent; only with DONE
+    reconcile_after_ms: int | None = None  # only with BEGUN: asks for an inquiry if the step is left open
+    reconcile_call: str | None = None  # JSON text as sent, for the worker that answers the inquiry
 
 
 @dataclass(frozen=True, slots=True)

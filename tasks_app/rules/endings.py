@@ -4,7 +4,7 @@ This implements the table in docs/reference/task-states.md as a pure function: t
 jitter are arguments. `domain/tasks/attempts/finishing.py` applies the result.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
 
 from tasks_app.rules.retries import RetryPolicy, retry_at
@@ -48,6 +48,7 @@ class Running:
     cancel_requested: bool
     has_open_step: bool = False
     waits: int = 0  # how many of the earlier attempts ended in a wait; those do not lengthen the backoff
+    is_atomic: bool = False
 
 
 @dataclass(frozen=True)
@@ -91,6 +92,10 @@ def ending_of(
 ) -> Ending:
     """Looks up `running` and `report` in the table. `retryable` and `retry_after_ms` apply to a FAILED report."""
     reason = stop_reason(running, now_us)
+    if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
+        # The next attempt finds the completion record. If there is no next attempt, `Ledger.move` opens an inquiry.
+        ending = _lease_ended(running, reason, now_us, max_losses, random_unit)
+        return replace(ending, attempt_state=AttemptState.UNKNOWN) if report is Report.UNKNOWN else ending
     if report is Report.UNKNOWN:
         return _end(TaskState.UNKNOWN, AttemptState.UNKNOWN, running.losses)
     if running.has_open_step:
@@ -152,7 +157,7 @@ def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: fl
 def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: int, random_unit: float) -> Ending:
     """The outcome is unknown. Only a task that is safe to repeat is ended or retried automatically."""
     losses = running.losses + 1
-    if running.retry.mode != RetryMode.SAFE:
+    if running.retry.mode != RetryMode.SAFE and not running.is_atomic:
         cause = ATTEMPT_TIMEOUT if reason is StopReason.ATTEMPT_TIMEOUT else None
         return _end(TaskState.UNKNOWN, AttemptState.LOST, losses, error_code=cause)
     if reason is StopReason.CANCEL:

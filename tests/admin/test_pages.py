@@ -358,6 +358,7 @@ def test_every_model_of_orbit_has_a_page():
     not_shown = {"PlanSet", "PlanSetWorker"}  # only the bookkeeping of a sync
     not_shown |= {"Burst", "KeyBacklog"}  # indexes of tasks, for debouncing and for claims
     not_shown |= {"DatabaseIdentity"}  # one id, which only `manage.py orbit` uses
+    not_shown |= {"Inquiry"}  # on the page of its task
     not_shown |= {"StandingCancel"}  # filters of bulk cancels, whose effects are in the audit log
     own = {model for model in apps.get_models() if model._meta.app_label.endswith("_app")}
     assert {model.__name__ for model in own ^ {page.model for page in pages()}} == shown_by_other_pages | not_shown

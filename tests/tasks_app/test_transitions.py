@@ -13,18 +13,18 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard
 from tasks_app.rules.endings import Report
-from tasks_app.states import TRANSITIONS, Lane, TaskState
+from tasks_app.states import NOT_STARTED, TRANSITIONS, Lane, TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import NEVER, SAFE, Tenant
 
 S = TaskState
 # Written out a second time, from the picture in docs/reference/task-states.md: the table in the code must say the same.
 LEGAL = {
-    "SCHEDULED": "READY CANCELED EXPIRED",
-    "READY": "RESERVED RUNNING CANCELED EXPIRED",
-    "RESERVED": "READY RUNNING CANCELED EXPIRED",
+    "SCHEDULED": "READY UNKNOWN CANCELED EXPIRED",
+    "READY": "RESERVED RUNNING UNKNOWN CANCELED EXPIRED",
+    "RESERVED": "READY RUNNING UNKNOWN CANCELED EXPIRED",
     "RUNNING": "SCHEDULED READY UNKNOWN SUCCEEDED FAILED CANCELED EXPIRED",
-    "UNKNOWN": "SUCCEEDED FAILED READY CANCELED",
+    "UNKNOWN": "SUCCEEDED FAILED READY CANCELED EXPIRED",
     "SUCCEEDED": "",
     "FAILED": "",
     "CANCELED": "",
@@ -93,8 +93,9 @@ CASES = [
 
 def test_every_legal_move_has_an_action():
     with_steps = {(S.UNKNOWN, S.CANCELED)}  # in test_steps.py
+    with_inquiries = {(S.UNKNOWN, S.EXPIRED), *((before, S.UNKNOWN) for before in NOT_STARTED)}  # in test_inquiries.py
     legal = {(before, after) for before, moves in TRANSITIONS.items() for after in moves}
-    assert {(before, after) for before, _, after, _ in CASES} | with_steps == legal
+    assert {(before, after) for before, _, after, _ in CASES} | with_steps | with_inquiries == legal
 
 
 @pytest.mark.parametrize(("before", "verb", "after", "event"), CASES)

@@ -1,6 +1,7 @@
 """Offer, start, renew, finish, release: every answer of the table."""
 
 import json
+import re
 import time
 from collections.abc import Callable
 
@@ -23,6 +24,7 @@ def test_offer_reports_everything_that_the_worker_needs(node: Node, worker: Work
     assert set(offer) == {"type", "attempt_id", "fencing_token", "reserved_until", "task"}
     assert offer["fencing_token"] == "1"
     stored = {name: task[name] for name in ("task_id", "available_at", "deadline_at")}
+    assert re.fullmatch(r"[0-9a-f]{32}:\d+", offer["task"].pop("origin"))
     assert offer["task"] == task_request(node.queue_id, **given, **stored, attempt=1)
 
 

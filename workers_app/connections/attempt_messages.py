@@ -8,10 +8,12 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypeVar
 
 from django.conf import settings
 
+from tasks_app.domain.tasks.inquiries import late_results
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules import attempt_items
@@ -26,6 +28,7 @@ from tasks_app.rules.attempt_items import (
     StartItem,
     StepItem,
 )
+from tasks_app.rules.endings import Report
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues
@@ -53,6 +56,7 @@ class AttemptMessages:
     starter: Starter
     connection_id: str
     load: Load
+    accepts_late_results: bool = False
     slow_keys: SlowKeys = field(default_factory=SlowKeys)
     _delayed_answers: int = 0
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
@@ -142,7 +146,15 @@ class AttemptMessages:
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
                 self._forget(item.held, running=True)
+            if self._is_late(item, result) and item.event is attempt_items.StepEvent.DONE:
+                accept = partial(late_results.accept_step, item, self.starter)
+                await self.queues.pool.run(accept, key=self.principal.application_id)
         return results
+
+    def _is_late(self, item: Item, result: Result) -> bool:
+        """Whether the item was refused, but may still resolve its task."""
+        is_known = item.held.task_id != attempt_items.UNKNOWN_TASK
+        return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
         for item in items:
@@ -182,6 +194,14 @@ class AttemptMessages:
                 self._note_start(item.next, result.next)
                 if result.next.answer is Answer.STARTED and (following := self.held.find(item.next)) is not None:
                     following.took_over_at = self._gathering.started(following.attempt_id)
+        return await self._accept_late(items, results)
+
+    async def _accept_late(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
+        for number, (item, result) in enumerate(zip(items, results, strict=True)):
+            if self._is_late(item, result) and item.outcome is Report.SUCCEEDED:
+                accept = partial(late_results.accept_success, item, self.starter)
+                accepted = await self.queues.pool.run(accept, key=self.principal.application_id)
+                results[number] = replace(accepted, next=result.next)
         return results
 
     async def _start_remaining(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:

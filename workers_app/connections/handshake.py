@@ -74,4 +74,5 @@ def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_i
         resumed=opened.resumed,
         held=opened.held,
         log_bytes_max=LOG_BYTES_MAX if hello.logs and settings.ORBIT.retain_task_logs_days else None,
+        inquiries=hello.inquiries,
     )

@@ -4,6 +4,7 @@ A session outlives a connection in the database (`workers_app/sessions.py`). A w
 `Session` object, with the attempts that it still holds. All code here runs on the event loop.
 
 - `attempt_messages.py` commits the messages about attempts.
+- `inquiry_messages.py` asks the worker about UNKNOWN tasks.
 - `offers.py` requests tasks and offers them to the worker.
 - `drains.py` stops the offers and lets the running attempts finish.
 """
@@ -17,6 +18,7 @@ from tasks_app.domain.tasks.attempts import logs
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.rules.attempt_items import Result, Starter
+from tasks_app.rules.inquiries import Subject
 from tasks_app.runtime.overload import Load
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
@@ -25,6 +27,7 @@ from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.drains import Closable, Drains
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
+from workers_app.connections.inquiry_messages import InquiryMessages
 from workers_app.connections.offers import Offers
 from workers_app.database_clock import DatabaseClock
 from workers_app.protocol import client_messages, server_messages
@@ -59,13 +62,21 @@ class Session:
         for task in opened.held:
             self.held.add(HeldAttempt.of(task, is_delivered=True))
         principal = connection.principal
+        self.inquiries = InquiryMessages(principal, hello, opened, node.commit_queues.pool)
         self._attempts = AttemptMessages(
             held=self.held,
             queues=node.commit_queues,
             clock=node.clock,
             load=node.load,
             principal=principal,
-            starter=Starter(principal.credential_id, self.session_id, hello.worker_name, supports_steps=hello.steps),
+            starter=Starter(
+                principal.credential_id,
+                self.session_id,
+                hello.worker_name,
+                supports_steps=hello.steps,
+                declarations=self.inquiries.declarations,
+            ),
+            accepts_late_results=hello.late_results,
             connection_id=connection.connection_id,
         )
         self.offers = Offers(
@@ -122,6 +133,8 @@ class Session:
             case client_messages.Log():
                 await self._append_logs(message)
                 return server_messages.logged(re=seq)
+            case client_messages.Inquire() | client_messages.Answer():
+                return await self.inquiries.reply_to(message)
             case client_messages.Resize():
                 await self._resize(message)
                 return server_messages.resized(re=seq, capacity=message.capacity)
@@ -201,6 +214,10 @@ class Session:
             attempt.cancels_sent |= {reason}
             telemetry.CANCEL_NOTICES.labels(reason=reason.value).inc()
             self._background.spawn(self._connection.send(server_messages.cancel(attempt_id=attempt_id, reason=reason)))
+
+    def announce_inquiries(self, due: Iterable[Subject]) -> None:
+        if not self.drains.has_begun and self.inquiries.can_answer_any(due):
+            self._background.spawn(self._connection.send(server_messages.inquiries_due()))
 
     def repeat_cancel_requests(self, tasks: Iterable[TaskRow]) -> None:
         """Sends the `cancel` messages that a resumed session may have missed while it was disconnected."""

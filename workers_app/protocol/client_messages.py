@@ -10,7 +10,7 @@ Two kinds of fault are kept apart:
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from tasks_app import limits
@@ -21,6 +21,7 @@ from tasks_app.rules.attempt_items import (
     NO_TOKEN,
     UNKNOWN_TASK,
     AttemptRef,
+    Declaration,
     ErrorReport,
     FinishItem,
     Item,
@@ -28,7 +29,8 @@ from tasks_app.rules.attempt_items import (
     StepItem,
 )
 from tasks_app.rules.endings import Report
-from tasks_app.states import Policy
+from tasks_app.rules.inquiries import Call, Reply
+from tasks_app.states import Finding, Policy
 from tasks_app.wire.json_fields import Fields, read_array, read_identity, read_object, read_string
 from tasks_app.wire.printable import printable_fault
 from tasks_app.wire.strict_json import JsonNode, is_plain_string, parse_document, plain_integer
@@ -47,7 +49,7 @@ _PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
 _HELD: Final = ("attempt_id", "fencing_token")
 _HELD_MEMBERS: Final = frozenset(_HELD)
 _FINISH_MEMBERS: Final = _HELD_MEMBERS | {"outcome"}
-_OPTIONAL_MEMBERS: Final = {"resize": ("reserve",)}  # by type of message
+_OPTIONAL_MEMBERS: Final = {"resize": ("reserve",), "answer": ("result", "error")}  # by type of message
 
 _REPORT_MEMBERS: Final = ("result", "error", "retryable", "retry_after_ms", "wait")
 # For each outcome that a worker may report: the member that it requires, and those that it allows.
@@ -59,6 +61,13 @@ _OUTCOME_MEMBERS: Final = {
     Report.WAITING: ("wait", {"wait"}),
 }
 _OUTCOMES: Final = {outcome.value: outcome for outcome in _OUTCOME_MEMBERS}
+_FINDING_MEMBERS: Final[dict[Finding, tuple[str | None, set[str]]]] = {
+    Finding.DONE: (None, {"result"}),
+    Finding.NOT_DONE: (None, set()),
+    Finding.FAILED: ("error", {"error"}),
+    Finding.UNDECIDED: (None, {"error"}),
+}
+_HELLO_FLAGS: Final = ("resource_keys", "start_on_offer", "steps", "logs", "late_results", "inquiries")
 
 
 class Capability(NamedTuple):
@@ -81,6 +90,9 @@ class Hello:
     start_on_offer: bool = False  # runs every offered task immediately
     steps: bool = False  # supports recorded steps
     logs: bool = False  # can send its handlers' log output
+    late_results: bool = False  # its late successes may resolve UNKNOWN tasks
+    inquiries: bool = False  # answers inquiries
+    declarations: Mapping[Capability, Declaration] = field(default_factory=dict)  # of the handlers that have one
 
     def check_policy(self, policy: Policy) -> None:
         """Raises ProtocolError if `normal_reserved_slots` does not fit the namespace's policy."""
@@ -114,6 +126,17 @@ class Drain:
 
 
 @dataclass
+class Inquire:
+    seq: int
+
+
+@dataclass
+class Answer:
+    seq: int
+    reply: Reply
+
+
+@dataclass
 class _Batch(Generic[T]):
     seq: int
     items: tuple[T, ...]
@@ -137,7 +160,7 @@ class Finish(_Batch[FinishItem]): ...
 class Log(_Batch[LogItem]): ...
 
 
-SequencedMessage = Heartbeat | Resize | Drain | Start | Renew | Step | Finish | Release | Log
+SequencedMessage = Heartbeat | Resize | Drain | Start | Renew | Step | Finish | Release | Log | Inquire | Answer
 ClientMessage = Hello | SequencedMessage
 
 # For each type of message but `hello`: its members besides `type` and `seq`, and how it is read.
@@ -151,6 +174,8 @@ _READERS: Final[dict[str, tuple[tuple[str, ...], Callable[[int, Fields], Sequenc
     "finish": (("items",), lambda seq, fields: Finish(seq, _items(fields, _finish_item, _fast_finish_item))),
     "step": (("items",), lambda seq, fields: Step(seq, _items(fields, _step_item))),
     "log": (("items",), lambda seq, fields: Log(seq, _items(fields, _log_item))),
+    "inquire": ((), lambda seq, fields: Inquire(seq)),
+    "answer": (("task_id", "inquiry_id", "finding"), lambda seq, fields: Answer(seq, _reply(fields))),
 }
 
 
@@ -186,7 +211,7 @@ def _hello(node: JsonNode) -> Hello:
     fields = read_object(
         node,
         required=("type", "protocol", "worker_name", "capacity", "queues", "handlers"),
-        optional=("resource_keys", "normal_reserved_slots", "session_id", "sdk", "start_on_offer", "steps", "logs"),
+        optional=("normal_reserved_slots", "session_id", "sdk", *_HELLO_FLAGS),
     )
     if fields.required_integer("protocol") != PROTOCOL_VERSION:
         raise InvalidArgument.field("protocol", f"must be {PROTOCOL_VERSION}")
@@ -195,7 +220,11 @@ def _hello(node: JsonNode) -> Hello:
     for element in elements:
         read_identity(element)
     elements = fields.required_elements("handlers", at_least=1, at_most=limits.HELLO_HANDLERS_MAX)
-    handlers = tuple(map(_capability, elements))
+    entries = list(map(_handler, elements))
+    handlers = tuple(capability for capability, _ in entries)
+    declarations = {capability: declared for capability, declared in entries if declared.kind is not None}
+    if declarations and not fields.boolean("inquiries"):
+        raise InvalidArgument.field("inquiries", "must be true if a handler has atomic or reconcile_after_ms")
     if len(set(queues)) != len(queues):
         raise InvalidArgument.field("queues", "must not list a queue twice")
     if len(set(handlers)) != len(handlers):
@@ -210,6 +239,9 @@ def _hello(node: JsonNode) -> Hello:
         start_on_offer=fields.boolean("start_on_offer") or False,
         steps=fields.boolean("steps") or False,
         logs=fields.boolean("logs") or False,
+        late_results=fields.boolean("late_results") or False,
+        inquiries=fields.boolean("inquiries") or False,
+        declarations=declarations,
         session_id=fields.identity("session_id"),
         sdk=_printable(fields, "sdk", limits.SDK_NAME_LENGTH_MAX) if fields.string("sdk") else None,
     )
@@ -220,9 +252,21 @@ def _resize(seq: int, fields: Fields) -> Resize:
     return Resize(seq, capacity, _integer(fields, "reserve", 0, capacity))
 
 
-def _capability(node: JsonNode) -> Capability:
-    fields = read_object(node, required=Capability._fields)
-    return Capability(_printable(fields, "handler"), _printable(fields, "handler_version"))
+def _handler(node: JsonNode) -> tuple[Capability, Declaration]:
+    fields = read_object(node, required=Capability._fields, optional=("atomic", "reconcile_after_ms"))
+    is_atomic, after_ms = fields.boolean("atomic") or False, fields.integer("reconcile_after_ms")
+    require_range(fields.path("reconcile_after_ms"), after_ms, 0, limits.RECONCILE_AFTER_MS_MAX)
+    if is_atomic and after_ms is not None:
+        raise InvalidArgument.field(fields.path("reconcile_after_ms"), "is not allowed with atomic")
+    capability = Capability(_printable(fields, "handler"), _printable(fields, "handler_version"))
+    return capability, Declaration(is_atomic, after_ms)
+
+
+def _reply(fields: Fields) -> Reply:
+    task_id, inquiry_id = (read_identity(fields.required_node(name)) for name in ("task_id", "inquiry_id"))
+    finding, result, error = _choice(fields, "finding", Finding.__members__), _raw(fields, "result"), _error(fields)
+    fault = _combination_fault(f"finding {finding}", *_FINDING_MEMBERS[finding], fields) or _bounds_fault(result, error)
+    return Reply(task_id, Call.from_id(inquiry_id), finding, result, error, fault)
 
 
 def _items(
@@ -333,15 +377,23 @@ def _log_item(node: JsonNode) -> LogItem:
 
 
 def _step_item(node: JsonNode) -> StepItem:
-    fields = read_object(node, required=(*_HELD, "name", "event"), optional=("result",))
+    fields = read_object(node, required=(*_HELD, "name", "event"), optional=("result", "reconcile"))
     held, name = _held(fields), _text(fields.required_node("name"))
     item = StepItem(held, name, _choice(fields, "event", attempt_items.StepEvent.__members__), _raw(fields, "result"))
+    if reconcile := fields.object("reconcile", required=("after_ms",), optional=("call",)):
+        item.reconcile_after_ms, item.reconcile_call = reconcile.required_integer("after_ms"), _raw(reconcile, "call")
     if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
         item.fault = InvalidArgument.field("name", reason)
     elif name.startswith(limits.SIGNAL_PREFIX):
         item.fault = InvalidArgument.field("name", f"must not begin with {limits.SIGNAL_PREFIX}")
     elif item.result is not None and item.event is not attempt_items.StepEvent.DONE:
         item.fault = InvalidArgument.field("result", f"is not allowed with event {item.event.value}")
+    elif reconcile is not None and item.event is not attempt_items.StepEvent.BEGUN:
+        item.fault = InvalidArgument.field("reconcile", f"is not allowed with event {item.event.value}")
+    elif not 0 <= (item.reconcile_after_ms or 0) <= limits.RECONCILE_AFTER_MS_MAX:
+        item.fault = InvalidArgument.field("reconcile.after_ms", f"must be 0 to {limits.RECONCILE_AFTER_MS_MAX}")
+    elif _size(item.reconcile_call) > limits.RECONCILE_CALL_BYTES_MAX:
+        item.fault = InvalidArgument.field("reconcile.call", f"must be at most {limits.RECONCILE_CALL_BYTES_MAX} bytes")
     return item
 
 
@@ -350,9 +402,7 @@ def _finish_item(node: JsonNode) -> FinishItem:
     item = FinishItem(_held(fields), _choice(fields, "outcome", _OUTCOMES), _raw(fields, "result"))
     if item.outcome is Report.SUCCEEDED and item.result is None:
         item.result = "null"
-    if error := fields.object("error", required=("code", "message"), optional=("details",)):
-        code, message = _text(error.required_node("code")), _text(error.required_node("message"))
-        item.error = ErrorReport(code, message, _raw(error, "details"))
+    item.error = _error(fields)
     item.retryable = fields.boolean("retryable") is not False
     item.retry_after_ms = fields.integer("retry_after_ms")
     wait, wait_fault = fields.object("wait", optional=("until", "signals", "children")), None
@@ -360,8 +410,19 @@ def _finish_item(node: JsonNode) -> FinishItem:
         item.wait, wait_fault = _wait(wait)
     if following := fields.object("next", required=_HELD):
         item.next = _held(following)
-    item.fault = _combination_fault(item.outcome, fields) or wait_fault or _bounds_fault(item)
+    item.fault = (
+        _combination_fault(f"outcome {item.outcome}", *_OUTCOME_MEMBERS[item.outcome], fields)
+        or wait_fault
+        or _bounds_fault(item.result, item.error, item.retry_after_ms)
+    )
     return item
+
+
+def _error(fields: Fields) -> ErrorReport | None:
+    if error := fields.object("error", required=("code", "message"), optional=("details",)):
+        code, message = _text(error.required_node("code")), _text(error.required_node("message"))
+        return ErrorReport(code, message, _raw(error, "details"))
+    return None
 
 
 def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
@@ -382,27 +443,28 @@ def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
     return attempt_items.Wait(until, names, children is True), None
 
 
-def _combination_fault(outcome: Report, fields: Fields) -> OrbitError | None:
-    required, allowed = _OUTCOME_MEMBERS[outcome]
+def _combination_fault(case: str, required: str | None, allowed: set[str], fields: Fields) -> OrbitError | None:
     for name in _REPORT_MEMBERS:
         if name in fields and name not in allowed:
-            return InvalidArgument.field(name, f"is not allowed with outcome {outcome}")
+            return InvalidArgument.field(name, f"is not allowed with {case}")
     if required is not None and required not in fields:
-        return InvalidArgument.field(required, f"is required with outcome {outcome}")
+        return InvalidArgument.field(required, f"is required with {case}")
     return None
 
 
-def _bounds_fault(item: FinishItem) -> OrbitError | None:
-    if _size(item.result) > limits.RESULT_BYTES_MAX:
+def _bounds_fault(
+    result: str | None, error: ErrorReport | None, retry_after_ms: int | None = None
+) -> OrbitError | None:
+    if _size(result) > limits.RESULT_BYTES_MAX:
         return PayloadTooLarge(f"result: must be at most {limits.RESULT_BYTES_MAX} bytes")
-    if item.error is not None:
-        if reason := printable_fault(item.error.code, length_max=limits.ERROR_CODE_LENGTH_MAX):
+    if error is not None:
+        if reason := printable_fault(error.code, length_max=limits.ERROR_CODE_LENGTH_MAX):
             return InvalidArgument.field("error.code", reason)
-        if reason := _text_fault(item.error.message, limits.ERROR_MESSAGE_LENGTH_MAX):
+        if reason := _text_fault(error.message, limits.ERROR_MESSAGE_LENGTH_MAX):
             return InvalidArgument.field("error.message", reason)
-        if _size(item.error.details) > limits.ERROR_DETAILS_BYTES_MAX:
+        if _size(error.details) > limits.ERROR_DETAILS_BYTES_MAX:
             return PayloadTooLarge(f"error.details: must be at most {limits.ERROR_DETAILS_BYTES_MAX} bytes")
-    if not 0 <= (item.retry_after_ms or 0) <= limits.HORIZON_MS_MAX:
+    if not 0 <= (retry_after_ms or 0) <= limits.HORIZON_MS_MAX:
         return InvalidArgument.field("retry_after_ms", f"must be 0 to {limits.HORIZON_MS_MAX}")
     return None
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from tasks_app import limits
 from tasks_app.rules.attempt_items import START_REFUSALS, StepEvent
 from tasks_app.rules.endings import Report
-from tasks_app.states import LEASED, Policy, TaskState
+from tasks_app.states import LEASED, Finding, InquiryKind, Policy, TaskState
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import BOOLEAN, STRING, Schema, described, exact_object, integer, open_object, ref
 from workers_app.protocol.client_messages import LOG_LINES_DROPPED_MAX, PROTOCOL_VERSION, SEQ_MAX, SUBPROTOCOL
@@ -36,8 +36,10 @@ ANSWERS: Final[dict[str, str]] = {
     "finish": "finished",
     "release": "released",
     "log": "logged",
+    "inquire": "inquired",
+    "answer": "answered",
 }
-UNSOLICITED: Final = ("offer", "revoke", "cancel", "node_drain", "drained", "node_error")
+UNSOLICITED: Final = ("offer", "revoke", "cancel", "inquiries_due", "node_drain", "drained", "node_error")
 SERVER_MESSAGES: Final = (*ANSWERS.values(), *UNSOLICITED)
 
 
@@ -92,6 +94,7 @@ def _definitions() -> dict[str, Schema]:
         "server_message": {"oneOf": [ref(name) for name in SERVER_MESSAGES]},
         **_client_messages(),
         **_server_messages(),
+        **_inquiry_messages(),
         **_values(),
     }
 
@@ -135,6 +138,9 @@ def _values() -> dict[str, Schema]:
             {"details": _any_json(f"At most {limits.ERROR_DETAILS_BYTES_MAX} bytes.")},
         ),
         "lost": _item("LOST"),
+        "waiting_time": integer(
+            0, limits.RECONCILE_AFTER_MS_MAX, description="Milliseconds before an inquiry's NOT_DONE counts."
+        ),
     }
 
 
@@ -146,7 +152,11 @@ def _client_messages() -> dict[str, Schema]:
     dropped = integer(
         0, LOG_LINES_DROPPED_MAX, default=0, description="The number of lines dropped before these lines."
     )
-    handler = exact_object({"handler": ref("name"), "handler_version": ref("name")})
+    atomic = described(flag, "The handler commits a completion record with its work. Excludes `reconcile_after_ms`.")
+    handler = exact_object(
+        {"handler": ref("name"), "handler_version": ref("name")},
+        {"atomic": atomic, "reconcile_after_ms": ref("waiting_time")},
+    )
     reserve = integer(
         0, limits.CAPACITY_MAX, default=0, description="The part of `capacity` that is beyond the worker's slots."
     )
@@ -171,6 +181,8 @@ def _client_messages() -> dict[str, Schema]:
             "logs": described(
                 flag, "The worker supports `log` messages. It can send them if `welcome` includes `log_bytes_max`."
             ),
+            "late_results": described(flag, "A success that this worker reports late can resolve an UNKNOWN task."),
+            "inquiries": described(flag, "The worker answers inquiries. `atomic` and `reconcile_after_ms` need it."),
             "normal_reserved_slots": described(
                 integer(0, limits.CAPACITY_MAX - 1, default=0),
                 "Must be 0 in an AGED namespace and less than `capacity` in a STRICT one.",
@@ -204,8 +216,11 @@ def _attempt(required: Schema | None = None, optional: Schema | None = None) -> 
 
 def _step_items() -> list[Schema]:
     result = {**_any_json("The steps of a task can total at most 512 KiB."), "default": None}
+    call = _any_json(f"Returned in the inquiry. At most {limits.RECONCILE_CALL_BYTES_MAX} bytes.")
+    reconcile = exact_object({"after_ms": ref("waiting_time")}, {"call": call})
     return [
-        _attempt({"name": ref("step_name"), "event": _enum([StepEvent.BEGUN, StepEvent.UNDONE])}),
+        _attempt({"name": ref("step_name"), "event": {"const": StepEvent.BEGUN.value}}, {"reconcile": reconcile}),
+        _attempt({"name": ref("step_name"), "event": {"const": StepEvent.UNDONE.value}}),
         _attempt({"name": ref("step_name"), "event": {"const": StepEvent.DONE.value}}, {"result": result}),
     ]
 
@@ -265,7 +280,7 @@ def _server_messages() -> dict[str, Schema]:
                 "resumed": BOOLEAN,
                 "held": {"type": "array", "items": held, "maxItems": limits.CAPACITY_MAX},
             },
-            {"log_bytes_max": log_bytes_max, "start_next": start_next},
+            {"log_bytes_max": log_bytes_max, "start_next": start_next, "inquiries": BOOLEAN},
         ),
         "heartbeat_ack": _answer("heartbeat_ack", {"server_time": ref("instant")}),
         "logged": _answer("logged", {}),
@@ -303,9 +318,38 @@ def _server_messages() -> dict[str, Schema]:
     }
 
 
-def _offer() -> Schema:
+def _inquiry_messages() -> dict[str, Schema]:
+    inquiry = exact_object(
+        {
+            "inquiry_id": ref("id"),
+            "kind": _enum([InquiryKind.TASK, InquiryKind.STEP, InquiryKind.ATOMIC]),
+            "fencing_token": {"type": "string", "pattern": "^[0-9]{1,19}$", "description": "The task's latest token."},
+            "task": _task("The number of the last attempt."),
+        },
+        {"attempt_id": ref("id"), "step": ref("name"), "call": _any_json("As sent when the step began.")},
+    )
+    result = _any_json(f"Only with DONE. At most {limits.RESULT_BYTES_MAX} bytes.")
+    error = described(ref("error_report"), "Required with FAILED, and allowed with UNDECIDED.")
+    return {
+        "inquiries_due": exact_object({"type": {"const": "inquiries_due"}}),
+        "inquire": _request("inquire"),
+        "inquired": _answer("inquired", {}, {"inquiry": inquiry}),
+        "answer": _request(
+            "answer",
+            {"task_id": ref("id"), "inquiry_id": ref("id"), "finding": _enum(Finding)},
+            {"result": result, "error": error},
+        ),
+        "answered": _answer(
+            "answered",
+            {"status": {"enum": ["COMMITTED", "RECORDED", "LOST", "INVALID"]}},
+            {"state": _enum(TaskState), "revision": ref("decimal"), "code": STRING, "message": STRING},
+        ),
+    }
+
+
+def _task(attempt_description: str) -> Schema:
     priority = integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
-    task = exact_object(
+    return exact_object(
         {
             "task_id": ref("id"),
             "queue_id": ref("id"),
@@ -313,7 +357,7 @@ def _offer() -> Schema:
             "handler_version": ref("name"),
             "payload_version": ref("name"),
             "payload": _any_json("Numbers are preserved exactly as submitted."),
-            "attempt": integer(1, description="The attempt number that the task gets if it starts."),
+            "attempt": integer(1, description=attempt_description),
             "available_at": ref("instant"),
         },
         {
@@ -323,8 +367,13 @@ def _offer() -> Schema:
             "resource_key": ref("name"),
             "parent_task_id": ref("id"),
             "traceparent": STRING,
+            "origin": STRING,
         },
     )
+
+
+def _offer() -> Schema:
+    task = _task("The attempt number that the task gets if it starts.")
     attempt = {"attempt_id": ref("id"), "fencing_token": ref("decimal"), "reserved_until": ref("instant")}
     started = described(
         exact_object({"lease_until": ref("instant")}),
@@ -340,8 +389,8 @@ def _request(name: str, required: Schema | None = None, optional: Schema | None 
     return exact_object({"type": {"const": name}, "seq": ref("seq"), **(required or {})}, optional)
 
 
-def _answer(name: str, required: Schema) -> Schema:
-    return exact_object({"type": {"const": name}, "re": ref("seq"), **required})
+def _answer(name: str, required: Schema, optional: Schema | None = None) -> Schema:
+    return exact_object({"type": {"const": name}, "re": ref("seq"), **required}, optional)
 
 
 def _answers(name: str, *items: Schema) -> Schema:

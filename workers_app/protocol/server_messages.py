@@ -13,6 +13,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.states import Policy, TaskState
@@ -20,6 +21,8 @@ from workers_app.protocol.client_messages import Capability
 
 if TYPE_CHECKING:
     from tasks_app.domain.tasks.claims.claims import Offer
+    from tasks_app.domain.tasks.inquiries.answering import Answered
+    from tasks_app.domain.tasks.inquiries.asking import Question
     from tasks_app.domain.tasks.rows import TaskRow
 
 # Attempts that were reserved, started or renewed in one transaction share an instant. Formatting it is half the work.
@@ -59,6 +62,7 @@ def welcome(
     resumed: bool,
     held: Iterable[TaskRow] = (),
     log_bytes_max: int | None = None,
+    inquiries: bool = False,
 ) -> str:
     """`log_bytes_max` is only for a worker that announced `logs`, and allows it to send them."""
     members = {
@@ -84,13 +88,11 @@ def welcome(
             for task in held
         ],
     }
-    return _text(members | _present(log_bytes_max=log_bytes_max))
+    return _text(members | _present(log_bytes_max=log_bytes_max, inquiries=inquiries or None))
 
 
 def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:
-    """The parent is named only if its queue is in `queue_scope`, that of the worker's credential (None: all)."""
     task = claimed.task
-    may_see_parent = queue_scope is None or claimed.parent_queue_id in queue_scope
     is_running = task.state is TaskState.RUNNING  # the claim has started it already
     lease_until = _timestamp(task.lease_until)
     head = _present(
@@ -101,13 +103,22 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
         started={"lease_until": lease_until} if is_running else None,
         limited=claimed.is_limited or None,
     )
+    return _splice(head, "task", _task(claimed, capability, policy, queue_scope, task.attempts + (not is_running)))
+
+
+def _task(
+    claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None, attempt: int
+) -> str:
+    """The parent is named only if its queue is in `queue_scope`, that of the worker's credential (None: all)."""
+    task = claimed.task
+    may_see_parent = queue_scope is None or claimed.parent_queue_id in queue_scope
     members = _present(
         task_id=task.task_id,
         queue_id=task.queue_id,
         handler=capability.handler,
         handler_version=capability.handler_version,
         payload_version=claimed.payload_version,
-        attempt=task.attempts + (not is_running),
+        attempt=attempt,
         available_at=_timestamp(task.available_at),
         priority=task.priority if policy == Policy.STRICT or task.priority else None,  # as in the HTTP API
         deadline_at=None if task.deadline_at is None else _timestamp(task.deadline_at),
@@ -115,8 +126,41 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
         resource_key=claimed.resource_key,
         parent_task_id=task.parent_task_id if may_see_parent else None,
         traceparent=claimed.traceparent,
+        origin=origin_of(task.task_id, task.origin),
     )
-    return _splice(head, "task", _splice(members, "payload", claimed.payload))
+    return _splice(members, "payload", claimed.payload)
+
+
+def inquiries_due() -> str:
+    return _text({"type": "inquiries_due"})
+
+
+def inquiry(question: Question, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None) -> str:
+    """The member of `inquired` that describes the question."""
+    task = question.about.task
+    head = _present(
+        inquiry_id=question.call.inquiry_id,
+        kind=question.kind.value,
+        fencing_token=str(task.fencing_token),
+        attempt_id=question.attempt_id,
+        step=question.step,
+    )
+    text = _splice(head, "task", _task(question.about, capability, policy, queue_scope, max(task.attempts, 1)))
+    return text if question.step_call is None else f'{text[:-1]},"call":{question.step_call}}}'
+
+
+def inquired(*, re: int, inquiry: str | None = None) -> str:
+    head = {"type": "inquired", "re": re}
+    return _text(head) if inquiry is None else _splice(head, "inquiry", inquiry)
+
+
+def answered(*, re: int, outcome: Answered) -> str:
+    members = {"type": "answered", "re": re, "status": outcome.status.value}
+    if outcome.task is not None:
+        members |= {"state": outcome.task.state.value, "revision": str(outcome.task.revision)}
+    if outcome.fault is not None:
+        members |= {"code": outcome.fault.code, "message": outcome.fault.message}
+    return _text(members)
 
 
 def answer(

@@ -47,6 +47,8 @@ class Changes:
 
     def __init__(self) -> None:
         self.held: dict[int, int] = defaultdict(int)
+        # The part of `held` that may exceed the limit: a waiting task that becomes UNKNOWN cannot be refused.
+        self.forced: dict[int, int] = defaultdict(int)
         self.groups: dict[int, set[Group]] = defaultdict(set)
 
     def __bool__(self) -> bool:
@@ -64,7 +66,8 @@ def settle(tx: Tx, changes: Changes) -> list[Opened]:
     opened: list[Opened] = []
     for resource_ref, change in sorted(changes.held.items()):
         held, limit = _lock_key(tx, resource_ref)
-        if change > 0 and held + change > limit:
+        requested = change - changes.forced[resource_ref]
+        if requested > 0 and held + requested > limit:
             raise NoPermit(resource_ref)
         held = max(0, held + change)  # a counter that is too low must not prevent a task from finishing
         if change:

@@ -182,7 +182,7 @@ def _cancel_in(
             continue
         if row.state in CANCELABLE or row.state is TaskState.CANCELED:
             cancel_locked(tx, row, revision=row.revision, reason=options.reason, actor=options.actor)
-            outcomes[task_id] = Outcome.REQUESTED if is_running else Outcome.CANCELED
+            outcomes[task_id] = Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
     return outcomes
 
 

@@ -4,6 +4,7 @@ from typing import Final
 
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.inquiry_rows import is_being_canceled
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
@@ -27,6 +28,8 @@ def cancel_locked(tx: Tx, row: TaskRow, *, revision: int, reason: str | None, ac
     if row.state is TaskState.CANCELED or (row.state is TaskState.RUNNING and row.cancel_requested_at is not None):
         return row
     if row.state is TaskState.UNKNOWN:
+        if is_being_canceled(row):
+            return row
         raise wrong_state(row, "cannot be canceled", "a task that is UNKNOWN cannot be canceled; reconcile it instead")
     if row.state in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.EXPIRED):
         raise wrong_state(row, "cannot be canceled", f"a task that is {row.state.value} cannot be canceled")

@@ -1,4 +1,4 @@
-"""Applies an operator's decision about a task whose outcome is UNKNOWN."""
+"""Applies an operator's or a worker's decision about a task whose outcome is UNKNOWN."""
 
 import json
 from dataclasses import dataclass
@@ -28,9 +28,16 @@ class Decision(Enum):
     CONTINUE = "CONTINUE"
 
 
+class Source(Enum):
+    """How a decision was made without an operator."""
+
+    INQUIRY = "INQUIRY"
+    LATE_RESULT = "LATE_RESULT"
+
+
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """An operator's decision and its reason. `result` is JSON text; `error` is (code, message, details as JSON text).
+    """A decision and its reason. `result` is JSON text; `error` is (code, message, details as JSON text).
 
     With CONTINUE, `step` names the open step that completed, and `result` is the result of that step.
     """
@@ -40,6 +47,8 @@ class Verdict:
     result: str | None = None
     error: tuple[str, str, str | None] | None = None
     step: str | None = None
+    source: Source | None = None
+    ending: TaskState | None = None  # the final state that was deferred until an inquiry found no commit
 
 
 def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> TaskRow:
@@ -55,17 +64,24 @@ def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision:
         require_revision(row, revision)
         if verdict.decision is Decision.CONTINUE:
             _require_open_step(principal, task_id, verdict.step)
-        ledger = Ledger(tx)
-        state, changes = _outcome(ledger, row, verdict, actor)
-        data = {"decision": verdict.decision.value}
-        ledger.move(row, state, event=EventType.RECONCILED, data={**data, "reason": verdict.reason}, changes=changes)
-        ledger.write_audit(actor, "task.reconcile", row, revision=revision, reason=verdict.reason, data=data)
-        ledger.flush()
+        decide(tx, row, verdict, actor)
         return row
 
     row = run_transaction(run, on_unknown=lambda: run_transaction(lambda tx: run(tx, may_be_done=True)))
     crash_points.point("reconcile.committed")
     return row
+
+
+def decide(tx: Tx, row: TaskRow, verdict: Verdict, actor: Actor) -> None:
+    """Resolves a locked UNKNOWN task. Raises FailedPrecondition, before any change, if a step's result does not fit."""
+    ledger, revision = Ledger(tx), row.revision
+    state, changes = _outcome(ledger, row, verdict, actor)
+    data = {"decision": verdict.decision.value}
+    if verdict.source is not None:
+        data["source"] = verdict.source.value
+    ledger.move(row, state, event=EventType.RECONCILED, data={**data, "reason": verdict.reason}, changes=changes)
+    ledger.write_audit(actor, "task.reconcile", row, revision=revision, reason=verdict.reason, data=data)
+    ledger.flush()
 
 
 def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
@@ -93,6 +109,8 @@ def _require_open_step(principal: Principal, task_id: str, name: str | None) -> 
 
 def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tuple[TaskState, dict[str, Any]]:
     """The state that the decision leads to, and the columns that change with it."""
+    if verdict.ending is not None:
+        return verdict.ending, {}
     if verdict.decision is Decision.FAILED:
         code, message, details = verdict.error or (RECONCILED_AS_FAILED, verdict.reason, None)
         return TaskState.FAILED, {"error": error_json(code, message, details), "error_code": code}
@@ -101,8 +119,11 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
         return TaskState.SUCCEEDED, {**changes, "result": verdict.result or "null"}
     step_changes = _resolve_open_step(ledger, row, verdict, actor)
     changes |= step_changes
-    if step_changes and row.cancel_requested_at is not None:
+    is_automatic = verdict.source is not None  # Only an operator can override a cancellation or a deadline.
+    if (step_changes or is_automatic) and row.cancel_requested_at is not None:
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
+    if is_automatic and row.is_past_deadline(ledger.tx.now_us):
+        return TaskState.EXPIRED, changes
     changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
     changes["max_attempts"] = row.max_attempts + 1 if step_changes else max(row.max_attempts, row.attempts + 1)
     if row.is_past_deadline(ledger.tx.now_us):
@@ -118,15 +139,15 @@ def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Ac
         return {}
     task_steps = steps.load(ledger.tx, [row], [name])[row.task_id]
     if happened:
-        _set_result(task_steps, name, verdict.result or "null", actor)
+        _set_result(task_steps, name, verdict.result or "null", actor.name if verdict.source is None else None)
     else:
         task_steps.put(name, StepState.UNDONE, None).decided_by = None
     return steps.write(ledger, [task_steps])[row.task_id]
 
 
-def _set_result(task_steps: steps.TaskSteps, name: str, result: str, actor: Actor) -> None:
+def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: str | None) -> None:
     try:
-        task_steps.put(name, StepState.DONE, result).decided_by = actor.name
+        task_steps.put(name, StepState.DONE, result).decided_by = operator
     except steps.StepRefused as refused:
         raise FailedPrecondition.about("step.result", refused.message, refused.message) from None
 
@@ -166,7 +187,7 @@ def correct_step(
             return row
         if count_corrections(task_id) != corrections:
             raise RevisionConflict("another operator has corrected a step of the task")
-        _set_result(task_steps, name, result, actor)
+        _set_result(task_steps, name, result, actor.name)
         ledger = Ledger(tx)
         steps.write(ledger, [task_steps])
         ledger.note(row, event=EventType.STEP_DONE, data={"attempt": row.attempts, "step": name})

@@ -30,9 +30,10 @@ from tasks_app.domain.fairness import backlogs, ended_attempts
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.quotas import counter_statements
+from tasks_app.domain.tasks import inquiry_rows
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.observability import tallies, telemetry
-from tasks_app.rules.attempt_items import Starter
+from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
 
@@ -56,8 +57,9 @@ class _TaskUpdate(NamedTuple):
 class Ledger:
     """Collects the changes of one transaction, and writes them in `flush`."""
 
-    def __init__(self, tx: Tx) -> None:
+    def __init__(self, tx: Tx, *, checks_limits: bool = True) -> None:
         self.tx = tx
+        self._checks_limits = checks_limits
         self._queues: dict[str, tuple[int, int]] = {}  # change of unfinished and of running tasks
         self._applications: dict[str, tuple[int, int]] = {}
         # (application, namespace, queue, resource key) -> permits
@@ -86,14 +88,24 @@ class Ledger:
         event: EventType | None = None,
         data: dict[str, Any] | None = None,
         changes: dict[str, Any] | None = None,
+        is_lost: bool = False,
     ) -> None:
         """Moves a locked task to `to`, with further column `changes`, and updates `task` to match.
 
         Permits, counters, lease columns, lane and revision follow from the two states and the event.
+
+        A task whose atomic work may have committed cannot end unsuccessfully. It becomes UNKNOWN instead, and an
+        inquiry decides between SUCCEEDED and `to`. `is_lost` means that the running attempt ends without an outcome.
         """
         before = task.state
         if to not in states.TRANSITIONS[before]:
             raise IllegalMove(f"{before} -> {to}")
+        if before is TaskState.UNKNOWN:
+            self.also(*inquiry_rows.close_statement(task.task_id))
+        elif to in states.REPLAYABLE and inquiry_rows.may_have_committed(task, is_being_lost=is_lost):
+            inquiry_rows.open_inquiry(self.tx, task, states.InquiryKind.ATOMIC, ending=to)
+            data = {**(data or {}), "ending": to.value}
+            to, event = TaskState.UNKNOWN, EventType.UNKNOWN
         columns: dict[str, Any] = {"state": to.value, **(changes or {})}
         if before in LEASED and to not in LEASED:
             columns |= _NO_HOLDER
@@ -171,7 +183,8 @@ class Ledger:
         """Records the attempt of a task that was just moved to RUNNING."""
         attempt = (task.attempt_id, task.task_id, task.attempts, task.fencing_token)
         worker = (starter.session_id, starter.worker_name, settings.ORBIT.node_id)
-        self._begun.append((*attempt, *worker, AttemptState.RUNNING.value, self.tx.now_us))
+        declared = starter.declarations.get(task.handler_ref, UNDECLARED)
+        self._begun.append((*attempt, *worker, AttemptState.RUNNING.value, self.tx.now_us, *declared))
 
     def end_attempt(
         self, attempt_id: str, state: AttemptState, *, report_digest: bytes | None = None, error: str | None = None
@@ -214,7 +227,7 @@ class Ledger:
         updates = [_update_tasks(self.tx, state, rows) for (state, _), rows in self._moves.items()]
         rest = self._statements
         if self._begun:
-            rest.append(insert_statement("orbit_attempt", ATTEMPT_COLUMNS, self._begun))
+            rest.append(insert_statement("orbit_attempt", (*ATTEMPT_COLUMNS, *Declaration._fields), self._begun))
         rest += [_update_attempts(self.tx, rows) for rows in self._attempts.values()]
         if self._events:
             rest.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
@@ -237,7 +250,7 @@ class Ledger:
         This is one round trip. Keys can take more, because they are read after the tasks have moved, under their lock.
         """
         queues, applications = (self._queues, self._applications) if is_last else ({}, {})
-        counters, check_counters = counter_statements(queues, applications)
+        counters, check_counters = counter_statements(queues, applications, checks_limits=self._checks_limits)
         fairness = self.keys if is_last else KeyChanges()
         if self._resources:
             row_counts = self._run_with_resource_keys(writes, fairness, counters)
@@ -309,6 +322,8 @@ class Ledger:
             held = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
             group = (task.queue_id, task.handler_ref) if TaskState.READY in (before, to) else None
             self._resources.note(task.resource_ref, held=held, group=group)
+            if to is TaskState.UNKNOWN:
+                self._resources.forced[task.resource_ref] += held
         permit = (task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
         if running:
             self._freed[permit] -= running

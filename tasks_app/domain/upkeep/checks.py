@@ -97,14 +97,16 @@ def counters() -> Iterator[Finding]:
                 yield _finding(drift)
     keys = walk_resource_keys(
         "SELECT k.resource_ref, k.held, n.resource_limit, (SELECT COUNT(*) FROM orbit_task t"
-        f" WHERE t.resource_ref = k.resource_ref AND t.state IN {sql_list(HOLDS_RESOURCE_KEY)})"
+        f" WHERE t.resource_ref = k.resource_ref AND t.state IN {sql_list(HOLDS_RESOURCE_KEY)}),"
+        " (SELECT COUNT(*) FROM orbit_task t JOIN orbit_inquiry i ON i.task_id = t.task_id"
+        " WHERE t.resource_ref = k.resource_ref AND t.state = 'UNKNOWN')"
         " FROM orbit_resource_key k JOIN orbit_namespace n ON n.namespace_id = k.namespace_id"
         " WHERE k.resource_ref > %s AND k.resource_ref <= %s ORDER BY k.resource_ref"
     )
-    for ref, held, limit, counted in keys:
+    for ref, held, limit, counted, with_inquiry in keys:
         if held != counted:
             yield _finding(CounterDrift(RESOURCE_KEY, ref, {"held": held}, {"held": counted}))
-        if counted > limit:
+        if counted - with_inquiry > limit:  # Those may have become UNKNOWN while they waited for the key.
             yield Finding("counters", f"resource key {ref}", f"is held by {counted} tasks, the limit is {limit}")
 
 

@@ -164,7 +164,7 @@ def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
         data = {"tasks": count, "days": dead_letters_days()}
         audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", owner, namespace_id=owner, data=data)
     locked = [task_id for task_id, *_ in rows]
-    for table in ("orbit_attempt", "orbit_step", "orbit_wait"):
+    for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry"):
         _delete(tx, table, "task_id", locked)
     _delete(tx, "orbit_child", "child_id", locked)
     return _delete(tx, "orbit_task", "task_id", locked)

@@ -84,6 +84,8 @@ CLIENT_FRAMES: dict[str, Frame] = {
     ),
     "release": with_items("release", held()),
     "log": with_items("log", held(text="INFO begins\n", dropped=2)),
+    "inquire": {"type": "inquire", "seq": 1},
+    "answer": {"type": "answer", "seq": 1, "task_id": ATTEMPT_ID, "inquiry_id": ATTEMPT_ID, "finding": "DONE"},
 }
 
 

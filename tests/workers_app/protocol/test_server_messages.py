@@ -53,7 +53,7 @@ def test_welcome_reports_the_session_and_its_times() -> None:
 
 
 def test_offer_reports_the_task_and_leaves_out_what_it_does_not_have() -> None:
-    task = TASK | {"payload": {"order": 4711}, "attempt": 1, "available_at": NOON_TEXT}
+    task = TASK | {"payload": {"order": 4711}, "attempt": 1, "available_at": NOON_TEXT, "origin": f"{TASK_ID}:0"}
     assert offered(payload='{"order":4711}') == held(type="offer", reserved_until=NOON_TEXT, task=task)
 
 
@@ -64,6 +64,7 @@ def test_offer_reports_all_that_the_task_has() -> None:
         "attempt_timeout_ms": 60_000,
         "resource_key": "tenant/ä",
         "parent_task_id": SESSION_ID,
+        "origin": f"{QUEUE_ID}:1790000000",
         "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
     }
     times = {"available_at": NOON_TEXT, "deadline_at": "2026-09-21T14:13:21Z"}

@@ -7,12 +7,14 @@ import json
 import random
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from django.conf import settings
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks import inquiry_rows
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import steps, waits
@@ -29,7 +31,7 @@ _ERROR_MESSAGES = {
     STEP_UNKNOWN: "a step was started, but its outcome is unknown",
 }
 _RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
-_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.LEASE_ENDED)
+_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
 
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
@@ -90,6 +92,7 @@ def _finish_late(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow |
         return Result(held.attempt_id, Answer.LOST)
     if accepted is not None and bytes(accepted) == digest:
         return Result(held.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
+    inquiry_rows.restart_wait(tx, row, held)
     report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
     ledger.also(
         "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s WHERE attempt_id = %s AND late_report IS NULL",
@@ -109,11 +112,18 @@ def expire_lease(ledger: Ledger, row: TaskRow) -> None:
 
 
 def _decide_ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending:
+    """Returns how the attempt ends. For an unknown outcome, also opens the inquiry that its worker asked for."""
     jitter, max_losses = random.random(), settings.ORBIT.max_losses  # noqa: S311 - jitter
     running = row.as_running()
     if row.attempts > 1 and report in _MAY_RETRY:  # A first attempt has had no wait, which saves the query.
         running = replace(running, waits=waits.count(tx, row.task_id))
-    return ending_of(running, report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
+    look_up = partial(ending_of, report=report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
+    ending = look_up(running)
+    if ending.state is not TaskState.UNKNOWN:
+        return ending
+    declared = inquiry_rows.declaration_of(tx, row)
+    inquiry_rows.open_if_declared(tx, row, declared)
+    return look_up(replace(running, is_atomic=True)) if declared.is_atomic else ending
 
 
 def _apply_ending(
@@ -132,7 +142,7 @@ def _apply_ending(
     data: dict[str, Any] = {"attempt": row.attempts}
     if error_code is not None:
         data["error_code"] = error_code
-    ledger.move(row, ending.state, event=ending.event, data=data, changes=changes)
+    ledger.move(row, ending.state, event=ending.event, data=data, changes=changes, is_lost=ending.losses > row.losses)
 
 
 def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tuple[str | None, str | None]:

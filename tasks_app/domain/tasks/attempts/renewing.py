@@ -8,6 +8,7 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks import inquiry_rows
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
@@ -26,6 +27,7 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     for item in items:
         row, attempt_id = tasks.running(item.held), item.held.attempt_id
         if row is None:
+            inquiry_rows.restart_wait(tx, tasks.rows.get(item.held.task_id), item.held, is_running=True)
             results.append(tasks.refusal(item.held))
             continue
         lease_until = max(lease_end(row, tx.now_us), row.lease_until or 0)

@@ -19,6 +19,7 @@ from typing import Any
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.tasks import inquiry_rows
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
@@ -65,6 +66,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     for item in items:
         row = tasks.running(item.held)
         if row is None:
+            inquiry_rows.restart_wait(tx, tasks.rows.get(item.held.task_id), item.held)
             results.append(tasks.refusal(item.held))
             continue
         try:
@@ -98,6 +100,8 @@ class _Step:
     begun_at: int | None = None
     done_at: int | None = None
     decided_by: str | None = None
+    reconcile_after_ms: int | None = None
+    reconcile_call: str | None = None
 
 
 _COLUMNS = tuple(_Step.__annotations__)
@@ -129,7 +133,8 @@ class TaskSteps:
             raise StepRefused(CONFLICT, f"step {item.name!r} is done")
         if item.event is StepEvent.BEGUN and self.counts[StepState.OPEN]:
             raise StepRefused(CONFLICT, "another step is open: report its outcome first")
-        self.put(item.name, after, result)
+        step = self.put(item.name, after, result)
+        step.reconcile_after_ms, step.reconcile_call = item.reconcile_after_ms, item.reconcile_call
         return Answer.RECORDED
 
     def put(self, name: str, state: StepState, result: str | None) -> _Step:

@@ -1,0 +1,1 @@
+"""Resolves UNKNOWN tasks without an operator. See docs/internals/decisions/inquiries.md."""

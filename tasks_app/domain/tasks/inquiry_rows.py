@@ -1,0 +1,83 @@
+"""Opens, delays and closes the inquiry of a locked task. `inquiries/` asks the workers and applies their answers."""
+
+from django.conf import settings
+
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.instants import US_PER_MS
+from tasks_app.models import Attempt, Inquiry, Step
+from tasks_app.rules.attempt_items import UNDECLARED, AttemptRef, Declaration
+from tasks_app.states import AttemptState, InquiryKind, Steps, StepState, TaskState
+
+
+def open_inquiry(
+    tx: Tx,
+    row: TaskRow,
+    kind: InquiryKind,
+    *,
+    after_ms: int = 0,
+    step: str | None = None,
+    ending: TaskState | None = None,
+) -> None:
+    """Opens an inquiry that is due at once. It replaces an earlier one, but keeps the count of retries."""
+    columns = {
+        "queue_id": row.queue_id,
+        "handler_ref": row.handler_ref,
+        "kind": kind.value,
+        "step": step,
+        "ending": None if ending is None else ending.value,
+        "after_ms": after_ms,
+        "asks": 0,
+        "runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS // 2,  # Its worker's next renewal comes earlier.
+        **dict.fromkeys(("opened_at", "heard_at", "due_at"), tx.now_us),
+        **dict.fromkeys(("asked_at", "finding", "message", "answered_at")),
+    }
+    if not Inquiry.objects.filter(pk=row.task_id).update(**columns):
+        Inquiry.objects.create(task_id=row.task_id, **columns)
+
+
+def declaration_of(tx: Tx, row: TaskRow) -> Declaration:
+    """What the worker of a RUNNING task declared for its handler. That does not apply while a step is open."""
+    if row.steps == Steps.OPEN:
+        return UNDECLARED
+    found = tx.row("SELECT is_atomic, reconcile_after_ms FROM orbit_attempt WHERE attempt_id = %s", [row.attempt_id])
+    is_atomic, after_ms = found or UNDECLARED
+    return Declaration(bool(is_atomic), after_ms)
+
+
+def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:
+    """Opens an inquiry about a task that becomes UNKNOWN, if its attempt or its open step asked for one."""
+    if declared.reconcile_after_ms is not None:
+        open_inquiry(tx, row, InquiryKind.TASK, after_ms=declared.reconcile_after_ms)
+    elif row.steps == Steps.OPEN:
+        step = Step.objects.filter(task_id=row.task_id, state=StepState.OPEN).order_by("number").first()
+        if step is not None and step.reconcile_after_ms is not None:
+            open_inquiry(tx, row, InquiryKind.STEP, after_ms=step.reconcile_after_ms, step=step.name)
+
+
+def may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
+    """Whether an atomic attempt ended without a certain outcome. With `is_being_lost`, the running attempt counts."""
+    # A wait resets `losses`, but a task that was lost and then waited has had two attempts.
+    if not (is_being_lost or row.losses or row.attempts > 1):
+        return False
+    doubtful = [AttemptState.LOST, AttemptState.UNKNOWN, *([AttemptState.RUNNING] if is_being_lost else [])]
+    return Attempt.objects.filter(task_id=row.task_id, is_atomic=True, state__in=doubtful).exists()
+
+
+def is_being_canceled(row: TaskRow) -> bool:
+    """Whether the task is UNKNOWN only until a worker confirms that it can be canceled."""
+    pending = Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False)
+    return row.state is TaskState.UNKNOWN and pending.exists()
+
+
+def restart_wait(tx: Tx, row: TaskRow | None, held: AttemptRef, *, is_running: bool = False) -> None:
+    """Records a message from an ended attempt of an UNKNOWN task. Its request may have been sent just now."""
+    if row is not None and row.state is TaskState.UNKNOWN and row.namespace_id == held.namespace_id:
+        running = {"runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS} if is_running else {}
+        Inquiry.objects.filter(pk=row.task_id).update(heard_at=tx.now_us, **running)
+
+
+def close_statement(task_id: str) -> Query:
+    """After this statement, no worker is asked about the task and no answer counts."""
+    return "UPDATE orbit_inquiry SET due_at = NULL, asked_at = NULL WHERE task_id = %s", [task_id]

@@ -1,0 +1,55 @@
+"""The model of an inquiry: the question to workers whether an UNKNOWN task took effect."""
+
+from datetime import datetime, timedelta
+
+from django.db import models
+
+from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, LongTextField
+from tasks_app.models.constraints import at_least, exactly_when, is_member
+from tasks_app.models.tasks import Task
+from tasks_app.states import Finding, InquiryKind
+
+
+class Inquiry(models.Model):
+    """The latest inquiry about a task. It changes only while the task's row is locked."""
+
+    task = models.OneToOneField(
+        Task, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="which task"
+    )
+    queue_id = IdField(db_comment="the task's")
+    handler_ref = models.BigIntegerField(db_comment="the task's")
+    kind = AsciiField(max_length=8, choices=InquiryKind.choices, db_comment="see states.py")
+    step = ExactTextField(max_length=128, null=True, db_comment="STEP: the name of the open step")
+    ending = AsciiField(max_length=9, null=True, db_comment="ATOMIC: the task's final state if nothing was committed")
+    after_ms = models.BigIntegerField(db_comment="how long a request of the attempt may take to arrive")
+    opened_at = InstantField(db_comment="when the task became UNKNOWN")
+    heard_at = InstantField(db_comment="the attempt's last message, or opened_at")
+    runs_until = InstantField(db_comment="until then, the attempt counts as still running")
+    due_at = InstantField(null=True, db_comment="when to ask next; NULL: closed or left to an operator")
+    asks = models.IntegerField(db_comment="how often a worker was asked")
+    asked_at = InstantField(null=True, db_comment="when a worker was last asked; NULL: never, or closed")
+    finding = AsciiField(max_length=9, null=True, choices=Finding.choices, db_comment="last answer without a decision")
+    message = LongTextField(null=True, db_comment="the error that came with that answer")
+    answered_at = InstantField(null=True, db_comment="when that answer came")
+    retries = LongTextField(default="{}", db_comment="JSON: restarts by step name; the empty name is the task")
+
+    class Meta:
+        db_table = "orbit_inquiry"
+        default_permissions = ()  # the page of the task shows them
+        constraints = [
+            is_member("inquiry_kind_known", "kind", InquiryKind.values),
+            at_least("inquiry_after_not_negative", "after_ms", 0),
+            exactly_when("inquiry_step_iff_about_step", "step", condition=models.Q(kind="STEP")),
+            exactly_when("inquiry_finding_has_time", "answered_at", condition=models.Q(finding__isnull=False)),
+        ]
+        indexes = [models.Index(fields=["due_at", "queue_id", "handler_ref", "kind"], name="inquiry_to_ask")]
+
+    def __str__(self) -> str:
+        return self.task_id
+
+    @property
+    def conclusive_at(self) -> datetime:
+        """NOT_DONE counts only from a call that began at this time or later."""
+        if self.kind == InquiryKind.ATOMIC:
+            return self.opened_at  # The worker that answers prevents the old attempts from committing.
+        return max(self.heard_at + timedelta(milliseconds=self.after_ms), self.runs_until)

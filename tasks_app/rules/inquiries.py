@@ -1,0 +1,72 @@
+"""The values of inquiries that pass between the protocol and the domain, and the schedule for asking again."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import NamedTuple
+
+from tasks_app.errors import OrbitError
+from tasks_app.limits import INQUIRY_BACKOFF_SECONDS_MAX
+from tasks_app.rules.attempt_items import Declaration, ErrorReport
+from tasks_app.states import Finding, InquiryKind
+
+
+class Subject(NamedTuple):
+    """What decides which workers can answer an inquiry."""
+
+    queue_id: str
+    handler_ref: int
+    kind: str
+
+
+@dataclass(frozen=True, slots=True)
+class Respondent:
+    """A worker that answers inquiries. `handlers` has all of its handlers, by reference."""
+
+    credential_id: str
+    worker_name: str
+    queue_ids: tuple[str, ...]
+    handlers: Mapping[int, Declaration]
+
+    def can_answer(self, subject: Subject) -> bool:
+        return subject.queue_id in self.queue_ids and self.supports(subject.handler_ref, subject.kind)
+
+    def supports(self, handler_ref: int, kind: str) -> bool:
+        declared = self.handlers.get(handler_ref)
+        if declared is None:
+            return False
+        if kind == InquiryKind.RESTORED:
+            return declared.kind is not None
+        return kind in (InquiryKind.STEP, declared.kind)
+
+
+class Call(NamedTuple):
+    """One time that a worker is asked. Its id carries both values, so a slow answer needs no row of its own."""
+
+    revision: int
+    began_at: int
+
+    @property
+    def inquiry_id(self) -> str:
+        return f"{self.revision:016x}{self.began_at:016x}"
+
+    @classmethod
+    def from_id(cls, inquiry_id: str) -> "Call":
+        return cls(int(inquiry_id[:16], 16), int(inquiry_id[16:], 16))
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """A worker's answer. `result` is JSON text as sent. An answer with a `fault` decides nothing."""
+
+    task_id: str
+    call: Call
+    finding: Finding
+    result: str | None = None
+    error: ErrorReport | None = None
+    fault: OrbitError | None = None
+
+
+def backoff(asks: int) -> timedelta:
+    """How long to wait after the call with this number."""
+    return timedelta(seconds=min(2 ** (asks - 1), INQUIRY_BACKOFF_SECONDS_MAX))

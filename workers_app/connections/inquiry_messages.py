@@ -1,0 +1,40 @@
+"""Replies to a worker's `inquire` and `answer` messages."""
+
+from collections.abc import Iterable
+
+from tasks_app.domain.tasks.inquiries import answering, asking
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.rules.attempt_items import UNDECLARED
+from tasks_app.rules.inquiries import Respondent, Subject
+from tasks_app.runtime.threads import BoundedPool
+from workers_app.protocol import server_messages
+from workers_app.protocol.client_messages import Answer, Hello, Inquire
+from workers_app.sessions import OpenedSession
+
+
+class InquiryMessages:
+    """Serves one session. Unless its `hello` set `inquiries`, it gets no inquiry and its answers are LOST."""
+
+    def __init__(self, principal: Principal, hello: Hello, opened: OpenedSession, pool: BoundedPool) -> None:
+        self.is_enabled = hello.inquiries
+        self._capabilities = opened.capabilities if hello.inquiries else {}
+        self.declarations = {ref: hello.declarations.get(one, UNDECLARED) for ref, one in self._capabilities.items()}
+        self._respondent = Respondent(principal.credential_id, hello.worker_name, hello.queue_ids, self.declarations)
+        self._principal = principal
+        self._pool = pool
+
+    def can_answer_any(self, due: Iterable[Subject]) -> bool:
+        return any(map(self._respondent.can_answer, due))
+
+    async def reply_to(self, message: Inquire | Answer) -> str:
+        return await self._pool.run(lambda: self._reply_to(message), key=self._principal.application_id)
+
+    def _reply_to(self, message: Inquire | Answer) -> str:
+        if isinstance(message, Answer):
+            return server_messages.answered(re=message.seq, outcome=answering.answer(self._respondent, message.reply))
+        question = asking.take(self._respondent)
+        if question is None:
+            return server_messages.inquired(re=message.seq)
+        capability = self._capabilities[question.about.task.handler_ref]
+        inquiry = server_messages.inquiry(question, capability, self._principal.policy, self._principal.queue_scope)
+        return server_messages.inquired(re=message.seq, inquiry=inquiry)

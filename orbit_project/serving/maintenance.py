@@ -5,6 +5,7 @@ happens to it.
 """
 
 from tasks_app.databases.statistics import StatisticsRefresh
+from tasks_app.domain.alerts.sending import Alerts
 from tasks_app.domain.operators import bulk_runner
 from tasks_app.domain.plans import firing
 from tasks_app.domain.reports import throughput
@@ -33,6 +34,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("webhooks", 1.0, Deliveries().step, load=load),
         Loop("bulk operations", 2.0, bulk_runner.step, load=load),
         Loop("observation", 5.0, _observe, load=load),
+        Loop("alerts", 5.0, Alerts().step, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
         Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),
         Loop("retention", 60.0, Retention().step, load=load),

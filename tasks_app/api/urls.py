@@ -4,6 +4,7 @@ from django.urls import path, re_path, register_converter
 from django.urls.converters import StringConverter
 
 from tasks_app.api import (
+    alert_views,
     cancel_views,
     docs_views,
     event_views,
@@ -53,6 +54,8 @@ urlpatterns = [
     path("v1/tasks/<segment:task_id>/logs", event_views.TaskLogs.as_view()),
     path("v1/unknown-tasks", unknown_views.UnknownTasks.as_view()),
     path("v1/events", event_views.Feed.as_view()),
+    path("v1/alerts:claim", alert_views.AlertsClaim.as_view()),
+    path("v1/alerts/<segment:alert_id>:confirm", alert_views.AlertConfirm.as_view()),
     path("v1/queues", queue_views.Queues.as_view()),
     path("v1/queues/<segment:queue_id>", queue_views.Queue.as_view()),
     path("v1/queues/<segment:queue_id>:pause", queue_views.QueuePause.as_view()),

@@ -1,5 +1,6 @@
 """Models of tenants, tasks and plans: tables and their constraints."""
 
+from tasks_app.models.alerts import AlertChannel
 from tasks_app.models.bulk import BulkOperation, BulkVerb, StandingCancel
 from tasks_app.models.bursts import Burst
 from tasks_app.models.fairness import FairnessKey, KeyBacklog

@@ -357,6 +357,7 @@ def test_every_model_of_orbit_has_a_page():
     shown_by_other_pages = {"Child", "Observation", "Step", "TaskLog", "Throughput", "Wait"}
     not_shown = {"PlanSet", "PlanSetWorker"}  # only the bookkeeping of a sync
     not_shown |= {"Burst", "KeyBacklog"}  # indexes of tasks, for debouncing and for claims
+    not_shown |= {"AlertChannel"}  # which alerts were sent
     not_shown |= {"DatabaseIdentity"}  # one id, which only `manage.py orbit` uses
     not_shown |= {"Inquiry"}  # on the page of its task
     not_shown |= {"StandingCancel"}  # filters of bulk cancels, whose effects are in the audit log

@@ -8,16 +8,20 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from datetime import datetime
 from enum import StrEnum
 from typing import Final
 
 from django.db.models import F, FilteredRelation, Q
 
 from tasks_app.databases.index_hints import using_index
-from tasks_app.instants import from_datetime
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.tasks.inquiries.status import needs_person
+from tasks_app.instants import US_PER_SECOND, from_datetime
+from tasks_app.limits import INQUIRY_OVERDUE_SECONDS
 from tasks_app.models import Task
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT
-from tasks_app.states import AttemptState, Steps
+from tasks_app.states import AttemptState, InquiryKind, Steps
 
 PAGE_PATH: Final = "/admin/tasks_app/task/unknown/"  # Sent alerts link to it.
 READ_TASKS: Final = 2000
@@ -43,7 +47,11 @@ class UnknownTask:
     cause: Cause
     session_id: str | None
     worker_name: str | None
-    needs_person: bool
+    needs_person_since: int | None  # None while workers are asked about the outcome
+
+    @property
+    def needs_person(self) -> bool:
+        return self.needs_person_since is not None
 
     @property
     def incident_id(self) -> str:
@@ -96,12 +104,16 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[Unkn
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
-    rows = using_index(unknown.annotate(last=last_attempt), "task_needing_attention").values(*columns)
+    columns += ["needs_person", "inquiry__kind", "inquiry__due_at", "inquiry__asked_at"]
+    annotated = unknown.annotate(last=last_attempt, needs_person=needs_person(database_now_us()))
+    rows = using_index(annotated, "task_needing_attention").values(*columns)
     while after is not None:
         page = list(rows.filter(task_id__gt=after)[:READ_TASKS])
         for row in page:
             cause = _cause(row["error_code"], row["last__state"])
             has_attempt = cause is not Cause.RESTORED  # The attempts since the backup are not recorded.
+            since = from_datetime((has_attempt and row["last__finished_at"]) or row["updated_at"])
+            left_at = _left_to_person_at(row["inquiry__kind"], row["inquiry__due_at"], row["inquiry__asked_at"])
             yield UnknownTask(
                 task_id=row["task_id"],
                 revision=row["revision"],
@@ -110,13 +122,20 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[Unkn
                 handler=row["handler__handler"],
                 error_code=row["error_code"],
                 has_open_step=row["steps"] == Steps.OPEN,
-                since=from_datetime((has_attempt and row["last__finished_at"]) or row["updated_at"]),
+                since=since,
                 cause=cause,
                 session_id=row["last__session_id"] if has_attempt else None,
                 worker_name=row["last__worker_name"] if has_attempt else None,
-                needs_person=True,
+                needs_person_since=max(since, left_at) if row["needs_person"] else None,
             )
         after = page[-1]["task_id"] if len(page) == READ_TASKS else None
+
+
+def _left_to_person_at(kind: str | None, due_at: datetime | None, asked_at: datetime | None) -> int:
+    """When a task's inquiry became overdue or was given up. 0 if it never kept the task from a person."""
+    if due_at is not None and kind != InquiryKind.RESTORED:
+        return from_datetime(due_at) + INQUIRY_OVERDUE_SECONDS * US_PER_SECOND
+    return 0 if asked_at is None else from_datetime(asked_at)
 
 
 def _cause(error_code: str | None, attempt_state: str | None) -> Cause:

@@ -80,6 +80,8 @@ CASES = [
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),
     Case("POST", "/v1/tasks/{task}:dismiss", Action.TASKS_REPLAY, 409, LOOKED),
     Case("GET", "/v1/events", Action.TASKS_READ, 200),
+    Case("POST", "/v1/alerts:claim", Action.TASKS_READ, 200, further_actions=(Action.WORKERS_CONSUME,)),
+    Case("POST", f"/v1/alerts/{ABSENT}:confirm", Action.TASKS_READ, 200, further_actions=(Action.WORKERS_CONSUME,)),
     Case("POST", "/v1/queues", Action.QUEUES_MANAGE, 201, {"name": "another"}),
     *(Case("GET", "/v1/queues" + part, Action.QUEUES_READ, 200) for part in ("", "/{queue}", "/{queue}/stats")),
     Case("GET", "/v1/queues/{queue}/keys", Action.QUEUES_READ, 200),
@@ -361,7 +363,7 @@ def test_the_body_is_an_object(case: Case, caller: Caller):
 
 @with_a_body
 def test_an_action_whose_fields_are_all_optional_takes_an_empty_object_or_nothing(case: Case, caller: Caller, things):
-    optional = case.path.endswith((":pause", ":resume", "}:replay", ":trigger"))
+    optional = case.path.endswith((":pause", ":resume", "}:replay", ":trigger", ":claim", ":confirm"))
     for content in (None, "{}"):
         case.call(caller, things, content=content, key=case.key and f"k-{content}").expect(
             case.success if optional else 400

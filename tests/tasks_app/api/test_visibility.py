@@ -51,6 +51,9 @@ class Request:
         return caller.call(self.method, self.path, self.body, key=self.key)
 
 
+ALERT_REQUESTS = [Request("POST", "/v1/alerts:claim"), Request("POST", f"/v1/alerts/{'a' * 32}:confirm")]
+
+
 def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
     """Makes tasks and a plan in the queue, full of canaries, and returns a request that succeeds for each operation."""
     owner = Caller(tenant.token, tenant)
@@ -124,6 +127,7 @@ def requests_of_namespace(site: Site) -> list[Request]:
     seen = {"operation_id": unknown.operation_id, "state": "UNKNOWN", "reason": "checked"}
     return [
         Request("POST", "/v1/queues", {"name": "another"}),
+        *ALERT_REQUESTS,
         Request("POST", "/v1/operations", {"gid": 3, "name": secret, "requester": secret}),
         *(Request("GET", path) for path in ("/v1/operations", "/v1/operations/2")),
         *(Request(method, "/v1/operations/1/favorites/ana") for method in ("POST", "DELETE")),
@@ -146,6 +150,7 @@ def test_no_action_alone_reveals_contents_that_it_could_not_read(site: Site):
     needed = {(method, route): action for method, route, action in operations("")}
     assert {request.operation for request in requests} == needed.keys()
     needed[Request("POST", "/v1/tasks:cancel").operation] = None  # It needs two actions, so each alone is refused.
+    needed |= {request.operation: None for request in ALERT_REQUESTS}  # These also need two actions.
     callers = {action: Caller.of(tenant, actions=[action]) for action in Action}
     seen: set[tuple[Action, Action]] = set()
     for request in requests:

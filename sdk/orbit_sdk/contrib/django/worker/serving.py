@@ -13,6 +13,7 @@ from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
+from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
@@ -60,7 +61,7 @@ class ProjectService:
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
             partial(settled.run, is_needed=lambda: self._tasks.uses_on_settled),
-            UnknownTasks(self.client).run,
+            UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options)).run,
             project_schedules(self._tasks, self.client).run,
         ]
         if has_relay:

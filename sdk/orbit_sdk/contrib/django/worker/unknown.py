@@ -1,10 +1,11 @@
-"""Logs the tasks whose outcome is UNKNOWN, because they wait for an operator."""
+"""Reports the tasks whose outcome is UNKNOWN, in the log and to ADMINS."""
 
 import logging
 import threading
 
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, project_task
 from orbit_sdk.states import TaskState
@@ -16,8 +17,9 @@ CHECK_SECONDS = 10.0
 class UnknownTasks:
     """Logs each UNKNOWN attempt once per process. It lists current tasks, so it replays no history."""
 
-    def __init__(self, client: OrbitClient) -> None:
+    def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
+        self._mail = mail
         self._logged: set[tuple[str, int]] = set()
 
     def run(self, stopping: threading.Event) -> None:
@@ -36,6 +38,8 @@ class UnknownTasks:
             _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
             if loaded_task(task.handler) is None:
                 project_task(self._client.get_task(task.task_id))  # Load it: it may have `on_settled`.
+        if current and self._mail is not None:
+            self._mail.send_next()
         return CHECK_SECONDS
 
     def _where_to_reconcile(self, task_id: str) -> str:

@@ -1,0 +1,1 @@
+"""Tells people about unknown outcomes, dead letters and stalled queues."""

@@ -1,0 +1,123 @@
+"""Decides which problems are due for an alert, and lets one process send it.
+
+A sender claims an alert, sends it and confirms it. Without a confirmation, the claim ends after `CLAIM_SECONDS`, and
+the next one describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones.
+"""
+
+import hashlib
+import json
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from tasks_app import ids
+from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
+from tasks_app.domain.alerts.problems import Kind, Problem
+from tasks_app.instants import US_PER_SECOND, from_datetime
+from tasks_app.models import AlertChannel
+
+CLAIM_SECONDS: Final = 120
+BURST_ALERTS: Final = 10
+SLOW_SEARCH_SECONDS: Final = 1.0  # A slower search is followed by a pause of `PAUSE_RATIO` times its duration.
+PAUSE_RATIO: Final = 20
+_NOTHING_SENT: Final = "{}"
+
+
+@dataclass(frozen=True, slots=True)
+class Channel:
+    namespace_id: str
+    kind: Kind
+    destination: str
+    repeat_seconds: int = 3600  # between two alerts about a problem that keeps growing
+    refill_seconds: int = 900  # between any two alerts, after a burst
+
+    @property
+    def channel_id(self) -> str:
+        return hashlib.sha256(f"{self.namespace_id} {self.kind} {self.destination}".encode()).hexdigest()[:32]
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    claim_id: str
+    problems: Sequence[Problem]
+
+
+class _Sent(NamedTuple):
+    newest_item_at: int = 0
+    at: int = 0
+
+
+def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | None:
+    """Claims the next alert. It covers one problem, or all that are due if they would exceed the rate limit."""
+    row, now_us = _row_of(channel), database_now_us()
+    refilled_at = max(now_us, from_datetime(row.refilled_at))
+    allowed = BURST_ALERTS + (now_us - refilled_at) // (channel.refill_seconds * US_PER_SECOND)
+    if from_datetime(row.next_at) > now_us or allowed < 1:
+        return None
+    began = time.monotonic()
+    problems = find()
+    seconds = time.monotonic() - began
+    repeat_before = now_us - channel.repeat_seconds * US_PER_SECOND
+    sent = _still_relevant(row.sent, problems, repeat_before)
+    due = [one for one in problems if _is_due(one, sent.get(one.key, _Sent()), now_us, repeat_before)]
+    if not due:
+        pause = PAUSE_RATIO * seconds if seconds > SLOW_SEARCH_SECONDS else 0
+        if pause or json.dumps(sent) != row.sent:
+            _update(row, pause, sent=json.dumps(sent))
+        return None
+    found = Claim(ids.new_id(now_us), due if len(due) > allowed else due[:1])
+    claimed = json.dumps(sent | {one.key: _Sent(max(one.times), now_us) for one in found.problems})
+    is_ours = _update(row, CLAIM_SECONDS, claim_id=found.claim_id, claimed=claimed, refilled_at=refilled_at)
+    return found if is_ours else None
+
+
+def confirm(channel: Channel, claim_id: str) -> None:
+    """Records that the alert was sent. Does nothing if it was confirmed before, or has been claimed again."""
+
+    def write(tx: Tx) -> None:
+        ours = AlertChannel.objects.filter(pk=channel.channel_id, claim_id=claim_id)
+        if row := ours.first():
+            refilled_at = from_datetime(row.refilled_at) + channel.refill_seconds * US_PER_SECOND
+            ours.update(sent=row.claimed, claim_id=None, claimed=None, next_at=tx.now_us, refilled_at=refilled_at)
+
+    run_idempotent_transaction(write)
+
+
+def namespaces_alerted(kind: Kind) -> set[str]:
+    rows = AlertChannel.objects.filter(kind=kind).exclude(sent=_NOTHING_SENT)
+    return set(rows.values_list("namespace_id", flat=True))
+
+
+def _row_of(channel: Channel) -> AlertChannel:
+    rows = AlertChannel.objects.filter(pk=channel.channel_id)
+    if row := rows.first():
+        return row
+    new = AlertChannel(channel.channel_id, channel.namespace_id, channel.kind.value, 0, 0, _NOTHING_SENT)
+    run_idempotent_transaction(lambda tx: AlertChannel.objects.bulk_create([new], ignore_conflicts=True))
+    return rows.get()
+
+
+def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int) -> dict[str, _Sent]:
+    """A problem that has ended keeps only the time of a recent alert, which delays the next one if it returns."""
+    current = {problem.key for problem in problems}
+    return {
+        key: _Sent(newest_item_at if key in current else 0, at)
+        for key, (newest_item_at, at) in json.loads(stored).items()
+        if key in current or at > repeat_before
+    }
+
+
+def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> bool:
+    has_news = any(sent.newest_item_at < at <= now_us - problem.gather_us for at in problem.times)
+    return has_news and sent.at <= repeat_before
+
+
+def _update(row: AlertChannel, wait_seconds: float, **columns: str | int) -> bool:
+    """Returns False if another process has written the row since it was read."""
+
+    def write(tx: Tx) -> int:
+        unchanged = AlertChannel.objects.filter(pk=row.pk, next_at=row.next_at, refilled_at=row.refilled_at)
+        return unchanged.update(next_at=tx.now_us + int(wait_seconds * US_PER_SECOND), **columns)
+
+    return run_idempotent_transaction(write) == 1

@@ -1,0 +1,168 @@
+"""Finds and describes the problems that alerts report.
+
+A description has only names, counts and times. Payloads, results and errors may contain secrets.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Final
+
+from django.conf import settings
+from django.db.models import Count, Max
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.tasks.incidents import PAGE_PATH, Cause, Incident, open_incidents
+from tasks_app.domain.upkeep import observation
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
+from tasks_app.models import Namespace, Queue, Task
+from tasks_app.states import TaskState
+
+GATHER_SECONDS: Final = 5
+NAMES_MAX: Final = 10
+_CAUSES: Final = {
+    Cause.WORKER_LOST: "the worker was lost",
+    Cause.TIMEOUT: "the task did not stop at its timeout",
+    Cause.REPORTED: "the task could not tell whether it took effect",
+    Cause.RESTORED: "the database was restored from a backup",
+}
+
+
+class Kind(StrEnum):
+    INCIDENTS = "INCIDENTS"
+    DEAD_LETTERS = "DEAD_LETTERS"
+    STALLED_QUEUES = "STALLED_QUEUES"
+
+
+# For each kind: the subject for one item, the subject for several, and the page that lists them all.
+_WORDING: Final = {
+    Kind.INCIDENTS: ("task has an unknown outcome", "tasks have an unknown outcome", PAGE_PATH),
+    Kind.DEAD_LETTERS: ("dead letter", "dead letters", "/admin/tasks_app/task/?attention=DEAD"),
+    Kind.STALLED_QUEUES: ("queue is stalled", "queues are stalled", "/admin/tasks_app/queue/"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    key: str
+    count: int
+    facts: Mapping[str, str]
+    path: str  # in the admin site
+    times: Collection[int]  # when its items arose; only a newer item causes another alert
+    gather_us: int = 0  # how long a new item waits for others
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    subject: str
+    text: str
+    link: str  # only a path if ORBIT_SITE_URL is not set
+
+
+def summarize(namespace_id: str, kind: Kind, problems: Sequence[Problem]) -> Summary:
+    singular, plural, list_path = _WORDING[kind]
+    count = sum(problem.count for problem in problems)
+    paragraphs = [
+        "\n".join(f"{name.capitalize()}: {value}" for name, value in problem.facts.items())
+        for problem in problems[:NAMES_MAX]
+    ]
+    if len(problems) > NAMES_MAX:
+        paragraphs.append(f"The admin site lists {len(problems) - NAMES_MAX} more.")
+    return Summary(
+        subject=f"{count} {singular if count == 1 else plural} in {tenant_name(namespace_id)}",
+        text="\n\n".join(paragraphs),
+        link=link_to(problems[0].path if len(problems) == 1 else list_path),
+    )
+
+
+def tenant_name(namespace_id: str) -> str:
+    names = Namespace.objects.values_list("application__name", "name").get(pk=namespace_id)
+    return " ".join(" / ".join(names).split())  # A mail's subject must be one line.
+
+
+def link_to(path: str) -> str:
+    return f"{settings.ORBIT.site_url or ''}{path}"
+
+
+def all_incidents(namespace_id: str) -> list[Problem]:
+    return [
+        _incident_problem(incident, [task.since for task in incident.tasks])
+        for incident in open_incidents([namespace_id])
+    ]
+
+
+def incidents_needing_person(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
+    found = []
+    for incident in open_incidents([namespace_id]):
+        visible = [task for task in incident.tasks if queue_scope is None or task.queue_id in queue_scope]
+        if tasks := tuple(task for task in visible if task.needs_person):
+            times = [task.needs_person_since or task.since for task in tasks]
+            found.append(_incident_problem(replace(incident, tasks=tasks), times, resolving=len(visible) - len(tasks)))
+    return found
+
+
+def _incident_problem(incident: Incident, times: Collection[int], *, resolving: int = 0) -> Problem:
+    facts = {
+        "cause": _CAUSES[incident.cause],
+        "handler": _listed(Counter(task.handler for task in incident.tasks)),
+        "worker": _listed(Counter(task.worker_name for task in incident.tasks if task.worker_name)) or "not known",
+        "since": _time_text(incident.first_at),
+    }
+    if resolving:
+        facts["other tasks that may resolve themselves"] = str(resolving)
+    # The leases of a lost worker expire at different times, but all within one lease period.
+    lease_us, gather_us = settings.ORBIT.lease_ms * US_PER_MS, GATHER_SECONDS * US_PER_SECOND
+    if resolving or _worker_holds_more(incident, lease_us):
+        gather_us += lease_us
+    path = f"{PAGE_PATH}?incident={incident.incident_id}"
+    return Problem(incident.incident_id, len(incident.tasks), facts, path, times, gather_us)
+
+
+def _worker_holds_more(incident: Incident, lease_us: int) -> bool:
+    if incident.cause is not Cause.WORKER_LOST or incident.last_at + 2 * lease_us < database_now_us():
+        return False
+    queue_ids = list(Queue.objects.filter(namespace_id=incident.namespace_id).values_list("pk", flat=True))
+    held = Task.objects.filter(queue_id__in=queue_ids, state=TaskState.RUNNING, session_id__in=list(incident.workers))
+    return using_index(held, "task_to_claim").exists()
+
+
+def dead_letters(namespace_id: str) -> list[Problem]:
+    dead = using_index(Task.objects.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
+    groups = list(dead.values_list("handler__handler").annotate(Count("pk"), Max("finished_at")))
+    if not groups:
+        return []
+    counts = Counter({handler: count for handler, count, _ in groups})
+    last_at, last_handler = max((from_datetime(at), handler) for handler, _, at in groups)
+    facts = {"handler": _listed(counts), "latest": f"{last_handler} at {_time_text(last_at)}"}
+    path = f"/admin/tasks_app/task/?attention=DEAD&namespace__namespace_id__exact={namespace_id}"
+    return [Problem(namespace_id, counts.total(), facts, path, [last_at])]
+
+
+def stalled_queues() -> dict[str, list[Problem]]:
+    """The queues that are not paused and had a starving priority at the last observation, by namespace id."""
+    observed = observation.latest()
+    starving = observed.starving if observed else ()
+    found: dict[str, list[Problem]] = {}
+    for queue in Queue.objects.filter(pk__in={tier.queue_id for tier in starving}, paused=False).order_by("name"):
+        seconds = max(tier.oldest_seconds for tier in starving if tier.queue_id == queue.pk)
+        facts = {
+            "queue": queue.name,
+            "longest wait": f"{seconds // 60:.0f} min {int(seconds % 60)} s",
+            "tasks": f"{queue.unfinished} unfinished, {queue.running} running",
+        }
+        # The time is constant, so a stall is reported once however long it lasts.
+        times = [from_datetime(queue.created_at)]
+        problem = Problem(queue.pk, 1, facts, f"/admin/tasks_app/queue/{queue.pk}/change/", times)
+        found.setdefault(queue.namespace_id, []).append(problem)
+    return found
+
+
+def _listed(counts: Counter[str]) -> str:
+    text = ", ".join(f"{name} ({count})" for name, count in counts.most_common(NAMES_MAX))
+    return text if len(counts) <= NAMES_MAX else f"{text} and {len(counts) - NAMES_MAX} more"
+
+
+def _time_text(at: int) -> str:
+    return f"{to_datetime(at):%Y-%m-%d %H:%M:%S} UTC"

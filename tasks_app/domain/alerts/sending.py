@@ -1,0 +1,90 @@
+"""The periodic job that logs incidents and sends the server's alerts."""
+
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from django.db.models import OuterRef, Subquery
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.domain.alerts import channels, destinations, problems
+from tasks_app.domain.alerts.channels import Channel
+from tasks_app.domain.alerts.destinations import NotSent, Send
+from tasks_app.domain.alerts.problems import Kind, Problem
+from tasks_app.models import Namespace, Task
+from tasks_app.observability.telemetry import logger
+
+LOG_REPEAT_SECONDS: Final = 60
+BACKLOG_CHECK_SECONDS: Final = 60.0  # between two searches for dead letters and stalled queues
+TURN_SECONDS: Final = 30.0  # A slow destination continues in the next step, so that it does not delay the others.
+
+
+class _Search(NamedTuple):
+    namespace_id: str
+    kind: Kind
+    find: Callable[[], Sequence[Problem]]
+
+
+class Alerts:
+    def __init__(self) -> None:
+        self._backlog_checked_at = -math.inf
+
+    def step(self) -> None:
+        searches = []
+        for namespace_id in _namespaces_with("UNKNOWN"):
+            _log_incidents(namespace_id)
+            find = partial(problems.incidents_needing_person, namespace_id)
+            searches.append(_Search(namespace_id, Kind.INCIDENTS, find))
+        configured = destinations.configured()
+        if configured and time.monotonic() - self._backlog_checked_at >= BACKLOG_CHECK_SECONDS:
+            self._backlog_checked_at = time.monotonic()
+            searches += _backlog_searches()
+        for destination, send in configured.items():
+            try:
+                _send_due(destination, send, searches)
+            except NotSent as error:
+                extra = {"destination": destination, "reason": str(error)}
+                logger.error("alert could not be sent and will be retried", extra=extra)
+
+
+def _log_incidents(namespace_id: str) -> None:
+    channel = Channel(namespace_id, Kind.INCIDENTS, "log", repeat_seconds=LOG_REPEAT_SECONDS, refill_seconds=1)
+    while claim := channels.claim(channel, partial(problems.all_incidents, namespace_id)):
+        tenant = problems.tenant_name(namespace_id)
+        for one in claim.problems:
+            extra = {"tenant": tenant, "count": one.count, **one.facts, "link": problems.link_to(one.path)}
+            logger.warning("tasks have an unknown outcome", extra=extra)
+        channels.confirm(channel, claim.claim_id)
+
+
+def _backlog_searches() -> Iterator[_Search]:
+    # A namespace whose stall has ended is searched too, so that its next stall counts as a new one.
+    for namespace_id in sorted(problems.stalled_queues().keys() | channels.namespaces_alerted(Kind.STALLED_QUEUES)):
+        yield _Search(namespace_id, Kind.STALLED_QUEUES, partial(_stalled_queues_of, namespace_id))
+    for namespace_id in _namespaces_with("DEAD"):
+        yield _Search(namespace_id, Kind.DEAD_LETTERS, partial(problems.dead_letters, namespace_id))
+
+
+def _stalled_queues_of(namespace_id: str) -> list[Problem]:
+    """Reads them again, because another node may have reported a newer stall since this step began."""
+    return problems.stalled_queues().get(namespace_id, [])
+
+
+def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None:
+    ends_at = time.monotonic() + TURN_SECONDS
+    for namespace_id, kind, find in searches:
+        channel = Channel(namespace_id, kind, destination)
+        while claim := channels.claim(channel, find):
+            send(problems.summarize(namespace_id, kind, claim.problems))
+            channels.confirm(channel, claim.claim_id)
+            if time.monotonic() > ends_at:
+                return
+
+
+def _namespaces_with(attention: str) -> list[str]:
+    """Takes one index seek for each namespace. The planner could turn EXISTS into a scan of all tasks."""
+    tasks = using_index(Task.objects.filter(namespace_id=OuterRef("pk"), attention=attention), "task_needing_attention")
+    firsts = Namespace.objects.values_list("pk", Subquery(tasks.order_by("task_id").values("task_id")[:1]))
+    return [namespace_id for namespace_id, task_id in firsts if task_id]

@@ -1,0 +1,43 @@
+"""Runs the server's alert job against local stand-ins."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from email.message import EmailMessage
+from unittest import mock
+
+from django.conf import settings
+from django.test import override_settings
+
+from orbit_project.config.configuration import BY_NAME
+from tasks_app.domain.alerts import problems
+from tasks_app.domain.alerts.sending import Alerts
+from tests.support.mail_server import MailServer
+
+
+@contextmanager
+def alerting(**environ: str) -> Iterator[None]:
+    """Applies these server settings. An incident is due as soon as it is complete."""
+    values = {BY_NAME[name].attribute: BY_NAME[name].kind.parse(text) for name, text in environ.items()}
+    with override_settings(ORBIT=replace(settings.ORBIT, **values)), mock.patch.object(problems, "GATHER_SECONDS", 0):
+        yield
+
+
+@contextmanager
+def mailing(site_url: str) -> Iterator[MailServer]:
+    with MailServer() as server:
+        smtp_url = f"smtp://127.0.0.1:{server.port}"
+        with alerting(ORBIT_SITE_URL=site_url, ORBIT_ALERT_EMAILS="ops@example.com", ORBIT_SMTP_URL=smtp_url):
+            yield server
+
+
+def link_in(mail: EmailMessage) -> str:
+    return str(mail.get_content().split()[-1])
+
+
+def mailed_link(site_url: str) -> str:
+    """Sends the mail about the only incident, and returns its link."""
+    with mailing(site_url) as server:
+        Alerts().step()
+    (mail,) = [one for one in server.got if "unknown outcome" in one["Subject"]]
+    return link_in(mail)

@@ -1,0 +1,226 @@
+"""Alerts by log, mail, chat and through workers. Each `Alerts()` stands for another node, or a restarted one."""
+
+import json
+import ssl
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from django.db import connections
+
+from tasks_app.domain.alerts import channels, problems
+from tasks_app.domain.alerts.problems import Kind
+from tasks_app.domain.alerts.sending import Alerts
+from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.upkeep import observation
+from tasks_app.models import AlertChannel, Observation
+from tasks_app.rules.endings import Report
+from tasks_app.states import TaskState
+from tests.support.alerts import alerting, link_in, mailing
+from tests.support.certificates import CertificateAuthority
+from tests.support.mail_server import MailServer
+from tests.support.receiver import Receiver
+from tests.tasks_app import factories as f
+from tests.tasks_app.api.callers import Caller
+from tests.tasks_app.factories import Tenant
+
+SITE = "https://orbit.example.com"
+HOUR = 3600
+
+pytestmark = pytest.mark.usefixtures("long_leases")
+
+
+@pytest.fixture
+def long_leases() -> Iterator[None]:
+    with alerting(ORBIT_LEASE_MS="600000"):
+        yield
+
+
+@pytest.fixture
+def mail(long_leases: None) -> Iterator[MailServer]:
+    with mailing(SITE) as server:
+        yield server
+
+
+def subjects(mail: MailServer) -> list[str]:
+    """Runs the job, and returns the subjects of the new mail without the tenant."""
+    known = len(mail.got)
+    Alerts().step()
+    return [one["Subject"].removeprefix("[Orbit] ").partition(" in ")[0] for one in mail.got[known:]]
+
+
+def age_alerts(seconds: int) -> None:
+    shift = seconds * f.SECOND
+    for row in f.rows_of("orbit_alert_channel"):
+        sent = json.dumps({key: [newest, at - shift] for key, (newest, at) in json.loads(row.sent).items()})
+        times = {"next_at": row.next_at - shift, "refilled_at": row.refilled_at - shift}
+        AlertChannel.objects.filter(pk=row.channel_id).update(sent=sent, **times)
+
+
+def session(tenant: Tenant, number: int) -> Tenant:
+    return replace(tenant, session_id=f"{number:032x}")
+
+
+def test_leases_that_expire_over_several_sweeps_give_one_mail_and_one_warning(tenant: Tenant, mail: MailServer, caplog):
+    f.submit_many(tenant, 50)
+    offers = [*f.run_all(tenant, 25), *f.run_all(tenant, 25)]
+    for start in range(0, 50, 20):
+        assert subjects(mail) == []
+        for offer in offers[start : start + 20]:
+            f.expire_lease(offer)
+        f.sweep()
+    assert subjects(mail) == ["50 tasks have an unknown outcome"]
+    age_alerts(24 * HOUR)
+    f.reconcile(tenant, offers[-1], Decision.RETRY)
+    assert subjects(mail) == []
+    (warning,) = [one for one in caplog.records if one.getMessage() == "tasks have an unknown outcome"]
+    assert (warning.levelname, warning.count) == ("WARNING", 50)
+    assert (warning.handler, warning.worker, warning.link) == ("h (50)", "worker (50)", link_in(mail.got[0]))
+    assert "Handler: h (50)\r\nWorker: worker (50)" in mail.got[0].get_content()
+
+
+def test_a_worker_that_keeps_other_tasks_delays_the_alert_by_one_lease(tenant: Tenant, mail: MailServer):
+    f.running(tenant)
+    f.lose(f.running(tenant))
+    assert subjects(mail) == []
+    f.execute("UPDATE orbit_attempt SET finished_at = finished_at - %s", [600 * f.SECOND])
+    assert subjects(mail) == ["1 task has an unknown outcome"]
+
+
+def test_a_task_that_keeps_raising_unknown_gives_one_mail_an_hour_without_contents(tenant: Tenant, mail: MailServer):
+    for number in range(4):
+        offer = f.running(session(tenant, number), payload='"CANARY"')
+        f.finish(offer, Report.UNKNOWN, error_code=f"CANARY{number}", error_message="CANARY")
+        assert len(subjects(mail)) == (number == 0)
+    age_alerts(HOUR)
+    assert subjects(mail) == ["4 tasks have an unknown outcome"]
+    assert not any("CANARY" in one.get_content() for one in mail.got)
+
+
+def test_the_incidents_of_a_crash_loop_are_combined_after_a_burst(tenant: Tenant, mail: MailServer):
+    for number in range(22):
+        f.lose(f.running(session(tenant, number)))
+        assert len(subjects(mail)) == (number < 10)
+    age_alerts(900)
+    assert subjects(mail) == ["12 tasks have an unknown outcome"]
+    assert "lists 2 more" in mail.got[-1].get_content()
+    assert link_in(mail.got[-1]) == f"{SITE}/admin/tasks_app/task/unknown/"
+
+
+def test_each_destination_is_retried_until_it_has_the_alert(tenant: Tenant, mail: MailServer, caplog):
+    f.lose(f.running(tenant))
+    with Receiver() as chat, alerting(ORBIT_ALERT_WEBHOOK_URL=f"{chat.url}?token=CANARY"):
+        chat.answers = [500]
+        for is_down, mails, posts in [(True, 0, 1), (True, 0, 2), (False, 1, 2), (False, 1, 2)]:
+            mail.is_down = is_down
+            Alerts().step()
+            assert (len(mail.got), len(chat.got)) == (mails, posts)
+            age_alerts(channels.CLAIM_SECONDS)
+    reasons = [one.reason for one in caplog.records if one.getMessage().startswith("alert could not be sent")]
+    assert reasons == ["500", "SMTPConnectError 421", "SMTPConnectError 421"]
+
+
+def test_of_two_nodes_that_find_an_incident_at_once_one_claims_it(tenant: Tenant):
+    f.lose(f.running(tenant))
+    both_have_read = threading.Barrier(2)
+
+    def find():
+        both_have_read.wait(60)
+        return problems.all_incidents(tenant.namespace_id)
+
+    def claims(_node: int) -> bool:
+        try:
+            return channels.claim(channels.Channel(tenant.namespace_id, Kind.INCIDENTS, "mail"), find) is not None
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(2) as nodes:
+        assert sorted(nodes.map(claims, range(2))) == [False, True]
+
+
+def test_names_stay_text_in_chat_and_mail(database: None, mail: MailServer):
+    tenant, name = f.make_tenant(application="商店"), "<!channel> ``` @here & 付款"
+    f.submit(tenant, handler=name)
+    f.lose(f.run_one(tenant, handlers=[name]))
+    with Receiver() as chat, alerting(ORBIT_ALERT_WEBHOOK_URL=chat.url):
+        Alerts().step()
+    (body,), (message,) = chat.bodies, mail.got
+    _, block, link = body["text"].split("```")
+    assert "&lt;!channel&gt;" in block and "&amp; 付款" in block and "@here" not in block
+    assert link.strip() == link_in(message)
+    assert name in message.get_content() and "商店" in message["Subject"]
+
+
+def test_dead_letters_are_reported_again_only_if_there_are_new_ones(tenant: Tenant, mail: MailServer):
+    f.in_state(tenant, TaskState.FAILED)
+    assert subjects(mail) == ["1 dead letter"]
+    f.in_state(tenant, TaskState.FAILED)
+    assert subjects(mail) == []
+    age_alerts(HOUR)
+    assert subjects(mail) == ["2 dead letters"]
+    age_alerts(HOUR)
+    assert subjects(mail) == []
+
+
+def test_each_stall_of_a_queue_is_reported_once_unless_it_is_paused(tenant: Tenant, mail: MailServer):
+    def an_hour_later() -> list[str]:
+        age_alerts(HOUR)
+        Observation.objects.update(due_at=0)
+        observation.observe_if_due()
+        return subjects(mail)
+
+    f.pause(tenant, paused := tenant.queue())
+    f.due(f.submit(tenant, queue_id=paused), seconds_ago=HOUR)
+    for _ in range(2):
+        f.due(f.submit(tenant), seconds_ago=HOUR)
+        assert an_hour_later() == ["1 queue is stalled"]
+        assert an_hour_later() == []
+        f.finish(f.run_one(tenant))
+        assert an_hour_later() == []
+
+
+@pytest.mark.parametrize(
+    ("scheme", "certified", "is_sent"),
+    [
+        ("smtp", "127.0.0.1", True),
+        ("smtps", "127.0.0.1", True),
+        ("smtp", "other.example", False),
+        ("smtps", "other.example", False),
+        ("smtp", None, False),
+    ],
+)
+def test_the_password_is_sent_only_over_verified_tls(tenant, tmp_path: Path, monkeypatch, scheme, certified, is_sent):
+    authority, tls = CertificateAuthority(tmp_path), None
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.certificate))
+    if certified:
+        issued, tls = authority.issue(certified), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(issued.certificate, issued.key)
+    f.lose(f.running(tenant))
+    with MailServer(tls, is_implicit=scheme == "smtps") as server:
+        url = f"{scheme}://me%40example.com:a%2Fb@127.0.0.1:{server.port}"
+        with alerting(ORBIT_SMTP_URL=url, ORBIT_ALERT_EMAILS="a@example.com", ORBIT_ALERT_SENDER="o@example.com"):
+            Alerts().step()
+    assert server.logins == [["me@example.com", "a/b"]] * is_sent
+    assert [(one["From"], one["To"]) for one in server.got] == [("o@example.com", "a@example.com")] * is_sent
+
+
+def test_workers_get_an_alert_until_one_with_the_same_scope_confirms_it(tenant: Tenant):
+    def claimed(caller: Caller) -> list[dict[str, str]]:
+        return caller.post("/v1/alerts:claim").expect(200).data["items"]
+
+    f.lose(f.running(tenant))
+    first, second = Caller.of(tenant), Caller.of(tenant)
+    (alert,) = claimed(first)
+    assert claimed(second) == []
+    for outsider in (Caller.of(f.make_tenant()), Caller.of(tenant, queue_ids=[tenant.queue()])):
+        assert claimed(outsider) == []
+        outsider.post(f"/v1/alerts/{alert['alert_id']}:confirm").expect(200)
+    age_alerts(channels.CLAIM_SECONDS)
+    (again,) = claimed(second)
+    assert again["text"] == alert["text"]
+    second.post(f"/v1/alerts/{again['alert_id']}:confirm").expect(200)
+    age_alerts(HOUR)
+    assert claimed(first) == []

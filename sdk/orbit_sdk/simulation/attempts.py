@@ -2,7 +2,6 @@
 
 import asyncio
 import secrets
-import sys
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
@@ -11,15 +10,19 @@ from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.values import marked
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.simulation.store import Store, TaskRow, as_json
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler, RunIn
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.outcomes import Died, Report
-from orbit_sdk.worker.running.django_connections import borrowed_connections
+from orbit_sdk.worker.running.django_connections import borrowed_connections, is_in_a_django_project
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
+
+_OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 
 
 class LocalAttempt:
@@ -46,6 +49,7 @@ class LocalAttempt:
         self.progress: list[Progress] = []
         self.steps = dict(steps)
         self.open_step: str | None = None
+        self.step_reconcile: str | None = None
         task = OfferedTask(decode(encode(offer), numbers=numbers))
         self.context = Context(
             attempt_id=secrets.token_hex(16),
@@ -80,6 +84,8 @@ class LocalAttempt:
     def _record(self, name: str, event: str, result: str | None) -> Future[None]:
         self._crash_if(event == "DONE" and self._crash_at == (name, "report"))
         self.open_step = name if event == "BEGUN" else None if name == self.open_step else self.open_step
+        if event == "BEGUN":
+            self.step_reconcile = result
         if event == "DONE":
             self.steps[name] = decode(result or "null")
             self._crash_if(self._crash_at == (name, "after"))
@@ -93,5 +99,11 @@ class LocalAttempt:
             raise Died("the test simulates a crash of the worker here")
 
 
-def is_in_a_django_project() -> bool:
-    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
+def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
+    """The task as a worker receives it."""
+    first = task
+    while first.replayed_from is not None:
+        first = store.tasks[first.replayed_from]
+    offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
+    origin = f"{first.task_id}:0"  # No task is submitted again under a new id, so the id is its digest.
+    return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

@@ -25,16 +25,16 @@ from orbit_sdk.encoding.wire import Request, Response, without_none
 from orbit_sdk.errors import ConnectionLost, InvalidRequest
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.simulation.attempts import LocalAttempt
+from orbit_sdk.simulation.attempts import LocalAttempt, offer_of
 from orbit_sdk.simulation.cancellations import cancel_matching, enqueue_times
 from orbit_sdk.simulation.dispatch import key_waiting_reason, start_next
+from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
 from orbit_sdk.simulation.plans import ScheduleClock
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused, check_name
 from orbit_sdk.simulation.unknown_tasks import UnknownTasks
 from orbit_sdk.states import BatchStatus, Policy, TaskState
-from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.handling.publishing import ChildPublisher
@@ -44,7 +44,6 @@ Json = dict[str, Any]
 
 _BATCH_STOPPED = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
 _ID = re.compile("(?<=/)[0-9a-f]{32}")
-_OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 
 
 @dataclass
@@ -73,6 +72,7 @@ class SimulatedOrbit(OrbitClient):
         credentials = Credentials("http://in-memory.invalid", "in-memory", queues=known, policy=Policy(policy))
         transport = _MemoryTransport(self.store, self.faults)
         super().__init__(credentials=credentials, timeout=1.0, decimals=decimals, transport=transport)
+        self._inquiries = LocalInquiries(self.store, self._numbers)
 
     def as_async(self) -> AsyncOrbitClient:
         """Return an async client for the same in-memory Orbit."""
@@ -128,34 +128,36 @@ class SimulatedOrbit(OrbitClient):
         """Run the ready tasks that `handlers` can run, and return the number of attempts."""
         if isinstance(handlers, App):
             self._schedule_clock.fire(self, partial(app_schedules, handlers))
-            settled = SettledAppTasks(handlers)
-            while settled.run_once(self):
-                pass
+            self._enqueue_on_settled(handlers)
         known = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
+        asked: set[Doubt] = set()
         while limit is None or ran < limit:
             with self.store.lock:
                 task = start_next(self.store, partial(_handler_of, handlers=known))
-            if task is None or (handler := _handler_of(task, known)) is None:
+            if task is not None and (handler := _handler_of(task, known)) is not None:
+                self._run(task, handler)
+                ran += 1
+            elif not self._inquiries.ask(known, asked):
                 break
-            self._run(task, handler)
-            ran += 1
+            elif isinstance(handlers, App):
+                self._enqueue_on_settled(handlers)
         return ran
+
+    def _enqueue_on_settled(self, app: App) -> None:
+        settled = SettledAppTasks(app)
+        while settled.run_once(self):
+            pass
 
     def _new_publisher(self) -> ChildPublisher:
         return ChildPublisher(self.credentials, client=self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
-        offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
-        first = task
-        while first.replayed_from is not None:
-            first = self.store.tasks[first.replayed_from]
-        offer |= {"payload": task.document["payload"], "attempt": task.attempts, "origin": f"{first.task_id}:0"}
         crash = next((crash for crash in self.faults.deaths if crash[0] not in task.steps), None)
         publisher = self._new_publisher()
         attempt = LocalAttempt(
             handler,
-            offer,
+            offer_of(self.store, task),
             publisher=publisher,
             numbers=self._numbers,
             steps=task.steps,
@@ -165,7 +167,7 @@ class SimulatedOrbit(OrbitClient):
         report = attempt.run()
         with self.store.lock:
             task.steps |= attempt.steps  # signals may have come meanwhile
-            task.open_step = attempt.open_step
+            task.open_step, task.step_reconcile = attempt.open_step, attempt.step_reconcile
             if attempt.progress:
                 percent, message = attempt.progress[-1]
                 task.progress = without_none({"percent": percent, "message": message})

@@ -22,6 +22,7 @@ from orbit_sdk.simulation.submissions import Refused, digest_of, invalid, read_s
 from orbit_sdk.states import ENDS, EventType, Policy, TaskState
 from orbit_sdk.worker.outcomes import Report
 
+NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}
 _KEY_REUSED = "the idempotency key was already used with different content"
 _NEVER = timedelta(days=10_000)
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
@@ -87,12 +88,13 @@ class TaskRow:
     dismissed: bool = False
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None
+    step_reconcile: str | None = None  # what the open step declared, as JSON text
     progress: dict[str, Any] | None = None
     wait: dict[str, Any] | None = None
     history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
 
 
-def _error_of(report: Report) -> dict[str, Any] | None:
+def error_of(report: Report) -> dict[str, Any] | None:
     if report.code is None:
         return None
     details = {} if report.details is None else {"details": decode(report.details, numbers=Numbers.LITERAL)}
@@ -270,7 +272,7 @@ class Store:
 
     def finish(self, task: TaskRow, report: Report) -> None:
         """End an attempt, by the table of docs/reference/task-states.md."""
-        self.end_attempt(task, report.outcome, _error_of(report))
+        self.end_attempt(task, report.outcome, error_of(report))
         if report.outcome == "WAITING":
             task.wait = wait = decode(report.wait or "{}")
             task.available_at = parse_instant(wait["until"]) if "until" in wait else self.now() + _NEVER
@@ -284,7 +286,7 @@ class Store:
             self._fail(task, report)
 
     def _fail(self, task: TaskRow, report: Report) -> None:
-        task.error = _error_of(report)
+        task.error = error_of(report)
         if task.open_step is not None and report.outcome != "UNKNOWN":
             task.error = _step_unknown(task.open_step, cause=task.error)
         retry = task.retry
@@ -311,7 +313,7 @@ class Store:
             task.error = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
             self.move(task, TaskState.READY, "RETRY_SCHEDULED")
         else:
-            task.error = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}
+            task.error = NO_RETRIES_LEFT
             self.move(task, TaskState.FAILED)
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:

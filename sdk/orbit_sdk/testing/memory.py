@@ -9,10 +9,10 @@ from orbit_sdk import in_memory
 from orbit_sdk.app import App
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.simulation.attempts import is_in_a_django_project
 from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 from orbit_sdk.worker.worker import Worker
 
 
@@ -30,7 +30,7 @@ class InMemoryOrbit(SimulatedOrbit):
         """Run ready tasks and their children one at a time, in scheduling order. Return the number of attempts run.
 
         Without `handlers`, it relays the Django project's outbox and runs the project's tasks. Tasks with no matching
-        handler stay queued.
+        handler stay queued. It also calls the reconcile functions of UNKNOWN tasks.
         """
         if handlers is None:
             if not is_in_a_django_project():

@@ -2,7 +2,7 @@
 
 A handler that returns is SUCCEEDED. `Retry` and unexpected exceptions report FAILED, and the task is retried if its
 policy allows. `Fail` reports a permanent failure. `Cancelled` reports CANCELED if the attempt was asked to stop.
-`Unknown` reports UNKNOWN, which an operator must reconcile.
+`Unknown` reports UNKNOWN, which a reconcile function or an operator must resolve.
 """
 
 import traceback
@@ -65,8 +65,8 @@ class DuplicateStep(Fail):
 class Unknown(PicklableException):
     """Report that the work may or may not have happened, for example after a provider timeout.
 
-    The task waits for an operator to reconcile it. This is not an Exception subclass, so `except Exception` does not
-    catch it.
+    The task waits for its reconcile function or an operator. This is not an Exception subclass, so `except Exception`
+    does not catch it.
     """
 
     def __init__(self, message: object = "", *, code: str = "UNKNOWN", step: str | None = None) -> None:
@@ -137,11 +137,7 @@ class Report:
         text = f'{{"attempt_id":"{attempt_id}","fencing_token":"{fencing_token}","outcome":"{self.outcome}"'
         if self.result is not None:
             text += f',"result":{self.result}'
-        if self.code is not None:
-            error = f'{{"code":{encode_text(self.code)},"message":{encode_text(self.message)}'
-            if self.details is not None:
-                error += f',"details":{self.details}'
-            text += f',"error":{error}}}'
+        text += self.error_field
         if self.wait is not None:
             text += f',"wait":{self.wait}'
         if self.outcome == "FAILED":
@@ -149,6 +145,14 @@ class Report:
             if self.retry_after_ms is not None:
                 text += f',"retry_after_ms":{self.retry_after_ms}'
         return text + "}"
+
+    @property
+    def error_field(self) -> str:
+        """The member `error` with its leading comma, or nothing."""
+        if self.code is None:
+            return ""
+        details = "" if self.details is None else f',"details":{self.details}'
+        return f',"error":{{"code":{encode_text(self.code)},"message":{encode_text(self.message)}{details}}}'
 
 
 _SUCCEEDED_WITHOUT_RESULT = Report("SUCCEEDED")

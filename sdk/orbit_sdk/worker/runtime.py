@@ -39,6 +39,7 @@ from orbit_sdk.worker.running.django_connections import DatabaseThreads, fresh_c
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.running.forks import guarded_forks
+from orbit_sdk.worker.running.inquiry_threads import InquiryThreads
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.orphans import guard_against_orphans
 from orbit_sdk.worker.running.processes import ProcessHandlers
@@ -122,6 +123,9 @@ class Runtime:
         self.loop = asyncio.get_running_loop()
         self._frames_due = asyncio.Event()  # Wakes the writer.
         self._review_timer: asyncio.TimerHandle | None = None  # Wakes it to review the reserve.
+        self._inquiry_threads = InquiryThreads(
+            self.protocol.inquiries, handlers, self._coroutines, self._frames_due.set, settings.with_traceback
+        )
         self._exiting = asyncio.Event()
         self._connection: ClientConnection | None = None
         self._sending_since: float | None = None
@@ -184,7 +188,7 @@ class Runtime:
         )
         self.protocol.drain()
         self.loop.call_later(self._settings.drain_timeout, self._exit)
-        if self._connection is None and self.protocol.slots.idle:
+        if self._connection is None and self.protocol.idle:
             self._exit()
         self._frames_due.set()
 
@@ -236,9 +240,9 @@ class Runtime:
                 self._on_failure(failure)
             finally:
                 self.protocol.disconnected()
-            if self._exiting.is_set() or (self.protocol.draining and self.protocol.slots.idle):
+            if self._exiting.is_set() or (self.protocol.draining and self.protocol.idle):
                 return
-            if self._is_drained():
+            if self.protocol.is_drained:
                 await self._exiting.wait()  # Only handlers without a lease remain, and they need no connection.
                 return
             delay = jittered(max(1, failures), first=RECONNECT_SECONDS_MIN, longest=RECONNECT_SECONDS_MAX)
@@ -321,6 +325,7 @@ class Runtime:
         if not isinstance(frame, str):
             raise ProtocolViolation("unexpected binary frame")
         self.protocol.receive(frame, elapsed())
+        self._inquiry_threads.start_taken()
 
     def _on_welcome(self) -> None:
         self._reachable = True
@@ -342,13 +347,9 @@ class Runtime:
 
     def _is_done(self) -> bool:
         """Whether the worker has no further use for the current connection."""
-        if self._exiting.is_set() or self._is_drained():
+        if self._exiting.is_set() or self.protocol.is_drained:
             return True
-        return self.protocol.connection.state is ConnectionState.NODE_DRAINING and self.protocol.slots.idle
-
-    def _is_drained(self) -> bool:
-        """Orbit also sends `drained` when a lease expires. The worker then still needs the reply LOST."""
-        return self.protocol.state is State.DRAINED and not self.protocol.slots.unreported
+        return self.protocol.connection.state is ConnectionState.NODE_DRAINING and self.protocol.idle
 
     def _on_failure(self, failure: _ConnectionFailure) -> None:
         """Handle a lost or refused connection. Raises WorkerRefused if reconnecting cannot help."""
@@ -406,7 +407,7 @@ class Runtime:
                     await websocket.close()
                     return
                 is_drain_acknowledged = self.protocol.state is State.DRAIN_ACKNOWLEDGED
-                if is_drain_acknowledged and self.protocol.slots.idle and not self._awaits_drained:
+                if is_drain_acknowledged and self.protocol.idle and not self._awaits_drained:
                     self._awaits_drained = True
                     self.loop.call_later(DRAINED_SECONDS, self._exit)
 
@@ -440,7 +441,7 @@ class Runtime:
             cannot_send = self._sending_since is not None and now - self._sending_since > SEND_SECONDS_MAX
             if self._connection is not None and (cannot_send or self.protocol.connection.is_silent(now)):
                 self._abort_connection()
-            if self.protocol.draining and self._connection is None and self.protocol.slots.idle:
+            if self.protocol.draining and self._connection is None and self.protocol.idle:
                 self._exit()
             await asyncio.sleep(tick)
 

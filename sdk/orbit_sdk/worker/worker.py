@@ -338,6 +338,8 @@ class Worker:
             max_starts=None if self._recycling is None else self._recycling.max_tasks,
             keeps_reserve=self._keeps_reserve and self.prefetch == self.concurrency,
             app_version=self._app_version,
+            late_results=self._late_results,
+            reconcilers={(one.name, one.version): one.reconciler for one in self.handlers if one.reconciler},
         )
 
 

@@ -217,17 +217,30 @@ def test_a_refused_handshake_or_hello_ends_the_worker(node: FakeNode, worker: Wo
 
 
 def test_a_protocol_error_again_and_again_ends_the_worker(node: FakeNode, worker: Worker) -> None:
-    node.close_at_hello.extend([4400, 4400, 4400, 4400])
+    node.close_at_hello.extend([4400] * 5)
 
     assert "4400" in refusal_of(worker)
-    assert len(node.hellos) == 1 + 3, "the first may have said something that an older server does not know"
+    assert len(node.hellos) == 2 + 3, "the first two may have said something that an older server does not know"
 
 
 def test_a_server_that_knows_no_start_on_offer_is_asked_without_it(node: FakeNode, worker: Worker) -> None:
+    node.close_at_hello.extend([4400, 4400])
+
+    assert_runs_once(node, worker)
+    assert [hello.start_on_offer for hello in node.hellos] == [True, True, False]
+
+
+def test_a_server_without_inquiries_keeps_its_other_features(
+    node: FakeNode, worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    worker.handler("charge", reconcile=lambda ctx, payload: None)(lambda ctx, payload: None)
     node.close_at_hello.append(4400)
 
     assert_runs_once(node, worker)
-    assert [hello.start_on_offer for hello in node.hellos] == [True, False]
+
+    features = [(hello.inquiries, hello.late_results, hello.logs) for hello in node.hellos]
+    assert features == [(True, True, True), (False, False, True)]
+    assert "too old to ask whether interrupted work took effect, for charge" in caplog.text
 
 
 def test_a_rotated_token_is_taken_up(node: FakeNode, tmp_path: Path) -> None:

@@ -92,6 +92,7 @@ _OPTIONS = (
     "DEFAULTS",
     "TASK_OPTIONS",
     "MIDDLEWARE",
+    "LATE_RESULTS",
     "NODE",
     "SCHEDULE_SOURCE",
 )
@@ -160,6 +161,8 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             yield self._error(f"unknown OPTIONS: {', '.join(unknown)}. Valid options are {', '.join(_OPTIONS)}")
         if self._policy_name() not in list(Policy):
             yield self._error(f"POLICY must be AGED or STRICT, not {self.options['POLICY']!r}")
+        if type(self.options.get("LATE_RESULTS", True)) is not bool:
+            yield self._error(f"LATE_RESULTS must be True or False, not {self.options['LATE_RESULTS']!r}")
         try:
             self.submit_seconds()
         except ConfigError as error:

@@ -26,7 +26,7 @@ from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_chil
 from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
-from orbit_sdk.worker.handling.step_options import StepFunction
+from orbit_sdk.worker.handling.step_options import StepFunction, take_reconcile
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
 
@@ -214,6 +214,9 @@ class Context:
         worker is then lost or the function raises, the task is UNKNOWN until an operator reconciles it. `refused` lists
         exceptions that mean the step had no effect: they propagate, and the step can be retried.
 
+        With `reconcile=`, a worker calls that module-level function with the step's arguments (JSON values) instead of
+        waiting for an operator. It returns Done, NotDone or None. NotDone counts only after `reconcile_after=`.
+
         If the task catches the function's exception and continues with a step, a wait or a child, later attempts get a
         copy of that exception without calling the function.
 
@@ -222,8 +225,9 @@ class Context:
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
-        function = self._adapt_step(function)
-        return self._run(steps.step(name, function, args, kwargs, once=once, refused=_exception_classes(refused)))
+        reconcile = take_reconcile(name, function, args, kwargs, self.log.warning, once=once)
+        function, refused = self._adapt_step(function), _exception_classes(refused)
+        return self._run(steps.step(name, function, args, kwargs, once=once, refused=refused, reconcile=reconcile))
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
         """Suspend the task for a duration (seconds or a timedelta) without holding a worker slot.

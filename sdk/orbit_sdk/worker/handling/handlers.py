@@ -40,6 +40,16 @@ class Reconciler:
     after_ms: int
     atomic: bool
 
+    @property
+    def kind(self) -> str:
+        """The kind of inquiry that it answers."""
+        return "ATOMIC" if self.atomic else "TASK"
+
+    @property
+    def declaration(self) -> dict[str, int]:
+        """Its members of the handler's item in `hello`."""
+        return {"atomic": True} if self.atomic else {"reconcile_after_ms": self.after_ms}
+
 
 @dataclass(frozen=True, slots=True)
 class Handler:

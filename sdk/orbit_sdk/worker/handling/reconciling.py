@@ -1,11 +1,13 @@
 """Defines the answers of a reconcile function, and checks the options that declare one."""
 
+import enum
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.signatures import signature_of
+from orbit_sdk.worker.outcomes import Report
 
 AFTER_MS_DEFAULT = 300_000
 AFTER_MS_MAX = 86_400_000
@@ -21,6 +23,29 @@ class Done:
 @dataclass(frozen=True, slots=True)
 class NotDone:
     """The interrupted work did not take effect. It runs again if that is still the answer after `reconcile_after`."""
+
+
+class Finding(enum.StrEnum):
+    DONE = "DONE"
+    NOT_DONE = "NOT_DONE"
+    FAILED = "FAILED"
+    UNDECIDED = "UNDECIDED"
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """What a call of a reconcile function found. `result` is JSON text."""
+
+    finding: Finding
+    result: str | None = None
+    error: Report | None = None
+
+    @property
+    def fields(self) -> str:
+        """Its members of the message `answer`, each with a leading comma."""
+        result = "" if self.result is None else f',"result":{self.result}'
+        error = "" if self.error is None else self.error.error_field
+        return f',"finding":"{self.finding}"{result}{error}'
 
 
 def checked_after_ms(after: object) -> int:

@@ -56,7 +56,8 @@ _SLEEP, _WAIT_FOR = "-00:00", "-00:01"
 _DEADLINE = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|(?P<kind>-00:0[01]))")
 _PARENT = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")
 
-# Reports (name, event, result as JSON text). The future resolves on commit, or raises the attempt's error.
+# Reports (name, event, JSON text): the result for DONE, and the declaration of a reconcile function for BEGUN.
+# The future resolves on commit, or raises the attempt's error.
 ReportStep = Callable[[str, str, str | None], Future[None]]
 
 
@@ -234,6 +235,7 @@ class Steps:
         *,
         once: bool,
         refused: tuple[type[BaseException], ...],
+        reconcile: str | None = None,
     ) -> Work:
         """See `Context.step`."""
         call = Call(function, args, kwargs)
@@ -248,7 +250,9 @@ class Steps:
             result = self._result_of(name)
         else:
             try:
-                result = yield from (self._once(name, call, refused) if once else self._repeatable(name, call))
+                result = yield from (
+                    self._once(name, call, refused, reconcile) if once else self._repeatable(name, call)
+                )
             except (Cancelled, ChildFailed):  # One is about this attempt only, and the other has a record of its own.
                 raise
             except Exception as error:
@@ -322,7 +326,7 @@ class Steps:
             yield from self.record(_result_marker(name), None)
         return (yield from self.record(name, result))
 
-    def _once(self, name: str, call: Call, refused: tuple[type[BaseException], ...]) -> Work:
+    def _once(self, name: str, call: Call, refused: tuple[type[BaseException], ...], reconcile: str | None) -> Work:
         """Once steps run one at a time, also from several threads: Orbit can ask an operator about only one."""
         if not callable(call.function):  # Once the step is open, any error makes the task UNKNOWN.
             raise TypeError(
@@ -335,16 +339,18 @@ class Steps:
             if before is not None:
                 yield before
             with self._begin(name):
-                return (yield from self._open_and_call(name, call, refused))
+                return (yield from self._open_and_call(name, call, refused, reconcile))
         except Unknown as unknown:
             self.open_step_error = self.open_step_error or unknown
             raise
         finally:
             finished.set_result(None)
 
-    def _open_and_call(self, name: str, call: Call, refused: tuple[type[BaseException], ...]) -> Work:
+    def _open_and_call(
+        self, name: str, call: Call, refused: tuple[type[BaseException], ...], reconcile: str | None
+    ) -> Work:
         try:
-            yield self._report(name, "BEGUN", None)
+            yield self._report(name, "BEGUN", reconcile)
         except asyncio.CancelledError:
             yield self._report(name, "UNDONE", None)  # asked to stop before the work began
             raise

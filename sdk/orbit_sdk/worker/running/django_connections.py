@@ -148,6 +148,10 @@ class DatabaseThreads:
             self._idle.append(executor)
 
 
+def is_in_a_django_project() -> bool:
+    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
+
+
 def known_connections() -> list[Any]:
     """The connections that were opened since the first task began, in any thread."""
     references = _known.data.copy()  # type: ignore[attr-defined]  # iterating is unsafe while other threads connect

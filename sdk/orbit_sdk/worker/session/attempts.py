@@ -59,7 +59,9 @@ class Attempt:
     pending_cancel_reason: str | None = None
     has_timed_out: bool = False  # It ran for longer than its timeout.
     expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
-    lost: bool = False  # The lease is lost for certain, so the handler's result is discarded.
+    lost: bool = False  # The lease is lost for certain, so the handler's result is a late one.
+    open_step: str | None = None  # The latest once step that has begun.
+    has_reconciled_step: bool = False  # A step has declared a reconcile function.
 
     def __post_init__(self) -> None:
         self.lease_item = f'{{"attempt_id":"{self.attempt_id}","fencing_token":"{self.fencing_token}"}}'
@@ -82,12 +84,23 @@ class Attempt:
 class StepReport:
     """The report of one step. `committed` is resolved once Orbit has committed it."""
 
-    def __init__(self, attempt: Attempt, name: str, event: str, result: str | None) -> None:
+    def __init__(self, attempt: Attempt, name: str, event: str, text: str | None) -> None:
         self.attempt = attempt
         self.attempt_id = attempt.attempt_id
-        fields = f',"name":{encode_text(name)},"event":"{event}"' + ("" if result is None else f',"result":{result}')
-        self.item = f"{attempt.lease_item[:-1]}{fields}}}"
+        self.name = name
+        self.event = event
+        self.reconcile = text if event == "BEGUN" else None
+        self._result = text if event == "DONE" else None
         self.committed: Future[None] = Future()
+
+    def item(self, *, node_inquires: bool) -> str:
+        """The item of a `step` message, as JSON text."""
+        fields = f',"name":{encode_text(self.name)},"event":"{self.event}"'
+        if self._result is not None:
+            fields += f',"result":{self._result}'
+        if self.reconcile is not None and node_inquires:
+            fields += f',"reconcile":{self.reconcile}'
+        return f"{self.attempt.lease_item[:-1]}{fields}}}"
 
     @property
     def is_pending(self) -> bool:

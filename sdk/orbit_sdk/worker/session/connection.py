@@ -30,6 +30,8 @@ class Connection:
     announced_reserve: int = 0
     accepts_logs: bool = False
     starts_next: bool = False  # The node supports `next` in `finish`, `reserve` and the release of started offers.
+    inquires: bool = False  # The node supports inquiries and late results.
+    follows_drain: bool = False  # It only delivers late work. Another `drain` would make the node close it.
     consecutive_errors: int = 0
     retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.
 

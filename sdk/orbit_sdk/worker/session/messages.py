@@ -3,9 +3,10 @@
 `protocol.py` decides when each message is sent.
 """
 
+import enum
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from orbit_sdk.encoding.jsoncodec import encode_text
@@ -13,6 +14,7 @@ from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES
 from orbit_sdk.version import VERSION
 from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.handling.handlers import Reconciler
 from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
@@ -30,6 +32,8 @@ _REPLY_TYPES = {
     "heartbeat": "heartbeat_ack",
     "resize": "resized",
     "drain": "draining",
+    "inquire": "inquired",
+    "answer": "answered",
 }
 
 _Reported = TypeVar("_Reported", Attempt, StepReport)
@@ -37,6 +41,14 @@ _Reported = TypeVar("_Reported", Attempt, StepReport)
 
 class ProtocolViolation(Exception):
     """The server broke the protocol; the connection must be closed."""
+
+
+class Dialect(enum.IntEnum):
+    """Which fields a `hello` has. A node refuses fields that it does not know, so the worker tries these in turn."""
+
+    CURRENT = 0
+    WITHOUT_INQUIRIES = 1
+    OLDEST = 2
 
 
 @dataclass(frozen=True)
@@ -54,9 +66,13 @@ class Profile:
     max_starts: int | None = None  # The worker starts no more attempts than this.
     keeps_reserve: bool = False  # The worker may hold a few tasks beyond `capacity` while its tasks are short.
     app_version: str | None = None  # The release of the program, for display on the admin site.
+    late_results: bool = True
+    reconcilers: Mapping[tuple[str, str], Reconciler] = field(default_factory=dict)  # By the items of `handlers`.
 
-    def hello(self, capacity: int, session_id: str | None, *, for_old_server: bool) -> str:
+    def hello(self, capacity: int, session_id: str | None, dialect: Dialect, *, may_start: bool = True) -> str:
         """The first message on a connection."""
+        is_current, for_old_server = dialect is Dialect.CURRENT, dialect is Dialect.OLDEST
+        declared = {handler: one.declaration for handler, one in self.reconcilers.items() if is_current}
         handlers = list(self.handlers)
         if for_old_server and (len(handlers) > _OLD_HANDLERS_MAX or len(self.queue_ids) > _OLD_QUEUES_MAX):
             logger.error(
@@ -75,7 +91,10 @@ class Profile:
             "worker_name": self.worker_name,
             "capacity": capacity,
             "queues": list(self.queue_ids),
-            "handlers": [{"handler": name, "handler_version": version} for name, version in handlers],
+            "handlers": [
+                {"handler": name, "handler_version": version, **declared.get((name, version), {})}
+                for name, version in handlers
+            ],
             "resource_keys": self.resource_keys,
             "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
             "sdk": f"orbit-sdk/{VERSION} python{application}",
@@ -83,9 +102,11 @@ class Profile:
         has_slot_for_every_offer = self.capacity <= self.concurrency and self.max_starts is None
         optional = {
             "session_id": session_id,
-            "start_on_offer": has_slot_for_every_offer and not for_old_server,
+            "start_on_offer": may_start and has_slot_for_every_offer and not for_old_server,
             "logs": not for_old_server,
             "steps": self.steps or not for_old_server,
+            "inquiries": is_current,
+            "late_results": self.late_results and is_current,
         }
         return encode_text(message | {name: value for name, value in optional.items() if value})
 
@@ -136,7 +157,7 @@ class Requests:
     ) -> str:
         """Register a request and return its frame. `subjects` is empty if the items of the reply are ignored."""
         fields = "" if items is None else f',"items":[{",".join(items)}]'
-        return self._register(Request(kind, subjects, sent_at), fields)
+        return self.register(Request(kind, subjects, sent_at), fields)
 
     def batch(
         self, kind: str, queue: deque[_Reported], item_of: Callable[[_Reported], str], *, sent_at: float = 0.0
@@ -157,9 +178,10 @@ class Requests:
 
     def resize(self, capacity: int, reserve: int) -> str:
         reserve_field = f',"reserve":{reserve}' if reserve else ""
-        return self._register(Request("resize", ()), f',"capacity":{capacity}{reserve_field}')
+        return self.register(Request("resize", ()), f',"capacity":{capacity}{reserve_field}')
 
-    def _register(self, request: Request, fields: str) -> str:
+    def register(self, request: Request, fields: str) -> str:
+        """Return the frame of a request. `fields` are its other members, each with a leading comma."""
         self._seq += 1
         self._in_flight[self._seq] = request
         return f'{{"type":"{request.kind}","seq":{self._seq}{fields}}}'

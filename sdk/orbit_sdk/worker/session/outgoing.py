@@ -33,10 +33,10 @@ class Outgoing:
             frames.append(self._requests.batch("start", self.starts, lambda attempt: attempt.lease_item))
         return frames
 
-    def step_frames(self) -> list[str]:
+    def step_frames(self, *, node_inquires: bool) -> list[str]:
         frames = []
         while self.steps and self._requests.has_room:
-            frames.append(self._requests.batch("step", self.steps, lambda report: report.item))
+            frames.append(self._requests.batch("step", self.steps, lambda one: one.item(node_inquires=node_inquires)))
         return frames
 
     def finish_frames(self, now: float, *, node_starts_next: bool) -> list[str]:

@@ -3,13 +3,14 @@
 The runtime passes in connection events (`connected`, `receive`, `disconnected`) and handler events (`report`,
 `progress`, `step`), then calls `frames` to get the messages to send. The protocol calls the runtime through `Host`.
 
-The state has five parts: `Connection` (one connection), `Slots` (the attempts), `Offers` (how offers get slots),
-`Outgoing` (what waits to be sent) and `Requests` (what waits for a reply).
+The state has these parts: `Connection` (one connection), `Slots` (the attempts), `Offers` (how offers get slots),
+`Outgoing` (what waits to be sent), `Requests` (what waits for a reply), `LateWork` (attempts without a lease) and
+`Inquiries` (questions about UNKNOWN tasks).
 
 - A handler runs only after the server has started its attempt. `start` and `finish` are idempotent, so both are resent
   after a reconnect. A worker with a slot for every offer lets the server start retryable tasks with the offer.
 - A lease does not depend on a connection: an attempt can be renewed and finished over any connection.
-- After a LOST reply, the attempt is cancelled and its result is discarded.
+- After a LOST reply, the attempt is cancelled. If it has a result after all, that is sent as a late one.
 - The worker times each lease from when its `start` or `renew` was sent, so that it cancels a handler before another
   worker gets the task. If that handler still returns a result, it is sent, and the server accepts or rejects it.
 """
@@ -28,8 +29,10 @@ from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.session.attempt_events import lost_lease_fields, result_event
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, ConnectionState
+from orbit_sdk.worker.session.inquiries import Inquiries
+from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock
-from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests, renewal_item
+from orbit_sdk.worker.session.messages import Dialect, Profile, ProtocolViolation, Request, Requests, renewal_item
 from orbit_sdk.worker.session.offers import Offers
 from orbit_sdk.worker.session.outgoing import Outgoing, take_batch
 from orbit_sdk.worker.session.reserve import Reserve
@@ -70,7 +73,7 @@ class WorkerProtocol:
         self.paused = False
         self.session_id: str | None = None
         self.node_id = ""
-        self._is_old_server = False  # The server rejected the newer fields of `hello`.
+        self._dialect = Dialect.CURRENT
         self._next_renewal_scan_at = 0.0
         self._next_progress_at = 0.0
 
@@ -79,7 +82,8 @@ class WorkerProtocol:
         self.leases = LeaseClock()
         self._requests = Requests()
         self._outgoing = Outgoing(self._requests)
-        self._late_reports: set[Attempt] = set()  # Not acknowledged yet. These attempts have left `slots`.
+        self._late = LateWork()
+        self.inquiries = Inquiries(self._requests, host.log_event)
         self.offers = Offers(self.slots, self._outgoing, self.leases, self._run)
 
     @property
@@ -87,25 +91,41 @@ class WorkerProtocol:
         """Whether `drain` has been called."""
         return self.state is not State.ACTIVE
 
+    @property
+    def idle(self) -> bool:
+        """Whether the worker could leave without losing a result."""
+        return self.slots.idle and self.inquiries.idle and not self._late.has_results
+
+    @property
+    def is_drained(self) -> bool:
+        """Orbit also sends `drained` when a lease expires. The worker may then still have something to tell it."""
+        if self.state is not State.DRAINED or self.slots.unreported:
+            return False
+        return self.idle or not (self._late.are_results_accepted or self._late.running)
+
     # -- Connecting and disconnecting
 
     def connected(self, now: float) -> str:
         """Begin a connection, and return the `hello` to send on it."""
         capacity = max(1, self._capacity())
         self.connection = Connection.opened(now, capacity)
-        return self.profile.hello(capacity, self.session_id, for_old_server=self._is_old_server)
+        self.connection.follows_drain = self.state is State.DRAINED
+        return self.profile.hello(capacity, self.session_id, self._dialect, may_start=not self.draining)
 
     def fall_back_to_old_hello(self) -> bool:
-        """Omit the newer fields from the next `hello`. Returns False if they were already omitted."""
-        if self._is_old_server:
+        """Omit more of the newer fields from the next `hello`. Returns False if all were already omitted."""
+        if self._dialect is Dialect.OLDEST:
             return False
-        self._is_old_server = True
+        self._dialect = Dialect(self._dialect + 1)
         return True
 
     def disconnected(self) -> None:
         """End the connection. Attempts are kept, and reconciled with the server after the next `welcome`."""
+        if self.connection.is_established and self._dialect is Dialect.WITHOUT_INQUIRIES:
+            self._dialect = Dialect.CURRENT  # The node may be restarting for an upgrade.
         self.connection = Connection()
         self._requests.clear()
+        self.inquiries.disconnected()
         self.offers.reserve = None
         self.offers.release_started()
 
@@ -124,11 +144,14 @@ class WorkerProtocol:
             self.offers.fill_slots(now, node_starts_next=connection.starts_next)
         self.offers.review_reserve(now)
         frames += self._progress_frames(now)
-        frames += outgoing.step_frames()
+        frames += outgoing.step_frames(node_inquires=connection.inquires)
         frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
         frames += outgoing.finish_frames(now, node_starts_next=connection.starts_next)
         frames += outgoing.release_frames()
         frames += outgoing.start_frames()
+        if connection.inquires:
+            is_open = connection.state is ConnectionState.OPEN
+            frames += self.inquiries.frames(may_take=is_open and not self.draining and not self.paused)
         frames += outgoing.drain_frames()
         frames += self._resize_frames()
         return frames
@@ -138,7 +161,7 @@ class WorkerProtocol:
             return []
         # With many short attempts, a scan on every call would add its cost to every message.
         self._next_renewal_scan_at = now + self.leases.lease_seconds / 15
-        due = deque(attempt for attempt in self.slots.unreported if attempt.renew_at <= now)
+        due = deque(attempt for attempt in (*self.slots.unreported, *self._late.running) if attempt.renew_at <= now)
         frames = []
         while due:
             frames.append(self._renew_frame(take_batch(due), now))
@@ -171,7 +194,7 @@ class WorkerProtocol:
 
     def _resize_frames(self) -> list[str]:
         connection = self.connection
-        reserve = 0 if self.paused else self.offers.reserve_size
+        reserve = 0 if self._wants_no_offers else self.offers.reserve_size
         capacity = self._capacity() + reserve
         is_announced = (capacity, reserve) == (connection.announced_capacity, connection.announced_reserve)
         if is_announced or not self._requests.has_room:
@@ -179,9 +202,13 @@ class WorkerProtocol:
         connection.announced_capacity, connection.announced_reserve = capacity, reserve
         return [self._requests.resize(capacity, reserve)]
 
+    @property
+    def _wants_no_offers(self) -> bool:
+        return self.paused or self.connection.follows_drain
+
     def _capacity(self) -> int:
         """Return the capacity to announce. The server does not count handlers that have lost their lease."""
-        if self.paused:
+        if self._wants_no_offers:
             return 0
         return max(0, self.profile.capacity - self.slots.running_without_lease)
 
@@ -211,6 +238,8 @@ class WorkerProtocol:
             self.leases.begin(attempt, now)
             attempt.lease_ends_at = self.leases.end_if_offered(attempt, message["started"]["lease_until"])
             self._on_started_offer(attempt, now, may_wait=not is_draining and not self.paused)
+        elif self.connection.follows_drain:
+            self._outgoing.releases.append(attempt)
         elif not is_draining:  # An offer that arrives during a drain is ignored, and the server releases it.
             self.slots.queue_offer(attempt)
 
@@ -237,6 +266,8 @@ class WorkerProtocol:
             self._on_node_drain()
         elif kind == "drained":
             self.state = State.DRAINED
+        elif kind == "inquiries_due":
+            self.inquiries.are_due = True
         elif kind == "error":
             self._host.log_event("error", code=message["code"], message=message["message"])
         else:
@@ -277,6 +308,10 @@ class WorkerProtocol:
         self._requests.frame_bytes_max = min(FRAME_BYTES_MAX, int(message["max_message_bytes"]))
         self.connection.accepts_logs = "log_bytes_max" in message
         self.connection.starts_next = message.get("start_next", False)
+        self.connection.inquires = message.get("inquiries", False)
+        self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
+        if self.profile.reconcilers:
+            self._warn_if_node_is_too_old([name for name, _ in self.profile.reconcilers])
         if self.profile.keeps_reserve and self.connection.starts_next and self.slots.policy is Policy.AGED:
             self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
@@ -286,14 +321,17 @@ class WorkerProtocol:
         )
         self._reconcile(held, now)
         self._next_renewal_scan_at = now
-        self._outgoing.is_drain_due = self.draining
+        self._outgoing.is_drain_due = self.draining and not self.connection.follows_drain
 
     def _reconcile(self, held: Mapping[str, Mapping[str, Any]], now: float) -> None:
         """Compare the worker's attempts with the server's list, `held`, and queue what must be resent."""
         outgoing = self._outgoing
         for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
             queue.clear()
-        outgoing.finishes.extend(self._late_reports)
+        outgoing.finishes.extend(self._late.finishes)
+        outgoing.steps.extend(report for report in self._late.steps if not report.is_pending)
+        for attempt in self._late.running:
+            attempt.renew_at = now
         successors = {attempt.successor for attempt in self.slots}  # Their start is resent with a `finish`.
         for attempt in list(self.slots):
             if attempt.phase is Phase.OFFERED:
@@ -338,6 +376,10 @@ class WorkerProtocol:
                 if item["attempt_id"] != subject.attempt_id:
                     raise ProtocolViolation(f"the reply is for {item['attempt_id']}, expected {subject.attempt_id}")
                 handle(self, subject, item, request.sent_at, now)
+        elif kind == "inquired":
+            self.inquiries.on_inquired(message, now)
+        elif kind == "answered":
+            self.inquiries.on_answered(request.subjects[0], message)
         elif kind == "heartbeat_ack":
             self.leases.synchronize(message, request.sent_at)
         elif kind == "draining" and self.state is State.DRAINING:
@@ -352,7 +394,7 @@ class WorkerProtocol:
         elif request.kind == "release":
             self._outgoing.releases.extend(request.subjects)
         elif request.kind == "step":
-            self._outgoing.steps.extend(report for report in request.subjects if report.is_pending)
+            self._outgoing.steps.extend(one for one in request.subjects if one.is_pending or one in self._late.steps)
         elif request.kind == "finish":
             self._outgoing.finishes.extend(request.subjects)
         elif request.kind == "renew":
@@ -363,6 +405,8 @@ class WorkerProtocol:
             self._outgoing.is_drain_due = True
         elif request.kind == "resize":
             self.connection.announced_capacity = None
+        elif request.kind in ("inquire", "answer"):
+            self.inquiries.on_request_failed(request)
 
     def _on_started(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
         self.slots.start_acknowledged()
@@ -406,6 +450,7 @@ class WorkerProtocol:
             self._outgoing.finishes.append(attempt)
 
     def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        self._late.steps.discard(report)
         if not report.is_pending:
             return
         attempt = report.attempt
@@ -421,10 +466,12 @@ class WorkerProtocol:
             attempt.fail_pending_steps()
 
     def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        if attempt in self._late_reports:
-            self._late_reports.remove(attempt)
-            return
         status = item["status"]
+        if attempt in self._late.finishes:
+            self._late.finishes.remove(attempt)
+            if self._late.are_results_accepted:
+                self._log_attempt("late_result" if status in ("COMMITTED", "ALREADY") else "result_discarded", attempt)
+            return
         if attempt.successor is not None and "next" in item:
             successor, attempt.successor = attempt.successor, None
             self._on_started(successor, item["next"], sent_at, now)
@@ -463,6 +510,7 @@ class WorkerProtocol:
 
         Their leases are still renewed while they run: if the server accepts that, no other worker gets the task.
         """
+        self.inquiries.expire(now)
         for attempt in self.slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
@@ -471,6 +519,9 @@ class WorkerProtocol:
 
     def _lose_lease(self, attempt: Attempt) -> None:
         self.slots.lease_lost(attempt)
+        handler = attempt.task.get("handler"), attempt.task.get("handler_version")
+        if attempt.phase is Phase.RUNNING and (attempt.has_reconciled_step or handler in self.profile.reconcilers):
+            self._late.running.add(attempt)
         if not attempt.expired:
             self._cancel_without_lease(attempt)
 
@@ -485,6 +536,7 @@ class WorkerProtocol:
         """Queue a handler's result. `report` is None if its process died; the lease is then left to expire."""
         self.slots.handler_ended(attempt)
         if report is None:
+            self._late.running.discard(attempt)
             self._discard(attempt, "left_to_its_lease")
         elif attempt.lost:
             self.report_late(attempt, report)
@@ -500,14 +552,16 @@ class WorkerProtocol:
     def report_late(self, attempt: Attempt, report: Report | None) -> None:
         """Send the outcome of a handler that ended after it had lost its lease.
 
-        The task does not change, but the server keeps the outcome as evidence for an operator. A handler that
-        merely stopped on request has no outcome to send.
+        A success can resolve the UNKNOWN task. Otherwise, the server keeps the outcome as evidence for an operator. A
+        handler that merely stopped on request has no outcome to send.
         """
-        self._log_attempt("result_discarded", attempt)
+        self._late.running.discard(attempt)
         if report is not None and report.outcome in ("SUCCEEDED", "FAILED"):
             attempt.report = report
-            self._late_reports.add(attempt)
+            self._late.finishes.add(attempt)
             self._outgoing.finishes.append(attempt)
+        if not self._late.are_results_accepted or attempt not in self._late.finishes:  # Otherwise the reply tells.
+            self._log_attempt("result_discarded", attempt)
 
     def abandon(self, attempt: Attempt) -> None:
         """Free the slot of a stuck handler. When it ends, call `report_late` instead of `report`."""
@@ -528,9 +582,17 @@ class WorkerProtocol:
         """Queue a step report. The handler waits until it is committed."""
         attempt = report.attempt
         attempt.step_reports.append(report)
+        if report.reconcile is not None:
+            attempt.has_reconciled_step = True
+            if self.connection.is_established:
+                self._warn_if_node_is_too_old([f"the step {report.name!r}"])
+        if report.event == "BEGUN":
+            attempt.open_step = report.name
+        elif report.event == "DONE" and report.name == attempt.open_step and self._late.are_results_accepted:
+            self._late.steps.add(report)
         if attempt.expired or attempt.attempt_id not in self.slots:
             attempt.fail_pending_steps()
-        else:
+        if report.is_pending or report in self._late.steps:
             self._outgoing.steps.append(report)
 
     def write_log(self, attempt: Attempt, text: str) -> None:
@@ -560,6 +622,10 @@ class WorkerProtocol:
     def _discard(self, attempt: Attempt, event: str) -> None:
         self.slots.remove(attempt)
         self._log_attempt(event, attempt)
+
+    def _warn_if_node_is_too_old(self, subjects: list[str]) -> None:
+        if not self.connection.inquires:
+            self._host.log_event("node_too_old", node=self.node_id, subjects=subjects)
 
     def _log_attempt(self, event: str, attempt: Attempt) -> None:
         self._host.log_event(event, **lost_lease_fields(attempt))

@@ -83,6 +83,7 @@ class ProjectService:
 
         This waits until Orbit is reachable, because a worker needs the ids of its queues.
         """
+        options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
         has_warned = False
         while True:
             try:

@@ -1,0 +1,103 @@
+"""Calls the reconcile functions of the in-memory Orbit's UNKNOWN tasks, and decides as a server does."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from datetime import timedelta
+
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
+from orbit_sdk.simulation.attempts import offer_of
+from orbit_sdk.simulation.store import NO_RETRIES_LEFT, Store, TaskRow, error_of
+from orbit_sdk.states import TaskState
+from orbit_sdk.worker.handling.context import OfferedTask
+from orbit_sdk.worker.handling.handlers import Handler, Handlers
+from orbit_sdk.worker.handling.reconciling import Answer, Finding
+from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
+from orbit_sdk.worker.running.django_connections import borrowed_connections
+from orbit_sdk.worker.session.inquiries import Inquiry
+
+RETRIES_MAX = 3
+ASKING_TIME = timedelta(days=1)
+
+Doubt = tuple[str, int]  # an UNKNOWN task's id and revision
+
+
+class LocalInquiries:
+    """There is no backoff: a test decides when to ask again."""
+
+    def __init__(self, store: Store, numbers: Numbers) -> None:
+        self._store = store
+        self._numbers = numbers
+        self._retries: Counter[tuple[str, str | None]] = Counter()  # by task and step
+        self._given_up: set[Doubt] = set()
+
+    def ask(self, handlers: Handlers, asked: set[Doubt]) -> bool:
+        """Ask about each UNKNOWN task that is not in `asked`, and add it. Return whether any was decided."""
+        with self._store.lock:
+            unknown = [task for task in self._store.tasks.values() if task.state is TaskState.UNKNOWN]
+        for task in unknown:
+            handler = handlers.get(task.document["handler"], task.document["handler_version"])
+            doubt = task.task_id, task.revision
+            if handler is not None and doubt not in asked and doubt not in self._given_up:
+                asked.add(doubt)
+                self._ask(task, handler)
+        return any(task.state is not TaskState.UNKNOWN for task in unknown)
+
+    def _ask(self, task: TaskRow, handler: Handler) -> None:
+        if task.open_step is not None and task.step_reconcile is not None:
+            declared = decode(task.step_reconcile, numbers=self._numbers)
+            kind, after_ms, call = "STEP", declared["after_ms"], declared["call"]
+        elif task.open_step is None and handler.reconciler is not None:
+            kind, after_ms, call = handler.reconciler.kind, handler.reconciler.after_ms, None
+        else:
+            return
+        offer = decode(encode(offer_of(self._store, task)), numbers=self._numbers)
+        inquiry = Inquiry(task.task_id, kind, offer, str(task.attempts), task.history[-1]["attempt_id"], call)
+        waited = self._store.now() - task.updated_at
+        if waited >= ASKING_TIME:
+            self._given_up.add((task.task_id, task.revision))
+        with borrowed_connections():
+            answer = copy_context().run(find_answer, inquiry, handler, _wait, with_traceback=True)
+        with self._store.lock:
+            if task.state is not TaskState.UNKNOWN:
+                return
+            if answer.finding is not Finding.NOT_DONE:
+                self._settle(task, answer)
+            elif kind == "ATOMIC":
+                self._retry_by_policy(task)
+            elif waited >= timedelta(milliseconds=after_ms):
+                self._retry(task)
+
+    def _settle(self, task: TaskRow, answer: Answer) -> None:
+        result = decode(answer.result or "null", numbers=Numbers.LITERAL)
+        if answer.finding is Finding.FAILED and answer.error is not None:
+            self._decide(task, "FAILED", error=error_of(answer.error))
+        elif answer.finding is Finding.DONE and task.open_step is not None:
+            self._decide(task, "CONTINUE", step={"name": task.open_step, "result": result})
+        elif answer.finding is Finding.DONE:
+            self._decide(task, "SUCCEEDED", result=result)
+
+    def _retry(self, task: TaskRow) -> None:
+        if self._retries[task.task_id, task.open_step] < RETRIES_MAX:
+            self._retries[task.task_id, task.open_step] += 1
+            self._decide(task, "RETRY")
+        else:
+            self._given_up.add((task.task_id, task.revision))
+
+    def _retry_by_policy(self, task: TaskRow) -> None:
+        if task.attempts < task.max_attempts:
+            self._decide(task, "RETRY")
+        else:
+            self._decide(task, "FAILED", error=NO_RETRIES_LEFT)
+
+    def _decide(self, task: TaskRow, decision: str, **members: object) -> None:
+        self._store.reconcile(task.task_id, {"revision": str(task.revision), "decision": decision, **members})
+
+
+def _wait(found: Awaitable[object], task: OfferedTask) -> object:
+    if asyncio._get_running_loop() is None:
+        return wait_in_lasting_loop(found, task)
+    with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
+        return thread.submit(copy_context().run, wait_in_lasting_loop, found, task).result()

@@ -1,0 +1,70 @@
+"""Calls the reconcile function that an inquiry asks for, and turns its result or exception into an answer."""
+
+import inspect
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from orbit_sdk.encoding.values import marked
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.handling.context import Context, OfferedTask
+from orbit_sdk.worker.handling.handlers import Handler
+from orbit_sdk.worker.handling.reconciling import Answer, Done, Finding, NotDone
+from orbit_sdk.worker.handling.step_reconciling import recorded_call
+from orbit_sdk.worker.outcomes import Fail, report_of_exception, report_of_result
+from orbit_sdk.worker.running.django_connections import is_in_a_django_project
+from orbit_sdk.worker.running.lasting_loop import lasting_loop
+from orbit_sdk.worker.session.inquiries import Inquiry
+
+Wait = Callable[[Awaitable[object], OfferedTask], object]  # blocks until an async reconcile function has returned
+
+
+def find_answer(inquiry: Inquiry, handler: Handler | None, wait: Wait, *, with_traceback: bool) -> Answer:
+    """Call the function in this thread. Never raises."""
+    task = OfferedTask(inquiry.task)
+    context = Context(attempt_id=inquiry.attempt_id, fencing_token=inquiry.fencing_token, task=task)
+    try:
+        found = _bound_function(inquiry, handler, context)()
+        if inspect.isawaitable(found):
+            found = wait(found, task)
+        return _answer_of(found, is_step=inquiry.call is not None)
+    except BaseException as error:
+        report = report_of_exception(error, asked_to_stop=False, with_traceback=with_traceback)
+        if isinstance(error, Fail):
+            return Answer(Finding.FAILED, error=report)
+        context.log.warning("reconciling the task raised %s", type(error).__name__, exc_info=error)
+        return Answer(Finding.UNDECIDED, error=report)
+
+
+def wait_in_lasting_loop(found: Awaitable[object], task: OfferedTask) -> object:
+    """Use the event loop of async Django tasks. The async ORM uses this thread's connections."""
+
+    async def call() -> object:
+        return await found
+
+    return (lasting_loop.run_with_django if is_in_a_django_project() else lasting_loop.run)(call, task)
+
+
+def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context) -> Callable[[], object]:
+    if inquiry.call is not None:
+        return recorded_call(inquiry.call)
+    reconciler = None if handler is None else handler.reconciler
+    # After a deploy, the handler may have other options than the attempt had.
+    if handler is None or reconciler is None or inquiry.kind != reconciler.kind:
+        option = "atomic" if inquiry.kind == "ATOMIC" else "reconcile"
+        raise ConfigError(f"on this worker, {context.task.handler} does not have the option {option}")
+    # Not `checked_payload`: its Fail would decide the task.
+    payload = context.task.payload if handler.reader is None else handler.reader(context.task.payload)
+    return partial(reconciler.function, context, payload)
+
+
+def _answer_of(found: object, *, is_step: bool) -> Answer:
+    if found is None:
+        return Answer(Finding.UNDECIDED)
+    if isinstance(found, NotDone):
+        return Answer(Finding.NOT_DONE)
+    if not isinstance(found, Done):
+        raise TypeError(f"a reconcile function must return Done(result), NotDone() or None, not {type(found).__name__}")
+    report = report_of_result(marked(found.result) if is_step else found.result)
+    if report.outcome != "SUCCEEDED":  # The work is done, so the task must not fail.
+        return Answer(Finding.UNDECIDED, error=report)
+    return Answer(Finding.DONE, result=report.result)

@@ -1,0 +1,91 @@
+"""Gives each inquiry a thread, so that a reconcile function that hangs takes no slot and delays no other task."""
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+
+from orbit_sdk.worker.handling.context import OfferedTask
+from orbit_sdk.worker.handling.handlers import Handlers, RunIn
+from orbit_sdk.worker.handling.reconciling import Answer, Finding
+from orbit_sdk.worker.outcomes import failure
+from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
+from orbit_sdk.worker.running.django_connections import DatabaseThreads, fresh_connections, is_in_a_django_project
+from orbit_sdk.worker.running.executors import CoroutineLoop
+from orbit_sdk.worker.session.inquiries import Inquiries, Inquiry
+
+# Python cannot end a thread, so these limit the threads of calls that hang.
+CALLS_PER_TASK_MAX = 2
+CALLS_PER_HANDLER_MAX = 16
+
+
+class InquiryThreads:
+    """Belongs to the connection's event loop, where it calls `on_answer` whenever an answer is ready to be sent."""
+
+    def __init__(
+        self,
+        inquiries: Inquiries,
+        handlers: Handlers,
+        coroutines: CoroutineLoop,
+        on_answer: Callable[[], None],
+        with_traceback: bool,
+    ) -> None:
+        self._inquiries = inquiries
+        self._handlers = handlers
+        self._coroutines = coroutines
+        self._on_answer = on_answer
+        self._with_traceback = with_traceback
+        self._database_threads = DatabaseThreads()
+        self._loop = asyncio.get_running_loop()
+        self._running: set[Inquiry] = set()
+
+    def start_taken(self) -> None:
+        while self._inquiries.taken:
+            self._start(self._inquiries.taken.popleft())
+
+    def _start(self, inquiry: Inquiry) -> None:
+        for member, limit in (("task_id", CALLS_PER_TASK_MAX), ("handler", CALLS_PER_HANDLER_MAX)):
+            if sum(other.task[member] == inquiry.task[member] for other in self._running) >= limit:
+                self._decline(inquiry, "RECONCILE_STUCK", f"{limit} earlier calls of the function have not returned")
+                return
+        self._running.add(inquiry)
+        try:
+            threading.Thread(target=self._call, args=(inquiry,), name="orbit-reconcile", daemon=True).start()
+        except RuntimeError as error:
+            self._decline(inquiry, "THREAD_NOT_STARTED", f"the thread for the function did not start: {error}")
+
+    def _decline(self, inquiry: Inquiry, code: str, message: str) -> None:
+        self._end(inquiry, Answer(Finding.UNDECIDED, error=failure(code, message, retryable=True)))
+
+    def _end(self, inquiry: Inquiry, answer: Answer) -> None:
+        self._running.discard(inquiry)
+        self._inquiries.answer(inquiry, answer)
+        self._on_answer()
+
+    # -- In the inquiry's thread
+
+    def _call(self, inquiry: Inquiry) -> None:
+        handler = self._handlers.get(inquiry.task["handler"], inquiry.task["handler_version"])
+        # An async function shares the event loop of the tasks, because the program's clients are bound to it.
+        is_coroutine = handler is not None and handler.run_in is RunIn.COROUTINE
+        uses_lasting_loop = is_in_a_django_project() and not is_coroutine
+        wait = wait_in_lasting_loop if uses_lasting_loop else partial(self._wait_in_coroutine_loop, inquiry)
+        with fresh_connections():
+            answer = find_answer(inquiry, handler, wait, with_traceback=self._with_traceback)
+        with suppress(RuntimeError):  # The worker has stopped, and Orbit will ask another one.
+            self._loop.call_soon_threadsafe(self._end, inquiry, answer)
+
+    def _wait_in_coroutine_loop(self, inquiry: Inquiry, found: Awaitable[object], task: OfferedTask) -> object:
+        outcome: Future[object] = Future()
+
+        async def call() -> None:
+            async with self._database_threads.own_thread():
+                try:
+                    outcome.set_result(await found)
+                except BaseException as error:
+                    outcome.set_exception(error)
+
+        self._loop.call_soon_threadsafe(lambda: self._coroutines.submit(inquiry.inquiry_id, call()))
+        return outcome.result()

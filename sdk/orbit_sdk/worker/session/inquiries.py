@@ -1,0 +1,94 @@
+"""Takes inquiries from the node and sends their answers. An inquiry asks whether an UNKNOWN task took effect."""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from orbit_sdk.worker.handling.reconciling import Answer
+from orbit_sdk.worker.session.messages import Request, Requests
+
+CALLS_MAX = 4  # Calls run beside the worker's slots, so that busy slots do not delay them.
+SLOW_SECONDS = 5.0  # After this long, a call holds up neither other inquiries nor a shutdown.
+
+
+@dataclass(frozen=True, eq=False)
+class Inquiry:
+    inquiry_id: str
+    kind: str  # TASK, STEP or ATOMIC
+    task: Mapping[str, Any]
+    fencing_token: str
+    attempt_id: str = ""  # Empty if a restore has lost the attempt.
+    call: Mapping[str, Any] | None = None  # What the open step recorded.
+
+
+class Inquiries:
+    """The inquiries of one session. The runtime removes each from `taken`, and later passes it to `answer`."""
+
+    def __init__(self, requests: Requests, log_event: Callable[..., None]) -> None:
+        self._requests = requests
+        self._log_event = log_event
+        self.are_due = False
+        self.taken: deque[Inquiry] = deque()
+        self._is_asking = False
+        self._slow_at: dict[Inquiry, float] = {}  # Until the answer is acknowledged or the time has passed.
+        self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
+        self._unsent: deque[Inquiry] = deque()
+
+    @property
+    def idle(self) -> bool:
+        return not self._is_asking and not self._slow_at
+
+    def disconnected(self) -> None:
+        self.are_due = self._is_asking = False
+        self._unsent = deque(self._answers)
+
+    def expire(self, now: float) -> None:
+        self._slow_at = {inquiry: slow_at for inquiry, slow_at in self._slow_at.items() if now < slow_at}
+
+    def answer(self, inquiry: Inquiry, answer: Answer) -> None:
+        self._answers[inquiry] = answer
+        self._unsent.append(inquiry)
+
+    def frames(self, *, may_take: bool) -> list[str]:
+        frames = []
+        while self._unsent and self._requests.has_room:
+            inquiry = self._unsent.popleft()
+            ids = f',"task_id":"{inquiry.task["task_id"]}","inquiry_id":"{inquiry.inquiry_id}"'
+            frames.append(self._requests.register(Request("answer", [inquiry]), ids + self._answers[inquiry].fields))
+        is_free = not self._is_asking and len(self._slow_at) < CALLS_MAX
+        if self.are_due and may_take and is_free and self._requests.has_room:
+            self._is_asking = True
+            frames.append(self._requests.frame("inquire"))
+        return frames
+
+    def on_inquired(self, message: Mapping[str, Any], now: float) -> None:
+        self._is_asking = False
+        if (given := message.get("inquiry")) is None:
+            self.are_due = False
+            return
+        inquiry = Inquiry(
+            inquiry_id=given["inquiry_id"],
+            kind=given["kind"],
+            task=given["task"],
+            fencing_token=given["fencing_token"],
+            attempt_id=given.get("attempt_id", ""),
+            call=given.get("call"),
+        )
+        self._slow_at[inquiry] = now + SLOW_SECONDS
+        self.taken.append(inquiry)
+
+    def on_answered(self, inquiry: Inquiry, message: Mapping[str, Any]) -> None:
+        answer = self._answers.pop(inquiry)
+        self._slow_at.pop(inquiry, None)
+        task = {"handler": inquiry.task["handler"], "task_id": inquiry.task["task_id"]}
+        if message["status"] == "COMMITTED":
+            self._log_event("task_reconciled", **task, finding=answer.finding, state=message["state"])
+        elif message["status"] == "INVALID":
+            self._log_event("answer_refused", **task, code=message["code"], message=message["message"])
+
+    def on_request_failed(self, request: Request) -> None:
+        if request.kind == "inquire":
+            self._is_asking = False
+        else:
+            self._unsent.extend(request.subjects)

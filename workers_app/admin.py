@@ -24,6 +24,7 @@ from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import credentials
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
+from tasks_app.domain.tasks.incidents import unknown_tasks
 from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Queue, Task
@@ -292,6 +293,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "flow_handler": FLOW_HANDLER,
             "flow_note": _FLOW_NOTE,
             "held": list(shown),
+            "unknown_count": sum(task.session_id == target.pk for task in unknown_tasks(target.namespace_id)),
             "held_count": len(held_ids),
             "last_sign": self.last_sign(target),
             "leases_lost": lost_leases([target.session_id]).get(target.session_id, 0),

@@ -51,7 +51,7 @@ _OVERVIEW = [
     {"title": _("Dashboard"), "icon": "dashboard", "link": reverse_lazy("admin:index")},
     _page(_("Tasks"), "task", "tasks_app.task"),
     _page(_("Running tasks"), "play_circle", "tasks_app.task", query="?question=held"),
-    _page(_("Unknown outcomes"), "help", "tasks_app.task", query="?attention=UNKNOWN&_oldest=1", badge=_UNKNOWN_BADGE),
+    _item(_("Unknown outcomes"), "help", "admin:tasks_app_unknown", "tasks_app.view_task", badge=_UNKNOWN_BADGE),
     _item(_("Dead letters"), "error", "admin:tasks_app_dead_letters", "tasks_app.view_task", badge=_DEAD_BADGE),
 ]
 _SCHEDULING = [

@@ -26,7 +26,7 @@ def test_exactly_one_menu_item_is_selected(world: World, client_of):
         TASKS: "Tasks",
         detail(world.failed()): "Tasks",
         f"{TASKS}?question=held": "Running tasks",
-        f"{TASKS}?attention=UNKNOWN": "Unknown outcomes",
+        url("unknown"): "Unknown outcomes",
         url("dead_letters"): "Dead letters",
         url("queue_changelist"): "Queues",
         url("queue_backlog"): "Backlog",

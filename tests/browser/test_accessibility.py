@@ -32,6 +32,8 @@ def places(world: World) -> dict[str, str]:
     return {
         "start": START,
         "unknown": f"{TASKS}?attention=UNKNOWN",
+        "incidents": url("unknown"),
+        "resolve": url("resolve"),
         "task": detail(unknown),
         "reconcile": address("task.reconcile", unknown),
         "half-done": detail(half_done),

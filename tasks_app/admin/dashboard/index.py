@@ -60,7 +60,7 @@ def add_tile(
 
 
 _TASK, _QUEUE = "tasks_app.task", "tasks_app.queue"
-add_tile("unknown", _("Unknown outcomes"), attention.unknown_tasks, _TASK, "?attention=UNKNOWN&_oldest=1")
+add_tile("unknown", _("Unknown outcomes"), attention.unknown_tasks, _TASK, url="tasks_app_unknown")
 add_tile("dead", _("Dead letters"), attention.dead_letters, _TASK, url="tasks_app_dead_letters")
 add_tile("starving", _("Starving priorities"), attention.starving, _QUEUE, url="tasks_app_queue_backlog")
 add_tile("full", _("Queues at their limit"), attention.full_queues, _QUEUE, "?full=1")

@@ -88,8 +88,6 @@ class BulkForm(forms.Form):
 class BulkSelectionPages(OrbitModelAdmin):
     """Adds bulk actions to the task admin."""
 
-    actions = ("replay_selected", "dismiss_selected", "cancel_selected")  # each only opens the confirmation page
-
     @admin.action(description=_("Replay selected tasks"), permissions=["replay_many"])
     def replay_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
         return to_confirmation(request, "replay", chosen)

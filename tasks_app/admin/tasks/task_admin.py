@@ -15,13 +15,16 @@ from tasks_app.admin.tasks.dead_letters import DeadLetterPages
 from tasks_app.admin.tasks.task_export import TaskExport
 from tasks_app.admin.tasks.task_list import TaskList
 from tasks_app.admin.tasks.task_page import TaskPage
+from tasks_app.admin.tasks.unknown_outcomes import UnknownOutcomePages
 from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.models import Attempt, Event, IdempotencyRecord, Task
 from tasks_app.models.records import Operation
 
 
 @admin.register(Task)
-class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, DeadLetterPages):
+class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages, DeadLetterPages):
+    # Each of these only opens a confirmation page.
+    actions = ("resolve_selected", "replay_selected", "dismiss_selected", "cancel_selected")
     object_actions = ACTIONS
 
 

@@ -17,8 +17,11 @@ from tasks_app.admin.paging import KeysetChangeList, Scanned
 from tasks_app.admin.search import SearchMode
 from tasks_app.admin.tasks import reasons, task_filters, task_search
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
+from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter
 from tasks_app.databases.index_hints import PRIMARY
+from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks.inquiries.status import needs_person
 from tasks_app.models import Task
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, TaskState
 
@@ -38,6 +41,7 @@ _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
 )
 # The URL name of each bulk action, its label and permission, and the states that it applies to.
 _BULK_ACTIONS: Final = (
+    ("resolve", _("Resolve all that match"), Right.RECONCILE, {TaskState.UNKNOWN}),
     ("replay", _("Replay all that match"), Right.REPLAY_MANY, REPLAYABLE),
     ("dismiss", _("Dismiss all that match"), Right.DISMISS_MANY, {TaskState.FAILED}),
     ("cancel", _("Cancel all that match"), Right.CANCEL_MANY, UNFINISHED - {TaskState.UNKNOWN}),
@@ -50,6 +54,7 @@ class TaskList(OrbitModelAdmin):
     list_filter = (
         task_filters.StateFilter,
         task_filters.AttentionFilter,
+        IncidentFilter,
         ("namespace", task_filters.OwnerFilter),
         ("queue", task_filters.OwnerFilter),
         task_filters.HandlerFilter,
@@ -84,7 +89,9 @@ class TaskList(OrbitModelAdmin):
         context = response.context_data if isinstance(response, TemplateResponse) else None
         if context and "cl" in context:
             context["tabs"] = _tabs(request, context["cl"])
-            context["list_buttons"] = _buttons(request, context["cl"])
+            usable = _usable_actions(request, context["cl"])
+            context["list_buttons"] = _buttons(request, context["cl"], usable)
+            _offer_for_selection(context, usable)
         return response
 
     # -- Columns
@@ -110,6 +117,7 @@ class TaskList(OrbitModelAdmin):
         keys = task_search.idempotency_keys([task.task_id for task in rows])
         waits = reasons.waiting_for(rows)
         suspended = reasons.suspended_ids(rows)
+        waits |= dict.fromkeys(_resolving_automatically(rows), str(_("Resolving automatically")))
         for task in rows:
             task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
             task.is_suspended = task.task_id in suspended
@@ -157,6 +165,14 @@ def _details(task: Any, *, message: str) -> SafeString:
     return columns.two_lines(task.error_code, message)
 
 
+def _resolving_automatically(rows: list[Task]) -> list[str]:
+    unknown = [task.task_id for task in rows if task.state == TaskState.UNKNOWN]
+    if not unknown:
+        return []
+    tasks = Task.objects.filter(pk__in=unknown).exclude(needs_person(database_now_us()))
+    return list(tasks.values_list("task_id", flat=True))
+
+
 def _possible_states(request: HttpRequest) -> set[str]:
     """Returns the states that the filters allow."""
     params = request.GET
@@ -166,26 +182,67 @@ def _possible_states(request: HttpRequest) -> set[str]:
         return {str(params["state__exact"])}
     if params.get("question") in _LEASED_CONDITIONS or params.get("worker"):
         return set(LEASED)
-    return set(TaskState)
+    if params.get("incident"):
+        return {TaskState.UNKNOWN}
+    if params.get("question") == "late":
+        return {TaskState.READY}
+    return set(UNFINISHED if params.get("question") == "overdue" else TaskState)
 
 
 def _tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[tuple[Any, str, bool]]:
     """Returns the label and query string of each tab, and whether it is selected. Tabs keep the other filters."""
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
-    cleared = dict.fromkeys(_TAB_PARAMETERS)
+    cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
     return [(label, change_list.get_query_string(cleared | params), params == current) for label, params in _TABS]
 
 
-def _buttons(request: HttpRequest, change_list: KeysetChangeList) -> list[tuple[Any, str]]:
+def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[str]:
+    """Returns the bulk actions that apply to some matching task. For a list of several pages, the filters decide."""
+    if (
+        change_list.first_address
+        or change_list.previous_address
+        or change_list.next_address
+        or change_list.scanned_rows
+    ):
+        states = _possible_states(request)
+        return {action for action, _label, _right, applies_to in _BULK_ACTIONS if not states.isdisjoint(applies_to)}
+    return {
+        action
+        for action, _label, _right, applies_to in _BULK_ACTIONS
+        for task in change_list.result_list
+        if task.state in applies_to and not _is_dealt_with(task, action)
+    }
+
+
+def _is_dealt_with(task: Task, action: str) -> bool:
+    return bool(task.replayed_as or task.superseded_by or (action == "dismiss" and task.dismissed_at))
+
+
+def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
+    """Removes the other actions from the menu for selected rows. If none is left, the checkboxes go too."""
+    if context["action_form"] is None:
+        return
+    menu = context["action_form"].fields["action"]
+    blank, *actions = menu.choices
+    offered = [(name, label) for name, label in actions if name.removesuffix("_selected") in usable]
+    menu.choices = [blank, *offered]
+    if not offered:
+        context["action_form"] = None
+        context["cl"].list_display = [name for name in context["cl"].list_display if name != "action_checkbox"]
+
+
+def _buttons(request: HttpRequest, change_list: KeysetChangeList, usable: set[str]) -> list[tuple[Any, str]]:
     """Returns the label and URL of each action that the user may apply to all matching tasks."""
     if not change_list.result_list and not change_list.scanned_rows:
         return []
-    operator, states, query = operator_of_request(request), _possible_states(request), change_list.get_query_string()
+    operator, query = operator_of_request(request), change_list.get_query_string()
     buttons = [
         (label, reverse("admin:tasks_app_bulk", args=[action]) + query)
-        for action, label, right, applies_to in _BULK_ACTIONS
-        if operator.may(right) and not states.isdisjoint(applies_to)
+        for action, label, right, _states in _BULK_ACTIONS
+        if operator.may(right) and action in usable
     ]
+    if _possible_states(request) == {TaskState.UNKNOWN}:
+        buttons.append((_("View all incidents"), reverse("admin:tasks_app_unknown")))
     if operator.may(Right.EXPORT_TASKS):
         buttons.append((_("Export"), reverse("admin:tasks_app_task_export") + query))
     return buttons

@@ -1,0 +1,173 @@
+"""The confirmation page for resolving the UNKNOWN tasks that match the task list's filters.
+
+Its form carries the revision of every task that it showed, signed, so the decision covers no other task or attempt.
+The POST stores a bulk operation (see `bulk_operations.py`).
+"""
+
+import uuid
+from collections import Counter
+from typing import Any, Final, NamedTuple
+
+from django import forms
+from django.contrib import admin, messages
+from django.core import signing
+from django.core.exceptions import PermissionDenied
+from django.db.models import QuerySet
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.utils.translation import gettext_lazy as _
+from unfold.widgets import UnfoldBooleanWidget
+
+from tasks_app.admin import error_messages, fields
+from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.task_actions.bulk_operations import TITLES
+from tasks_app.admin.task_actions.bulk_selection import FORM_SECONDS_MAX, FORM_TASKS_MAX, to_confirmation
+from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators import bulk
+from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks.inquiries.status import needs_person
+from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.errors import IdempotencyConflict, OrbitError
+from tasks_app.models import BulkVerb, Queue, Step, Task
+from tasks_app.states import StepState
+
+SALT: Final = "orbit.admin.resolve"
+
+
+class Selection(NamedTuple):
+    """What a confirmation page showed. Both groups map task IDs to revisions."""
+
+    user: str
+    key: str
+    waiting: dict[str, int]  # for an operator
+    automatic: dict[str, int]  # Orbit is still finding out their outcomes
+    left_out: int
+
+
+class _Group(NamedTuple):
+    handler: str
+    queue: Queue
+    open_step: str | None
+    tasks: int
+
+
+class ResolveManyForm(forms.Form):
+    drawn = forms.CharField(widget=forms.HiddenInput)  # the signed Selection
+    decision = fields.Radios(
+        label=_("Outcome"),
+        choices=[
+            (Decision.SUCCEEDED.value, _("The tasks succeeded. Mark them as succeeded, with the result null.")),
+            (Decision.FAILED.value, _("The tasks failed. Move them to the dead letters.")),
+            (Decision.RETRY.value, _("The tasks had no effect. Run them again.")),
+        ],
+    )
+    automatic = forms.BooleanField(widget=UnfoldBooleanWidget)
+    reason = fields.reason(rows=2)
+
+    def __init__(self, *args: Any, selection: Selection, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.selection = selection
+        self.groups = _groups([*selection.waiting, *selection.automatic])
+        if selection.automatic:
+            label = _("Also decide the tasks that Orbit is still resolving automatically (%(count)d)")
+            self.fields["automatic"].label = label % {"count": len(selection.automatic)}
+            self.fields["automatic"].required = not selection.waiting
+        else:
+            del self.fields["automatic"]
+        if all(group.open_step for group in self.groups):
+            self.fields["decision"] = fields.Radios(
+                label=_("Outcome"),
+                choices=[
+                    (Decision.RETRY.value, _("The open steps had no effect. Run them again.")),
+                    (Decision.FAILED.value, _("The tasks failed. Move them to the dead letters.")),
+                ],
+            )
+
+
+class ResolveSelectionPage(OrbitModelAdmin):
+    """Adds resolving many tasks to the task admin. Its route must come before that of the other bulk actions."""
+
+    @admin.action(description=_("Resolve selected tasks"), permissions=["resolve"])
+    def resolve_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
+        return to_confirmation(request, "resolve", chosen)
+
+    def has_resolve_permission(self, request: HttpRequest) -> bool:
+        return operator_of_request(request).may(Right.RECONCILE)
+
+    def routes(self) -> list[Route]:
+        return [("bulk/resolve/", self.resolve_view, "tasks_app_resolve"), *super().routes()]
+
+    def resolve_view(self, request: HttpRequest) -> HttpResponse:
+        """GET shows what the task list's query string selects. POST stores that and redirects to the operation."""
+        self.authorize(request, Right.RECONCILE)
+        form = _sent_form(request) if request.method == "POST" else None
+        if form is not None and form.is_valid():
+            try:
+                return redirect("admin:tasks_app_bulk_operation", _store(request, form))
+            except IdempotencyConflict:
+                messages.warning(
+                    request, _("This form was already sent with other values. Review the selection again.")
+                )
+                form = None
+            except OrbitError as error:
+                messages.error(request, error_messages.explain(error))
+        listing = self.change_list(request)
+        form = form or _new_form(request, listing)
+        context = {
+            "form": form,
+            "listing": listing,
+            "count": sum(group.tasks for group in form.groups),
+            "open_steps": sum(group.tasks for group in form.groups if group.open_step),
+        }
+        return self.render(request, "resolve.html", TITLES[BulkVerb.RESOLVE], **context)
+
+
+def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyForm:
+    unknown = listing.queryset.filter(namespace_id__in=namespace_ids(request), attention="UNKNOWN")
+    revisions = unknown.order_by("task_id").values_list("task_id", "revision")
+    is_waiting = needs_person(database_now_us())
+    waiting = dict(revisions.filter(is_waiting)[:FORM_TASKS_MAX])
+    automatic = dict(revisions.exclude(is_waiting)[: FORM_TASKS_MAX - len(waiting)])
+    is_full = len(waiting) + len(automatic) == FORM_TASKS_MAX
+    left_out = max(0, unknown.count() - FORM_TASKS_MAX) if is_full else 0
+    selection = Selection(operator_of_request(request).name, str(uuid.uuid4()), waiting, automatic, left_out)
+    return ResolveManyForm(initial={"drawn": signing.dumps(selection, salt=SALT, compress=True)}, selection=selection)
+
+
+def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
+    """Returns None if the page has expired."""
+    try:
+        selection = Selection(*signing.loads(request.POST.get("drawn", ""), salt=SALT, max_age=FORM_SECONDS_MAX))
+    except signing.SignatureExpired:
+        messages.warning(request, _("The page had expired, so nothing was changed. Review the selection again."))
+        return None
+    except signing.BadSignature:
+        raise PermissionDenied from None
+    if selection.user != operator_of_request(request).name:
+        raise PermissionDenied
+    return ResolveManyForm(request.POST, selection=selection)
+
+
+def _store(request: HttpRequest, form: ResolveManyForm) -> str:
+    selection, entered = form.selection, form.cleaned_data
+    return bulk.confirm(
+        operator_of_request(request),
+        BulkVerb.RESOLVE,
+        selection.waiting | (selection.automatic if entered.get("automatic") else {}),
+        key=selection.key,
+        reason=entered["reason"],
+        decision=entered["decision"],
+        left_out=selection.left_out,
+    )
+
+
+def _groups(task_ids: list[str]) -> list[_Group]:
+    open_steps = dict(Step.objects.filter(task_id__in=task_ids, state=StepState.OPEN).values_list("task_id", "name"))
+    rows = bulk.columns_of(task_ids, "task_id", "handler__handler", "queue_id")
+    counts = Counter((handler, queue_id, open_steps.get(task_id)) for task_id, handler, queue_id in rows)
+    queue_ids = {queue_id for _handler, queue_id, _step in counts}
+    queues = Queue.objects.select_related("namespace__application").in_bulk(queue_ids)
+    return [_Group(handler, queues[queue_id], step, tasks) for (handler, queue_id, step), tasks in counts.most_common()]

@@ -1,0 +1,129 @@
+"""The page that groups UNKNOWN tasks by incident and handler, and the task list's filter for one incident."""
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+from urllib.parse import urlencode
+
+from django.core.paginator import Paginator
+from django.db.models import Q
+from django.http import HttpRequest, HttpResponse
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.base import Route
+from tasks_app.admin.columns import relative_time
+from tasks_app.admin.filters import NameFilter, sessions_named
+from tasks_app.admin.paging import scan_of
+from tasks_app.admin.task_actions.resolve_selection import ResolveSelectionPage
+from tasks_app.admin.tasks.task_filters import HandlerFilter
+from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.tasks import incidents
+from tasks_app.domain.tasks.incidents import Cause, Incident, UnknownTask
+from tasks_app.instants import to_datetime
+from tasks_app.models import Namespace
+
+INCIDENTS_PER_PAGE: Final = 20
+FILTERED_TASKS_MAX: Final = 10_000  # the filter puts their IDs into one statement
+_CAUSES: Final = {
+    Cause.WORKER_LOST: _("A worker was lost while it ran these tasks"),
+    Cause.TIMEOUT: _("These tasks exceeded their timeout"),
+    Cause.REPORTED: _("These tasks reported an unknown outcome, or failed in an open step"),
+    Cause.RESTORED: _("These tasks may have run before the database was restored"),
+}
+
+
+class _Group(NamedTuple):
+    handler: str
+    query: str  # selects the group in the task list
+    error_codes: list[str]
+    tasks: int
+    open_steps: int
+    automatic: int
+
+
+class UnknownOutcomePages(ResolveSelectionPage):
+    """Adds the unknown outcomes page to the task admin."""
+
+    def routes(self) -> list[Route]:
+        return [("unknown/", self.incidents_view, "tasks_app_unknown"), *super().routes()]
+
+    def incidents_view(self, request: HttpRequest) -> HttpResponse:
+        """Shows every incident, or those of the `incident`, worker `session` or `task` in the query string."""
+        self.authorize(request)
+        incident_id, session_id, task_id = map(request.GET.get, ("incident", "session", "task"))
+        found = [
+            incident
+            for incident in incidents.open_incidents(namespace_ids(request))
+            if (not incident_id or incident_id == incident.incident_id)
+            and (not session_id or session_id in incident.workers)
+            and (not task_id or any(task.task_id == task_id for task in incident.tasks))
+        ]
+        page = Paginator(found, INCIDENTS_PER_PAGE).get_page(request.GET.get("page"))
+        context = {
+            "page": page,
+            "incidents": _cards(request, list(page)),
+            "is_filtered": bool(incident_id or session_id or task_id),
+            "may_resolve": self.has_resolve_permission(request),
+            "opts": None,  # the page header then shows content_title instead of "Tasks"
+            "content_title": _("Unknown outcomes"),
+        }
+        return self.render(request, "unknown_outcomes.html", _("Unknown outcomes"), **context)
+
+
+def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, object]]:
+    now_us = database_now_us()
+    namespaces = Namespace.objects.select_related("application").in_bulk({one.namespace_id for one in shown})
+    names = {name for incident in shown for name in incident.workers.values()}
+    kept = {one for name in names for one in sessions_named(request, name)}  # A task can outlive its worker's page.
+    return [
+        {
+            "id": incident.incident_id,
+            "cause": _CAUSES[incident.cause],
+            "namespace": namespaces.get(incident.namespace_id),
+            "since": relative_time(to_datetime(incident.first_at), now_us),
+            "workers": [(name, one if one in kept else None) for one, name in incident.workers.items()],
+            "query": _query(incident),
+            "groups": [_group(incident, handler, tasks) for handler, tasks in incident.by_handler.items()],
+        }
+        for incident in shown
+    ]
+
+
+def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask]) -> _Group:
+    return _Group(
+        handler=handler,
+        query=_query(incident, handler_name=handler),
+        error_codes=sorted({task.error_code for task in tasks if task.error_code}),
+        tasks=len(tasks),
+        open_steps=sum(task.has_open_step for task in tasks),
+        automatic=sum(not task.needs_person for task in tasks),
+    )
+
+
+def _query(incident: Incident, **filters: str) -> str:
+    return urlencode({"attention": "UNKNOWN", "incident": incident.incident_id, **filters})
+
+
+class IncidentFilter(NameFilter):
+    title = _("Incident")
+    parameter_name = "incident"
+
+    def has_output(self) -> bool:
+        return bool(self.value())  # Links set this filter.
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        # The handler applies before the limit, so that every group of a large incident can be listed.
+        handler = request.GET.get(HandlerFilter.parameter_name)
+        matching = (
+            task.task_id
+            for namespace_id in namespace_ids(request)
+            for task in incidents.unknown_tasks(namespace_id)
+            if task.incident_id == name and (not handler or task.handler in (handler, handler.strip()))
+        )
+        task_ids = list(islice(matching, FILTERED_TASKS_MAX))
+        if next(matching, None) is not None:
+            note = gettext("Only the oldest %(count)d tasks of the incident are included. Resolve them to see more.")
+            scan_of(request).notes.append(note % {"count": FILTERED_TASKS_MAX})
+        return Q(pk__in=task_ids)

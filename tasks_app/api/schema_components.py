@@ -295,7 +295,9 @@ COMPONENTS: Final[dict[str, Schema]] = {
         started_at=ref("Instant"),
         finished_at=ref("Instant"),
         error=ref("ReportedError"),
-        late_report=described(ref("LateReport"), "The report arrived after the attempt ended and had no effect."),
+        late_report=described(
+            ref("LateReport"), "The report arrived after the attempt ended. A success can resolve UNKNOWN."
+        ),
     ),
     "LateReport": response_object(
         ["result", "error"], outcome=STRING, received_at=ref("Instant"), result=_ANY, error=ref("ReportedError")

@@ -143,6 +143,7 @@ class App:
         `fairness_key`, `debounce`, `process`, `steps`, `on_settled`, `aliases`, `schedule` and `timezone`. `retry` is a
         retry policy or the maximum number of attempts; a number declares the task safe to repeat. With `steps=True`,
         the task can record steps (`ctx.step`) and is treated as safe to repeat unless you set `retry`.
+        `atomic` (in a Django project), `reconcile` and `reconcile_after` let Orbit determine the outcome after a crash.
 
         Raises ConfigError if an option is wrong, the name is already in use, or the signature is unsupported.
         """
@@ -243,6 +244,7 @@ class App:
             normal_reserved_slots=normal_reserved_slots,
             name=name,
             drain_timeout=self.config.drain_timeout,
+            late_results=self.config.late_results,
         )
         self.register(worker.handlers)
         schedules = ScheduleSync(self.credentials, app_source(self, self._module_name), lambda: app_schedules(self))

@@ -26,6 +26,7 @@ from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
+from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Fail
@@ -227,8 +228,24 @@ class AppTask(Generic[P, R]):
             raise ConfigError(f"task {self.name!r}: process needs a function at the top level of a module")
         load = partial(_load_handler, self.function.__module__, self.name, self.version)
         execution.register(
-            handlers, self.handler(), name=self.name, version=self.version, options=self.options, load=load
+            handlers,
+            self.handler(),
+            name=self.name,
+            version=self.version,
+            options=self.options,
+            load=load,
+            reconcile=self._reconciler(),
         )
+
+    def load_reconcile(self) -> Callable[..., object] | None:
+        """The task's reconcile function, if it has one. Raises ConfigError."""
+        return self.options.load_reconcile(self.function, takes_context=self._takes_context)
+
+    def _reconciler(self) -> execution.HandlerFunction | None:
+        if (reconcile := self.load_reconcile()) is None:
+            return None
+        middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
+        return execution.reconciler(reconcile, partial(self._attempt, middleware=middleware), marked)
 
     def handler(self) -> Callable[[Context, Any], Any]:
         """The function wrapped as a worker handler. Raises ConfigError."""
@@ -242,6 +259,8 @@ class AppTask(Generic[P, R]):
             with self._attempt(ctx, payload, middleware) as call:
                 return marked(call())
 
+        if database := self.options.atomic:
+            return lambda ctx, payload: run_atomic_task(ctx, database, partial(run, ctx, payload))
         return run_coroutine if inspect.iscoroutinefunction(self.function) else run
 
     @contextmanager

@@ -3,20 +3,23 @@
 import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any
 
-from orbit_sdk.errors import ConfigError
+from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.handling.reconciling import Done
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Suspended, Unknown
+from orbit_sdk.worker.running.lasting_loop import lasting_loop
 
 HandlerFunction = Callable[[Context, Any], Any]
 Middleware = Callable[[Any], Any]  # takes the task's context, and returns a context manager
@@ -163,6 +166,7 @@ def register(
     version: str,
     options: TaskOptions,
     load: Callable[[], HandlerFunction],
+    reconcile: HandlerFunction | None = None,
 ) -> None:
     """Add a task's handler under its name and its aliases. Raises ConfigError.
 
@@ -171,10 +175,62 @@ def register(
     is_process, has_steps = bool(options.process), bool(options.steps)
     if is_process and not inspect.iscoroutinefunction(function):  # `add` rejects a coroutine function.
         function = _ProcessHandler(function, load)
+    if options.atomic:
+        require_records()
+        reconcile = partial(find_completion, options.atomic)
     for one in (name, *(options.aliases or ())):
         if handlers.get(one, version) is not None:
             raise ConfigError(f"task {name!r}: {one!r} is already registered, as a task's name or in its aliases")
-        handlers.add(function, name=one, version=version, process=is_process, steps=has_steps)
+        handlers.add(
+            function,
+            name=one,
+            version=version,
+            process=is_process,
+            steps=has_steps,
+            atomic=bool(options.atomic),
+            reconcile=reconcile,
+            reconcile_after=options.reconcile_after,
+        )
+
+
+def reconciler(
+    function: Callable[..., object],
+    enter_attempt: Callable[[Context, Any], AbstractContextManager[object]],
+    convert: Callable[[object], object],
+) -> HandlerFunction:
+    """Wrap a reconcile function for the worker. `convert` prepares a result as for the task's own function.
+
+    It runs inside the task's middleware, which may change the arguments or select the tenant that it must ask about.
+    """
+
+    def ask(ctx: Context, payload: Any) -> object:
+        own_failure: Fail | None = None
+        try:
+            with enter_attempt(ctx, payload):
+                try:
+                    answer = _awaited(function(*ctx.args, **ctx.kwargs), ctx)
+                except Fail as failure:
+                    own_failure = failure
+                    raise
+            return Done(convert(answer.result)) if isinstance(answer, Done) else answer
+        except Fail as failure:
+            if failure is own_failure:
+                raise
+            # An invalid payload or result, or a middleware's refusal, does not show that the work has failed.
+            raise OrbitError(f"the task cannot be reconciled: {failure}") from failure
+
+    return ask
+
+
+def _awaited(answer: object, ctx: Context) -> object:
+    if not inspect.isawaitable(answer):
+        return answer
+
+    async def wait() -> object:
+        return await answer
+
+    run = lasting_loop.run_with_django if _is_django_set_up() else lasting_loop.run
+    return run(wait, ctx.task)
 
 
 @dataclass(frozen=True)

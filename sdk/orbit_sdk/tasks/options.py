@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from pkgutil import resolve_name
 from typing import Any, Self, TypedDict
 from zoneinfo import ZoneInfo
 
@@ -18,6 +19,10 @@ from orbit_sdk.shared import cron
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
+from orbit_sdk.tasks.settled import can_take_calls
+from orbit_sdk.tasks.settled import signature_of as task_signature
+from orbit_sdk.worker.handling.atomic import checked_database
+from orbit_sdk.worker.handling.reconciling import AFTER_MS_MAX
 
 Duration = float | timedelta
 Key = str | Callable[..., str]
@@ -48,6 +53,9 @@ class DefinitionOptions(CallOptions, total=False):
     retry_on: type[BaseException] | Sequence[type[BaseException]] | None
     process: bool | None
     steps: bool | None
+    atomic: bool | str | None
+    reconcile: Callable[..., object] | str | None
+    reconcile_after: Duration | None
     on_settled: Any
     aliases: Sequence[str] | None
     schedule: str | timedelta | None
@@ -75,6 +83,9 @@ class TaskOptions:
     aliases: tuple[str, ...] | None = None
     schedule: str | timedelta | None = None
     timezone: str | None = None
+    atomic: bool | str | None = None
+    reconcile: Callable[..., object] | str | None = None
+    reconcile_after: timedelta | None = None
 
     def __post_init__(self) -> None:
         for name, value in self.given().items():
@@ -107,8 +118,8 @@ class TaskOptions:
 
     @property
     def retry_policy(self) -> RetryPolicy | None:
-        """The policy to submit. The code between a task's steps must be safe to repeat, so `steps` implies retries."""
-        return self.retry or (RetryPolicy.safe() if self.steps else None)
+        """The policy to submit. `steps` and `atomic` imply retries, because such a task must be safe to repeat."""
+        return self.retry or (RetryPolicy.safe() if self.steps or self.atomic else None)
 
     def check_for(self, function: Callable[..., Any], *, takes_context: bool) -> None:
         """Raise ConfigError if a task's merged options contradict each other or do not suit its function."""
@@ -122,11 +133,38 @@ class TaskOptions:
             raise ConfigError("process cannot be combined with steps")
         if self.process and inspect.iscoroutinefunction(function):
             raise ConfigError("process cannot be used with an async function")
+        self._check_outcome_options(function, takes_context=takes_context)
         if self.schedule is not None:
             try:
                 signature_of(function).bind(*([None] if takes_context else []))
             except TypeError as error:
                 raise ConfigError(f"schedule needs a function that can be called without arguments: {error}") from None
+
+    def _check_outcome_options(self, function: Callable[..., Any], *, takes_context: bool) -> None:
+        if self.atomic and self.steps:
+            raise ConfigError("atomic cannot be combined with steps: pass atomic=True to each step that needs it")
+        if self.atomic and inspect.iscoroutinefunction(function):
+            raise ConfigError("atomic cannot be used with an async function")
+        if self.atomic and self.reconcile is not None:
+            raise ConfigError("atomic cannot be combined with reconcile: the database decides the task's outcome")
+        if self.reconcile_after is not None and self.reconcile is None:
+            raise ConfigError("reconcile_after needs reconcile")
+        if callable(self.reconcile):  # A path may name a function that is not defined yet.
+            self.load_reconcile(function, takes_context=takes_context)
+
+    def load_reconcile(self, function: Callable[..., Any], *, takes_context: bool) -> Callable[..., object] | None:
+        """The reconcile function for the task's `function`, if it has one. Raises ConfigError."""
+        if self.reconcile is None:
+            return None
+        try:
+            found = resolve_name(self.reconcile) if isinstance(self.reconcile, str) else self.reconcile
+        except (ImportError, AttributeError, ValueError) as error:
+            raise ConfigError(f"reconcile: {self.reconcile!r} cannot be imported: {error}") from error
+        reconcile = _plain_function(found, "reconcile")
+        passes, takes = task_signature(function, takes_context=takes_context), signature_of(reconcile)
+        if not can_take_calls(passes, takes):
+            raise ConfigError(f"reconcile must accept the task's arguments {passes}, but it takes {takes}")
+        return reconcile
 
     def apply(self, submission: SubmitTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> SubmitTask:
         """Return `submission` with the options that Orbit enforces. Raises ConfigError."""
@@ -291,6 +329,16 @@ def _task_or_name(value: object, name: str) -> object:
     return value
 
 
+def _function_or_path(value: object, name: str) -> object:
+    return value if isinstance(value, str) and value else _plain_function(value, name)
+
+
+def _plain_function(value: object, name: str) -> Callable[..., object]:
+    if not callable(value) or inspect.isclass(value):
+        raise ConfigError(f"{name} must be a function or its dotted path, not {value!r}")
+    return value
+
+
 def _names(value: object, name: str) -> tuple[str, ...]:
     if not isinstance(value, list | tuple):
         raise ConfigError(f"{name} must be a list of task names, not {value!r}")
@@ -329,6 +377,9 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "debounce": _debounce,
     "process": _boolean,
     "steps": _boolean,
+    "atomic": checked_database,
+    "reconcile": _function_or_path,
+    "reconcile_after": partial(checked_duration, timedelta(0), AFTER_MS_MAX * _MILLISECOND),
     "on_settled": _task_or_name,
     "aliases": _names,
     "schedule": _schedule,

@@ -87,6 +87,15 @@ def can_follow(original: inspect.Signature, follower: inspect.Signature) -> bool
     )
 
 
+def can_take_calls(original: inspect.Signature, other: inspect.Signature) -> bool:
+    """Whether `other` accepts a call of a task with only the required arguments, and one with all of them."""
+    parameters = list(original.parameters.values())
+    if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
+        return True  # The arguments are unknown.
+    fitting = {count + len(names) for count, names in _possible_calls(parameters) if _binds(other.bind, count, names)}
+    return {sum(one.default is one.empty for one in parameters), len(parameters)} <= fitting
+
+
 def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspect.Signature:
     """The signature of a task's function as its callers see it."""
     signature = signatures.signature_of(function)

@@ -79,6 +79,7 @@ def run_handler(
     handler = Handlers().add(function, name="handler.under.test", version="v1")
     offer = {
         "task_id": task_id or "1" * 32,  # unless another one is named, all runs are attempts of one task
+        "origin": f"{task_id or secrets.token_hex(16)}:0",  # Only runs with one `task_id` share atomic work.
         "queue_id": "0" * 32,
         "handler": handler.name,
         "handler_version": handler.version,

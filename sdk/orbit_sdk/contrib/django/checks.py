@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -35,6 +36,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         project = ProjectTasks(backend.alias)
         yield from _check_worker(project)
         yield from _check_task_options(project)
+        yield from _check_outcome_options(project)
         yield from _check_on_settled_signatures(project)
         yield from _check_schedules(project)
         yield from _check_execution(project)
@@ -49,11 +51,20 @@ def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]
 
 @register(Tags.database)
 def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    """On MySQL and MariaDB, a rollback removes an outbox entry only if the table uses InnoDB."""
-    from orbit_sdk.contrib.django.models import OutboxEntry
+    """On MySQL and MariaDB, a rollback removes an outbox entry or a completion record only from an InnoDB table."""
+    from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
 
-    alias, table = router.db_for_write(OutboxEntry), OutboxEntry._meta.db_table
-    if alias not in (databases or ()) or connections[alias].vendor != "mysql":
+    for alias in databases or ():
+        if alias == router.db_for_write(OutboxEntry):
+            yield from _check_engine(
+                alias, OutboxEntry._meta.db_table, "A task runs even if its transaction is rolled back."
+            )
+        if router.allow_migrate_model(alias, CompletionRecord):
+            yield from _check_engine(alias, CompletionRecord._meta.db_table, "An atomic task can commit twice.")
+
+
+def _check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMessage]:
+    if connections[alias].vendor != "mysql":
         return
     with connections[alias].cursor() as cursor:
         cursor.execute(
@@ -62,7 +73,7 @@ def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) 
         found = cursor.fetchone()  # None before the first migration
     if found is not None and found[0] != "InnoDB":
         yield Warning(
-            f"The table {table} uses the {found[0]} engine. A task runs even if its transaction is rolled back.",
+            f"The table {table} uses the {found[0]} engine. {consequence}",
             hint=f"Run: ALTER TABLE {table} ENGINE=InnoDB",
             id="orbit_sdk.W011",
         )
@@ -82,6 +93,23 @@ def _check_task_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
             "outside the `tasks` module of an installed app, import it in one.",
             id="orbit_sdk.W012",
         )
+
+
+def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    """Report what cannot be checked at import: the database of `atomic`, and a dotted path in `reconcile`."""
+    from orbit_sdk.contrib.django.atomic.databases import database_of
+
+    tasks = [(task.name, task.options, task.load_reconcile) for app in project.apps for task in app.tasks.values()]
+    for path, task in project.tasks.items():
+        options = options_of(task, project.backend)
+        tasks.append((path, options, partial(options.load_reconcile, task.func, takes_context=task.takes_context)))
+    for name, options, load_reconcile in tasks:
+        try:
+            load_reconcile()
+            if options.atomic:
+                database_of(options.atomic)
+        except ConfigError as error:
+            yield Error(f"{name}: {error}", id="orbit_sdk.E003")
 
 
 def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessage]:

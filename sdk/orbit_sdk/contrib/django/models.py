@@ -138,3 +138,22 @@ class FeedPosition(models.Model):
     cursor: Text = models.TextField()  # of the last processed event
 
     objects: models.Manager[FeedPosition] = models.Manager()
+
+
+class CompletionRecord(models.Model):
+    """The result of an atomic task or step, committed together with its writes."""
+
+    key: Text = models.CharField(max_length=64, primary_key=True, help_text="a digest of the origin and the step")
+    origin_time: models.BigIntegerField[int, int] = models.BigIntegerField(
+        help_text="when Orbit first accepted the work, in seconds since the epoch"
+    )
+    queue_id: Text = models.CharField(max_length=32, help_text="of the task")
+    handler: Text = models.CharField(max_length=128, help_text="of the task")
+    result: OptionalText = models.TextField(null=True, help_text="as JSON; NULL if the work is not committed")
+    attempt_id: OptionalText = models.CharField(max_length=32, null=True, help_text="the attempt that committed")
+    fences: models.Field[dict[str, int], dict[str, int]] = models.JSONField(
+        default=dict, help_text="by task ID, the highest fencing token that must not commit"
+    )
+    used_at: Timestamp = models.DateTimeField(db_index=True, help_text="when it was last written or found")
+
+    objects: models.Manager[CompletionRecord] = models.Manager()

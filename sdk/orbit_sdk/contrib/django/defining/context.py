@@ -39,8 +39,8 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """See `Context.step`. In an async task, a plain function runs outside the event loop, so it can use the ORM."""
         self._warn_if_in_transaction(f"The step {name!r}")
-        if AttemptState(self._context).steps.in_coroutine and not iscoroutinefunction(function):
-            function = partial(_call_in_thread, function)
+        if AttemptState(self._context).steps.in_coroutine:
+            AttemptState(self._context).adapt_steps(_outside_event_loop)
         return self._context.step(name, function, *args, **kwargs)
 
     def _warn_if_in_transaction(self, what: str) -> None:
@@ -50,6 +50,10 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
 
 def open_atomic_blocks() -> int:
     return sum(len(connection.atomic_blocks) for connection in connections.all(initialized_only=True))
+
+
+def _outside_event_loop(function: Callable[..., object]) -> Callable[..., object]:
+    return function if iscoroutinefunction(function) else partial(_call_in_thread, function)
 
 
 async def _call_in_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

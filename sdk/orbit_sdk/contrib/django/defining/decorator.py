@@ -37,6 +37,9 @@ def task(
     - `debounce`: a `Debounce(key, wait, max_wait)`. Only the last call of a burst runs.
     - `process`: run the function in a child process.
     - `steps`: the task can use steps, waits and children. It is safe to repeat unless you set `retry`.
+    - `atomic`: True or a database alias. The function runs in one transaction, which commits exactly once.
+    - `reconcile`: a function, or its dotted path, that receives the task's arguments after an unknown outcome, and
+      returns `Done(result)`, `NotDone()` or None. `NotDone()` counts after `reconcile_after` (default: five minutes).
     - `on_settled`: a task, or its module path, to enqueue when an operator has reconciled an unknown outcome.
     - `aliases`: former names of the task.
     - `schedule`, `timezone`: a cron expression or a timedelta, and the time zone of the cron expression.

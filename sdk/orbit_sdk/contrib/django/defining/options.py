@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 # Two tasks with the same key or alias could not be told apart.
 _ONLY_FOR_ONE_TASK = ("key", "aliases")
-_NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled")
+_NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled", "reconcile")
 
 
 class InvalidSetting(ConfigError):
@@ -70,8 +70,14 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
     if not defaults.given():
         return options
     merged = options.over(defaults)
-    if options.process:
+    if options.process or options.atomic or options.reconcile is not None:
         merged = replace(merged, steps=options.steps)
+    if merged.steps or options.reconcile is not None or iscoroutinefunction(task.func):
+        merged = replace(merged, atomic=options.atomic)
+    if options.reconcile is None:
+        merged = replace(merged, reconcile_after=options.reconcile_after)
+    else:
+        merged = replace(merged, retry=options.retry)  # With retries, a crash would repeat the task without asking.
     if merged.retry_policy is None:
         merged = replace(merged, retry_on=options.retry_on)
     if merged.schedule is None:

@@ -63,6 +63,9 @@ class OrbitTask(_DeferrableTask):
     timezone: Any = None
     fairness_key: Any = None
     debounce: Any = None
+    atomic: bool | str | None = None
+    reconcile: Any = None
+    reconcile_after: Any = None
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
         # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.

@@ -8,6 +8,7 @@ attempt follows a failed one. It is not sent for an attempt that ends because th
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -25,19 +26,23 @@ from orbit_sdk.contrib.django.results.building import class_path, running_result
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.results.return_values import storable
 from orbit_sdk.contrib.django.worker import children  # noqa: F401 (`children` registers itself)
+from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.states import RetryMode, TaskState
 from orbit_sdk.tasks.execution import (
+    HandlerFunction,
     Middleware,
     attempt,
     is_simulated_crash,
     is_suspension,
     is_unknown,
     load_middleware,
+    reconciler,
     register,
 )
 from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
@@ -55,7 +60,21 @@ def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
     """Add a task of the backend `alias` to `handlers`, under its module path and its aliases. Raises ConfigError."""
     path, options = task.module_path, options_of(task, task_backends[alias])
     load = partial(_load_handler, path, alias)
-    register(handlers, handler_for(task, alias), name=path, version=VERSION, options=options, load=load)
+    handler, reconcile = handler_for(task, alias), _reconciler_for(task, options, alias)
+    register(handlers, handler, name=path, version=VERSION, options=options, load=load, reconcile=reconcile)
+
+
+def _reconciler_for(task: DjangoTask, options: TaskOptions, alias: str) -> HandlerFunction | None:
+    if (reconcile := options.load_reconcile(task.func, takes_context=task.takes_context)) is None:
+        return None
+    middleware = _middleware_of(task_backends[alias])
+
+    def enter_attempt(ctx: Context, payload: Any) -> AbstractContextManager[None]:
+        result = _result_of_attempt(task, alias, ctx, payload)
+        context = OrbitTaskContext(task_result=result, _context=ctx)
+        return attempt(ctx, result.args, result.kwargs, options=options, middleware=middleware, task_context=context)
+
+    return reconciler(reconcile, enter_attempt, storable)
 
 
 def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
@@ -94,12 +113,16 @@ def handler_for(task: DjangoTask, alias: str) -> Callable[[Context, Any], Any]:
     options, middleware = options_of(task, backend), _middleware_of(backend)
 
     def run(ctx: Context, payload: Any) -> Any:
-        call = read_payload(payload)
-        if call is None:
-            raise Fail("INVALID_PAYLOAD", EXPECTED)
-        return run_attempt(task, options, backend, running_result(alias, task, ctx, call), ctx, middleware)
+        return run_attempt(task, options, backend, _result_of_attempt(task, alias, ctx, payload), ctx, middleware)
 
     return run
+
+
+def _result_of_attempt(task: DjangoTask, alias: str, ctx: Context, payload: Any) -> OrbitTaskResult:
+    call = read_payload(payload)
+    if call is None:
+        raise Fail("INVALID_PAYLOAD", EXPECTED)
+    return running_result(alias, task, ctx, call)
 
 
 def run_attempt(
@@ -118,7 +141,9 @@ def run_attempt(
     ctx.args, ctx.kwargs = _copy_json(result.args), _copy_json(result.kwargs)
     _notify("task_started", backend, result)
     try:
-        value = _call(task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
+        call = partial(_call, task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
+        # The transaction includes the middleware, so that nothing can fail the task after its commit.
+        value = run_atomic_task(ctx, options.atomic, call, numbers=Numbers.EXACT) if options.atomic else call()
     except BaseException as error:
         if is_suspension(error) or is_simulated_crash(error):
             raise
@@ -249,7 +274,8 @@ def _will_retry(result: OrbitTaskResult, ctx: Context, report: Report) -> bool:
 def _attempts_max(result: OrbitTaskResult, ctx: Context) -> int:
     """Only Orbit knows the limit if the policy leaves it out, or if waits have added attempts."""
     retry = getattr(result.task, "retry", None)
-    if isinstance(retry, int) and not AttemptState(ctx).has_steps:
+    may_have_waited = AttemptState(ctx).has_steps or getattr(result.task, "atomic", None)
+    if isinstance(retry, int) and not may_have_waited:
         return retry
     try:
         row = AttemptState(ctx).publisher.client.get_task(ctx.task.task_id)

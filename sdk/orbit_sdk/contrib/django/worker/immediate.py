@@ -110,7 +110,7 @@ def enqueue(
     """Replaces `ImmediateBackend.enqueue`. Django itself runs a task that needs nothing of Orbit."""
     backend.validate_task(task)
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
-    if not task.takes_context and not backend.options.get("MIDDLEWARE"):
+    if not task.takes_context and not backend.options.get("MIDDLEWARE") and not options_of(task, backend).atomic:
         backend._execute_task(result)  # type: ignore[attr-defined]  # as in the method that this replaces
         return result
     orbit = _ImmediateOrbit(backend, result)

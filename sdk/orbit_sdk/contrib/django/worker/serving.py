@@ -14,6 +14,7 @@ from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
+from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
@@ -62,6 +63,7 @@ class ProjectService:
         jobs: list[Job] = [
             partial(settled.run, is_needed=lambda: self._tasks.uses_on_settled),
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options)).run,
+            RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]
         if has_relay:

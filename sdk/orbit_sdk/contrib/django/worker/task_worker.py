@@ -98,6 +98,7 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
     """
     backend = orbit_backend(alias)
     queues = backend.queues or {task.queue_name for task in discover(alias).values()}
+    options.setdefault("late_results", backend.options.get("LATE_RESULTS", True))
     worker = Worker.from_credentials(backend.client.credentials, queues=sorted(queues), **options)
     worker.find_nodes = node_finder(backend.options)
     register(worker.handlers, alias)

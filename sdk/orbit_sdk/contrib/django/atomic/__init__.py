@@ -1,0 +1,1 @@
+"""The completion records of atomic tasks and steps."""

@@ -1,0 +1,149 @@
+"""Commits a function's writes together with its completion record.
+
+Every transaction begins by writing the record, so the attempts and lookups of one piece of work run one at a time. The
+fences are in the same row, because under REPEATABLE READ only a locked row is certain to be current.
+"""
+
+import hashlib
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+from asgiref.sync import sync_to_async
+from django.db import Error as DatabaseError
+from django.db import InterfaceError, OperationalError, connections, transaction
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.atomic.databases import database_of, is_temporary, limited_lock_wait
+from orbit_sdk.contrib.django.models import CompletionRecord
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.handling.atomic import AtomicWork, CommitUnknown, RecordUnavailable
+from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.running.django_connections import borrowed_blocks
+
+KEY_REUSE_SECONDS = 90 * 86_400  # Orbit keeps an idempotency key for at least this long.
+_ROLLED_BACK = "the function returned, but set_rollback() or a database error that it caught undid its transaction"
+
+
+class ProjectRecords:
+    """See `CompletionRecords`."""
+
+    def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
+        return _Completion(work).run(function)
+
+    def settle(self, work: AtomicWork, last_token: int) -> str | None:
+        return _Completion(work).settle(last_token).result
+
+    async def in_database_thread(self, function: Callable[[], object]) -> object:
+        return await sync_to_async(function)()
+
+
+class _Completion:
+    """The record of one task or step, as one attempt uses it."""
+
+    def __init__(self, work: AtomicWork) -> None:
+        if work.ctx.task.origin is None:
+            raise Fail("SERVER_TOO_OLD", "atomic needs a newer version of the Orbit server", retryable=True)
+        digest, _, seconds = work.ctx.task.origin.partition(":")
+        self._ctx = work.ctx
+        self._key = hashlib.sha256(json.dumps([digest, work.step]).encode()).hexdigest()
+        self._origin_time = int(seconds)
+        self._alias = database_of(work.database)
+        self._connection = connections[self._alias]
+        self._records = CompletionRecord.objects.using(self._alias)
+        if len(self._connection.atomic_blocks) > (borrowed_blocks(self._alias) or 0):
+            raise ConfigError("atomic cannot be used inside transaction.atomic(), which could roll the work back later")
+
+    def run(self, function: Callable[[], str]) -> str:
+        token = int(self._ctx.fencing_token)
+        with ExitStack() as open_transaction:
+            with self._reporting_outages():
+                record = open_transaction.enter_context(self._locked())
+                if record.result is not None:
+                    open_transaction.close()
+                    return record.result
+            if token <= record.fences.get(self._ctx.task.task_id, 0):
+                raise Fail("ATTEMPT_FENCED", "Orbit has concluded that this attempt did not commit", retryable=True)
+            earlier_callbacks = len(self._connection.run_on_commit)
+            result = function()
+            self._store(record, result)
+            callbacks = self._take_callbacks(earlier_callbacks)
+            try:
+                open_transaction.close()
+            except DatabaseError as error:
+                record = self._after_failed_commit(error, token)
+                if record.result is None:
+                    raise
+                if record.attempt_id != self._ctx.attempt_id:
+                    return record.result
+        for callback in callbacks:
+            if self._connection.in_atomic_block:  # of a test, or of a caller of the ImmediateBackend
+                self._connection.on_commit(partial(self._call_back, callback))
+            else:
+                self._call_back(callback)
+        return result
+
+    def settle(self, last_token: int) -> CompletionRecord:
+        """Wait for an open transaction, and return the record. Without a result, fence the attempts up to the token."""
+        task_id = self._ctx.task.task_id
+        with self._reporting_outages(), self._locked() as record:
+            if record.result is None and last_token > record.fences.get(task_id, 0):
+                self._records.filter(key=self._key).update(fences={**record.fences, task_id: last_token})
+            return record
+
+    @contextmanager
+    def _locked(self) -> Iterator[CompletionRecord]:
+        """Begin a transaction that holds the record, which is inserted if it is missing."""
+        task, features = self._ctx.task, self._connection.features
+        new = CompletionRecord(
+            key=self._key,
+            origin_time=self._origin_time,
+            queue_id=task.queue_id,
+            handler=task.handler,
+            used_at=timezone.now(),
+        )
+        with transaction.atomic(self._alias):
+            with limited_lock_wait(self._connection):
+                target = ["key"] if features.supports_update_conflicts_with_target else None
+                self._records.bulk_create([new], update_conflicts=True, update_fields=["used_at"], unique_fields=target)
+            record = self._records.select_for_update().get(key=self._key)
+            if abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS:  # other work under the same key
+                new.save(using=self._alias)
+                record = new
+            yield record
+
+    @contextmanager
+    def _reporting_outages(self) -> Iterator[None]:
+        try:
+            yield
+        except (OperationalError, InterfaceError) as error:
+            # Without a worker, waits are skipped, so the caller would spin for as long as the error lasts.
+            if borrowed_blocks(self._alias) is not None or not is_temporary(self._connection, error):
+                raise
+            raise RecordUnavailable(f"the completion record is locked or cannot be reached: {error}") from error
+
+    def _store(self, record: CompletionRecord, result: str) -> None:
+        # After a deadlock, MySQL continues in a new transaction. The record then lacks this attempt's `used_at`.
+        own = self._records.filter(key=self._key, used_at=record.used_at, result=None)
+        if self._connection.needs_rollback or not own.update(result=result, attempt_id=self._ctx.attempt_id):
+            raise Fail("ROLLED_BACK", _ROLLED_BACK)
+
+    def _after_failed_commit(self, error: DatabaseError, token: int) -> CompletionRecord:
+        """The commit may have taken effect even though its reply was lost. Django has closed a broken connection."""
+        try:
+            return self.settle(token - 1)
+        except (RecordUnavailable, DatabaseError) as lookup_error:
+            raise CommitUnknown(f"the database did not confirm the commit: {error}") from lookup_error
+
+    def _take_callbacks(self, start: int) -> list[Callable[[], object]]:
+        """Django would drop them after a lost reply, and would raise their errors as if the commit had failed."""
+        callbacks = [entry[1] for entry in self._connection.run_on_commit[start:]]
+        del self._connection.run_on_commit[start:]
+        return callbacks
+
+    def _call_back(self, callback: Callable[[], object]) -> None:
+        try:
+            callback()
+        except BaseException as error:  # Not even SystemExit or Unknown changes the fact that the work is committed.
+            self._ctx.log.error("an on_commit callback raised %s", type(error).__name__, exc_info=error)

@@ -1,0 +1,78 @@
+"""Deletes the completion records of tasks that can no longer run.
+
+A record is younger than its task, and Orbit keeps a task as long as any of its replays. So a record is obsolete once
+Orbit has no older task of its queue and handler. Every backup within the retention period then shows its task as ended.
+"""
+
+import threading
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+
+from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db.models import QuerySet
+from django.utils import timezone
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
+from orbit_sdk.contrib.django.worker.polling import poll
+from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
+from orbit_sdk.errors import NotFound, PermissionDenied
+
+CHECK_SECONDS = 600.0
+BATCH_SIZE = 500
+AGE_MIN = timedelta(days=90)  # After a restore, Orbit lacks the latest tasks until they are submitted again.
+CLOCK_MARGIN = timedelta(days=1)
+
+
+class RecordPruner:
+    """A background job of `manage.py orbit`."""
+
+    def __init__(self, client: OrbitClient) -> None:
+        self._client = client
+
+    def run(self, stopping: threading.Event) -> None:
+        def check() -> float:
+            for _ in self.delete_batches():
+                if stopping.is_set():
+                    break
+            return CHECK_SECONDS
+
+        if not stopping.wait(CHECK_SECONDS):
+            poll(stopping, check, "delete old completion records")
+
+    def delete_batches(self) -> Iterator[int]:
+        """Delete the obsolete records in every database, and yield the size of each batch."""
+        for alias in filter(_has_records, _written_databases()):
+            old = CompletionRecord.objects.using(alias).filter(used_at__lt=timezone.now() - AGE_MIN)
+            for queue_id, handler in old.values_list("queue_id", "handler").distinct():
+                yield from self._delete(old.filter(queue_id=queue_id, handler=handler), queue_id, handler)
+
+    def _delete(self, old: QuerySet[CompletionRecord], queue_id: str, handler: str) -> Iterator[int]:
+        while batch := dict(old.order_by("used_at").values_list("key", "used_at")[:BATCH_SIZE]):
+            if self._may_have_task(queue_id, handler, before=max(batch.values()) + CLOCK_MARGIN):
+                return
+            yield old.filter(key__in=list(batch)).delete()[0]
+
+    def _may_have_task(self, queue_id: str, handler: str, *, before: datetime) -> bool:
+        tasks = self._client.list_tasks(queue=queue_id, handler=handler, created_to=before.astimezone(UTC), page_size=1)
+        try:
+            return next(tasks, None) is not None
+        except (NotFound, PermissionDenied):  # The queue is left to workers of its own namespace and scope.
+            return True
+
+
+def _written_databases() -> list[str]:
+    """The aliases that atomic work is known to use. The others may be replicas, or unreachable for a worker."""
+    aliases: set[object] = {DEFAULT_DB_ALIAS, router.db_for_write(OutboxEntry)}
+    for project in map(ProjectTasks, orbit_backends()):
+        aliases.update(options_of(task, project.backend).atomic for task in project.tasks.values())
+        aliases.update(task.options.atomic for app in project.apps for task in app.tasks.values())
+    return [alias for alias in connections if alias in aliases and connections.settings[alias]["NAME"]]
+
+
+def _has_records(alias: str) -> bool:
+    if not router.allow_migrate_model(alias, CompletionRecord):
+        return False
+    return CompletionRecord._meta.db_table in connections[alias].introspection.table_names()

@@ -1,0 +1,156 @@
+"""Runs atomic tasks and steps through the completion records of a Django project, without importing Django."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
+
+from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
+from orbit_sdk.encoding.values import marked
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
+from orbit_sdk.worker.handling.reconciling import Done, NotDone
+from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
+
+if TYPE_CHECKING:
+    from orbit_sdk.worker.handling.context import Context
+    from orbit_sdk.worker.handling.step_options import StepFunction
+    from orbit_sdk.worker.handling.steps import Steps
+
+PAUSE_SECONDS_MAX = 30
+
+
+class RecordUnavailable(Exception):
+    """Another attempt has locked the completion record, or the database cannot be reached."""
+
+
+class CommitUnknown(RecordUnavailable):
+    """The commit raised an error, and the record cannot be read to find out whether it took effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class AtomicWork:
+    """A task, or one of its steps, in one attempt. `database` is the value of the option `atomic`."""
+
+    ctx: Context
+    database: bool | str
+    step: str | None = None
+
+
+class CompletionRecords(Protocol):
+    """The records in a project's databases. Results are JSON text."""
+
+    def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
+        """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
+
+    def settle(self, work: AtomicWork, last_token: int) -> str | None:
+        """Return the committed result. If there is none, attempts up to `last_token` can never commit one."""
+
+    async def in_database_thread(self, function: Callable[[], object]) -> object: ...
+
+
+_records: CompletionRecords | None = None
+
+
+def register_records(records: CompletionRecords) -> None:
+    """Called by the Django app, so that this package does not import it."""
+    global _records
+    _records = records
+
+
+def require_records() -> CompletionRecords:
+    if _records is None:
+        raise ConfigError('atomic needs a Django project with "orbit_sdk.contrib.django" installed')
+    return _records
+
+
+def checked_database(value: object, name: str) -> bool | str:
+    if not isinstance(value, bool | str) or value == "":
+        raise ConfigError(f"{name} must be True, False or the alias of a database, not {value!r}")
+    return value
+
+
+def run_atomic_task(
+    ctx: Context, database: bool | str, function: Callable[[], object], *, numbers: Numbers = Numbers.LITERAL
+) -> object:
+    """Return the task's result, and call `function` for it unless it is committed already."""
+    try:
+        text = require_records().run(AtomicWork(ctx, database), lambda: _encoded(function()))
+    except CommitUnknown as error:
+        raise Unknown(error, code="COMMIT_UNKNOWN") from error
+    except RecordUnavailable as error:
+        raise Suspended({"until": format_instant(_postpone(ctx, error))}) from error
+    return decode(text, numbers=numbers)
+
+
+def find_completion(database: bool | str, ctx: Context, payload: object) -> Done | NotDone:
+    """Answer Orbit's inquiry about an atomic task. Raises RecordUnavailable, after which Orbit asks again."""
+    text = require_records().settle(AtomicWork(ctx, database), int(ctx.fencing_token))
+    return NotDone() if text is None else Done(decode(text, numbers=Numbers.LITERAL))
+
+
+def atomic_step(
+    ctx: Context, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool
+) -> StepFunction:
+    """Wrap the function of a step with `atomic`. Raises ConfigError."""
+    work, records = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name), require_records()
+    if once:
+        raise ConfigError(f"step {name!r}: atomic cannot be combined with once")
+    if inspect.iscoroutinefunction(function):
+        raise ConfigError(f"step {name!r}: atomic cannot be used with an async function")
+    steps.atomic_names.add(name)
+
+    def run(*args: object, **kwargs: object) -> object:
+        try:
+            text = _run_step(records, work, lambda: _encoded_for_step(steps, name, function(*args, **kwargs)))
+        except RecordUnavailable as error:
+            raise steps.suspended_until(_postpone(ctx, error)) from error
+        return decode(text, numbers=Numbers.LITERAL)
+
+    async def run_in_thread(*args: object, **kwargs: object) -> object:
+        return await records.in_database_thread(partial(run, *args, **kwargs))
+
+    return run_in_thread if steps.in_coroutine else run
+
+
+def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
+    try:
+        return records.run(work, function)
+    except RecordUnavailable:
+        raise
+    except Exception:
+        # The task may catch the exception and continue. A frozen earlier attempt must not commit the step after that.
+        committed = records.settle(work, int(work.ctx.fencing_token) - 1) if work.ctx.attempt > 1 else None
+        if committed is None:
+            raise
+        return committed
+
+
+def _postpone(ctx: Context, error: RecordUnavailable) -> datetime:
+    """Log why the task waits, and return when it continues. A wait frees the slot and uses none of its retries."""
+    seconds = min(ctx.attempt, PAUSE_SECONDS_MAX)
+    ctx.log.warning("%s; trying again in %d s", error, seconds)
+    return datetime.now(UTC) + timedelta(seconds=seconds)
+
+
+def _encoded(result: object) -> str:
+    report = report_of_result(result)
+    if report.code is not None:
+        raise Fail(report.code, report.message)
+    return report.result or "null"
+
+
+def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
+    """Orbit would check the task's limits only after the commit."""
+    text = _encoded(marked(result))
+    earlier = [value for step, value in steps.done.copy().items() if not step.startswith(SIGNAL_PREFIX)]
+    texts = [text, *(encode_text(marked(value)) for value in earlier)]
+    if len(texts) > STEPS_MAX or sum(len(one.encode()) for one in texts) > STEP_RESULTS_BYTES_MAX:
+        limits = f"{STEPS_MAX} steps or {STEP_RESULTS_BYTES_MAX} bytes of results"
+        raise Fail("STEP_LIMIT", f"with step {name!r}, the task would have more than {limits}")
+    return text

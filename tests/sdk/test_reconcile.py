@@ -41,7 +41,7 @@ def test_not_done_counts_after_five_minutes_and_three_times(orbit, worker, in_st
         orbit.advance(150)
 
     assert attempts == [1, 0, 1, 0, 1, 0, 1, 0, 0, 0]
-    assert orbit.get_task(task_id).state is TaskState.UNKNOWN
+    assert [(task.task_id, task.needs_operator) for task in orbit.list_unknown_tasks()] == [(task_id, True)]
 
 
 def test_not_done_does_not_restart_a_task_after_its_deadline(orbit, worker):
@@ -60,7 +60,7 @@ def test_an_unusable_answer_decides_nothing(orbit, worker, found):
     task_id = orbit.submit_task("k", SubmitTask("q", "h", 7)).task_id
 
     assert orbit.run_pending(worker) == 1
-    assert orbit.get_task(task_id).state is TaskState.UNKNOWN
+    assert [(task.task_id, task.needs_operator) for task in orbit.list_unknown_tasks()] == [(task_id, False)]
 
 
 def test_the_function_of_a_task_does_not_decide_its_open_step(orbit, worker):

@@ -69,6 +69,8 @@ class LocalInquiries:
                 self._retry_by_policy(task)
             elif waited >= timedelta(milliseconds=after_ms):
                 self._retry(task)
+            if task.state is TaskState.UNKNOWN:
+                task.is_asked_about = (task.task_id, task.revision) not in self._given_up
 
     def _settle(self, task: TaskRow, answer: Answer) -> None:
         result = decode(answer.result or "null", numbers=Numbers.LITERAL)

@@ -89,6 +89,7 @@ class TaskRow:
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None
     step_reconcile: str | None = None  # what the open step declared, as JSON text
+    is_asked_about: bool = False  # A reconcile function has not decided yet, and will be asked again.
     progress: dict[str, Any] | None = None
     wait: dict[str, Any] | None = None
     history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
@@ -243,7 +244,7 @@ class Store:
 
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
         """Change the state. The event has the name of the state unless it is given."""
-        task.state = state
+        task.state, task.is_asked_about = state, False
         task.revision += 1
         task.updated_at = self.now()
         task.finished_at = task.updated_at if state in ENDS else None

@@ -72,5 +72,5 @@ def _document(task: TaskRow) -> Json:
         "worker_name": attempt["worker_name"],
         "since": format_instant(task.updated_at),
         "has_open_step": task.open_step is not None,
-        "needs_operator": True,
+        "needs_operator": not task.is_asked_about,
     }

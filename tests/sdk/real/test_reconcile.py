@@ -3,14 +3,23 @@
 import asyncio
 import secrets
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 
 import pytest
 
 from orbit_sdk import Done, Fail, NotDone, OrbitClient, RetryPolicy, SubmitTask, Task, TaskState, Unknown, Worker
 from orbit_sdk.testing import InMemoryOrbit
+from tests.support.fixtures import RunningOrbit, Site
 from tests.support.waiting import eventually
+from tests.workers_app.nodes import serving
+
+
+@pytest.fixture(scope="module")
+def orbit_server(orbit_site: Site) -> Iterator[RunningOrbit]:
+    """NotDone counts after half a lease at the earliest."""
+    with serving(orbit_site, ORBIT_LEASE_MS="10000") as running:
+        yield running
 
 
 @pytest.fixture

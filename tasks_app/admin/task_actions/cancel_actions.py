@@ -93,8 +93,12 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
         cancel(principal, task.pk, **arguments)
         count, found = 0, count_unfinished(task.pk)
         left = _describe(found) if _may_have_children(found) else _unknown_note(found)
-    is_canceled = Task.objects.filter(task_id=task.pk, state=TaskState.CANCELED).exists()
-    result = _("The task was canceled.") if is_canceled else _("The worker was asked to stop the task.")
+    results = {
+        TaskState.CANCELED.value: _("The task was canceled."),
+        TaskState.UNKNOWN.value: _("The task will be canceled unless its work has already taken effect."),
+    }
+    state = Task.objects.values_list("state", flat=True).get(task_id=task.pk)
+    result = results.get(state, _("The worker was asked to stop the task."))
     return Outcome(sentences(result, _children_canceled(count) if count else None, left), is_warning=left is not None)
 
 

@@ -19,6 +19,7 @@ from tasks_app.admin.task_actions.available import (
 )
 from tasks_app.admin.tasks import reasons, task_tabs
 from tasks_app.admin.tasks.as_calls import as_curl, as_python
+from tasks_app.admin.tasks.inquiry_notice import inquiry_notice
 from tasks_app.admin.tasks.task_children import Children
 from tasks_app.admin.tasks.task_search import idempotency_keys
 from tasks_app.admin.tasks.task_summary import document_address, error_message, shortened, state_badge
@@ -82,6 +83,7 @@ class TaskPage(OrbitModelAdmin):
             "blockers": _tasks(blocker_ids),
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
             "is_unknown": is_unknown,
+            "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
             "open_step": unresolved_step,
             "left_open": open_step(target) if has_ended else None,
             "children": children,

@@ -22,6 +22,7 @@ from tasks_app.admin.tasks.task_summary import (
     state_text,
     task_address,
 )
+from tasks_app.domain.tasks.inquiries.status import is_being_checked
 from tasks_app.domain.tasks.workflows import step_records
 from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.instants import duration_text
@@ -195,6 +196,8 @@ class Timeline:
         report = json.loads(attempt.late_report or "{}")
         outcome = dict(AttemptState.choices).get(report.get("outcome"), report.get("outcome"))
         note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired. Orbit did not apply the report.")
+        if report.get("outcome") == self.task.state == TaskState.SUCCEEDED and attempt.number == self.task.attempts:
+            note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired.")
         row.notes.append(note % {"outcome": _(str(outcome)), "time": utc_text(reported_at)})
         address = document_address(self.task.task_id, "late-report", attempt.attempt_id)
         row.result = excerpt(report.get("result") or report.get("error"), RESULT_SHOWN_MAX, address)
@@ -333,7 +336,8 @@ class Timeline:
         """The time since the latest attempt, if no wait accounts for it."""
         task = self.task
         if task.state == TaskState.UNKNOWN:
-            yield Row("state", _("Waiting for an operator"), state_text(task), "warning", self._stopped_at, self.end)
+            name = _("Checking the outcome") if is_being_checked(task.task_id) else _("Waiting for an operator")
+            yield Row("state", name, state_text(task), "warning", self._stopped_at, self.end)
         elif task.state in NOT_STARTED and not self._is_suspended:
             since = self._stopped_at if self._wait is None else task.available_at
             yield Row("state", _("Waiting to start"), state_text(task), "neutral", since, self.end)

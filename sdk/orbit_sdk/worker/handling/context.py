@@ -21,12 +21,13 @@ from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, O
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.children import ChildOptions as ChildOptions
 from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_child
 from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
-from orbit_sdk.worker.handling.step_options import StepFunction, take_reconcile
+from orbit_sdk.worker.handling.step_options import StepFunction, take_atomic, take_reconcile
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
 
@@ -217,6 +218,9 @@ class Context:
         With `reconcile=`, a worker calls that module-level function with the step's arguments (JSON values) instead of
         waiting for an operator. It returns Done, NotDone or None. NotDone counts only after `reconcile_after=`.
 
+        With `atomic=True` or a database's alias, the function's writes to a Django database commit exactly once. A
+        function that accepts the keyword `atomic` receives it instead.
+
         If the task catches the function's exception and continues with a step, a wait or a child, later attempts get a
         copy of that exception without calling the function.
 
@@ -225,7 +229,10 @@ class Context:
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
+        atomic = take_atomic(name, function, kwargs, self.log.warning)
         reconcile = take_reconcile(name, function, args, kwargs, self.log.warning, once=once)
+        if atomic is not False:
+            function = atomic_step(self, steps, name, function, atomic, once=once)
         function, refused = self._adapt_step(function), _exception_classes(refused)
         return self._run(steps.step(name, function, args, kwargs, once=once, refused=refused, reconcile=reconcile))
 

@@ -12,7 +12,7 @@ from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, AttentionSum
 from tasks_app.domain.reports.ready_groups import ready_groups
 from tasks_app.domain.tasks.wait_reasons import Worker
 from tasks_app.instants import US_PER_SECOND, from_datetime
-from tasks_app.models import Handler, Queue
+from tasks_app.models import Handler, HandlerPause, Queue
 from tasks_app.states import Lane
 from workers_app.models import WorkerSession
 
@@ -68,11 +68,13 @@ def stranded(tenants: Tenants = None) -> AttentionSummary:
         waiting = [_waiting_handlers(tx, queue) for queue in queues]
     handlers = Handler.objects.in_bulk({ref for refs in waiting for ref in refs})
     workers = connected_workers(*{queue.namespace_id for queue in queues})
+    paused = set(HandlerPause.objects.values_list("namespace_id", "handler")) if handlers else set()
     found = []
     for queue, refs in zip(queues, waiting, strict=True):
         can_run = {pair for one in workers if queue.pk in one.queue_ids for pair in one.handlers}
         for handler in (handlers[ref] for ref in refs):
-            if (handler.handler, handler.handler_version) not in can_run:
+            is_paused = (handler.namespace_id, handler.handler) in paused
+            if not is_paused and (handler.handler, handler.handler_version) not in can_run:
                 found.append(f"{queue.application.name} / {queue.name}: {handler.handler}")
     return AttentionSummary(len(found), None, tuple(found))
 

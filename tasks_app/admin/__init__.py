@@ -3,4 +3,4 @@
 from tasks_app.admin import audit, pages
 from tasks_app.admin.plans import plan_admin
 from tasks_app.admin.tasks import dead_letters, task_admin
-from tasks_app.admin.tenants import applications, credentials, key_admin, namespaces, queues, webhooks
+from tasks_app.admin.tenants import applications, credentials, handlers, key_admin, namespaces, queues, webhooks

@@ -18,6 +18,7 @@ _TYPES: Final = {
     "application": ("tasks_app.Application", "name"),
     "bulk": ("tasks_app.BulkOperation", "bulk_id"),
     "credential": ("tasks_app.Credential", "name"),
+    "handler": ("tasks_app.Handler", "handler"),
     "namespace": ("tasks_app.Namespace", "name"),
     "plan": ("tasks_app.Plan", "name"),
     "queue": ("tasks_app.Queue", "name"),
@@ -44,7 +45,9 @@ def links(request: HttpRequest, references: Iterable[Reference]) -> dict[Referen
         rows = page.get_queryset(request).filter(pk__in=ids_by_type[object_type]).order_by()
         for pk, name in rows.values_list("pk", name_lookup):
             address = page.address("change", pk)
-            found[object_type, pk] = format_html('<a class="orbit-link" href="{}">{}</a>', address, clipped(name or pk))
+            found[object_type, str(pk)] = format_html(
+                '<a class="orbit-link" href="{}">{}</a>', address, clipped(name or pk)
+            )
     return found
 
 

@@ -30,13 +30,6 @@ class CredentialQueueAdmin(OrbitModelAdmin):
     list_select_related = ("credential", "queue__namespace__application")
 
 
-@admin.register(models.Handler)
-class HandlerAdmin(OrbitModelAdmin):
-    list_display = ("handler", "handler_version", "with_steps", "namespace")
-    search_fields = ("^handler",)
-    search_help_text = _("The start of a handler name")
-
-
 class HeldFilter(filters.OnlyFilter):
     title = _("in use")
     parameter_name = "is_held"

@@ -7,6 +7,7 @@ from tasks_app.models.fairness import FairnessKey, KeyBacklog
 from tasks_app.models.inquiries import Inquiry
 from tasks_app.models.logs import TaskLog
 from tasks_app.models.nodes import DatabaseIdentity, Node, NodeState, Observation
+from tasks_app.models.pauses import HandlerPause
 from tasks_app.models.plans import FiringStatus, Plan, PlanFiring, PlanSet, PlanSetWorker, PlanVersion
 from tasks_app.models.records import ActorKind, AuditEntry, Event, EventHead, IdempotencyRecord, Operation
 from tasks_app.models.tasks import Attempt, Child, Step, Task, Wait
@@ -20,5 +21,5 @@ from tasks_app.models.tenancy import (
     Queue,
     ResourceKey,
 )
-from tasks_app.models.throughput import Throughput
+from tasks_app.models.throughput import RunTally, Throughput
 from tasks_app.models.webhooks import Webhook

@@ -16,28 +16,44 @@ COUNTED: Final = (
     EventType.ACCEPTED, EventType.STARTED, EventType.SUCCEEDED, EventType.FAILED, EventType.RETRY_SCHEDULED,
 )  # fmt: skip
 WAIT_BUCKETS_MS: Final = (30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 10_000_000)
-COUNTERS_PER_KEY: Final = len(COUNTED) + len(WAIT_BUCKETS_MS) + 1  # the last one is the overflow bucket
+RUN_BUCKETS_MS: Final = (
+    5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000,
+    60_000, 150_000, 300_000, 600_000, 1_500_000, 3_600_000, 10_800_000,
+)  # fmt: skip
+# Each histogram ends with an overflow bucket.
+THROUGHPUT_COUNTERS: Final = len(COUNTED) + len(WAIT_BUCKETS_MS) + 1
+_FIRST_RUN_BUCKET: Final = THROUGHPUT_COUNTERS + 1
+COUNTERS_PER_KEY: Final = _FIRST_RUN_BUCKET + len(RUN_BUCKETS_MS) + 1
 
 Key = tuple[int, str, int]  # the beginning of a minute, queue_id, handler_ref
-Tallies = dict[Key, list[int]]  # a counter for each of COUNTED, then for each wait time bucket
+Tallies = dict[Key, list[int]]  # the counters of COUNTED, the wait time buckets, UNKNOWN and the run time buckets
 
-_EVENT_INDEXES: Final = {event: index for index, event in enumerate(COUNTED)}
+_EVENT_INDEXES: Final = {event: index for index, event in enumerate(COUNTED)} | {EventType.UNKNOWN: THROUGHPUT_COUNTERS}
 _lock = threading.Lock()
 _tallies: Tallies = {}
 
 
-def count(event: EventType, queue_id: str, handler_ref: int, *, waited_us: int | None = None) -> None:
-    """Counts a task event at the current time. `waited_us` is the queue wait of a task that starts."""
+def count(
+    event: EventType, queue_id: str, handler_ref: int, ran_us: int | None = None, *, waited_us: int | None = None
+) -> None:
+    """Counts a task event now, with the run time of an attempt that ends or the queue wait of one that starts."""
     with _lock:
-        count_in(_tallies, process_now_us(), event, queue_id, handler_ref, waited_us=waited_us)
+        count_in(_tallies, process_now_us(), event, queue_id, handler_ref, ran_us, waited_us=waited_us)
 
 
 def count_in(
-    tallies: Tallies, at_us: int, event: EventType, queue_id: str, handler_ref: int, *, waited_us: int | None = None
+    tallies: Tallies,
+    at_us: int,
+    event: EventType,
+    queue_id: str,
+    handler_ref: int,
+    ran_us: int | None = None,
+    *,
+    waited_us: int | None = None,
 ) -> None:
-    """Adds an event to `tallies`; others than `COUNTED` are ignored."""
+    """Adds an event to `tallies`. Of an event that has no counter, only the run time is kept."""
     index = _EVENT_INDEXES.get(event)
-    if index is None:
+    if index is None and ran_us is None:
         return
     key = (at_us - at_us % MINUTE_US, queue_id, handler_ref)
     counters = tallies.get(key)
@@ -45,7 +61,10 @@ def count_in(
         if len(tallies) >= KEYS_MAX:
             return
         counters = tallies[key] = [0] * COUNTERS_PER_KEY
-    counters[index] += 1
+    if index is not None:
+        counters[index] += 1
+    if ran_us is not None:
+        counters[_FIRST_RUN_BUCKET + bisect_left(RUN_BUCKETS_MS, ran_us / US_PER_MS)] += 1
     if waited_us is not None:
         counters[len(COUNTED) + bisect_left(WAIT_BUCKETS_MS, waited_us / US_PER_MS)] += 1
 

@@ -355,6 +355,7 @@ def test_a_resource_key_says_who_holds_it(world: World, viewer):
 
 def test_every_model_of_orbit_has_a_page():
     shown_by_other_pages = {"Child", "Observation", "Step", "TaskLog", "Throughput", "Wait"}
+    shown_by_other_pages |= {"HandlerPause", "RunTally"}
     not_shown = {"PlanSet", "PlanSetWorker"}  # only the bookkeeping of a sync
     not_shown |= {"Burst", "KeyBacklog"}  # indexes of tasks, for debouncing and for claims
     not_shown |= {"AlertChannel"}  # which alerts were sent

@@ -20,11 +20,11 @@ from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tenants import queue_keys
+from tasks_app.domain.tenants import handlers, queue_keys
 from tasks_app.domain.webhooks import webhooks
 from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
-from tasks_app.models import Application, Credential, FairnessKey, Namespace, Plan, Queue, Task, Webhook
+from tasks_app.models import Application, Credential, FairnessKey, Handler, Namespace, Plan, Queue, Task, Webhook
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
@@ -127,6 +127,12 @@ class World:
         key.pk = key_links.object_id(key.queue_id, name)
         return key
 
+    def handler(self, *, paused: bool = False) -> Handler:
+        handler = self.ready().handler
+        if paused:
+            handlers.pause(self.tenant.principal, handler.handler, reason="a bug", actor=SYSTEM)
+        return handler
+
     def application(self) -> Application:
         return Application.objects.get(application_id=self.tenant.application_id)
 
@@ -217,6 +223,8 @@ CASES: dict[str, Case] = {
     "fairnesskey.pause": Case(World.fairness_key, "queue.change_key", OPERATORS, WHY),
     "fairnesskey.resume": Case(lambda world: world.fairness_key(paused=True), "queue.change_key", OPERATORS, {}),
     "fairnesskey.limits": Case(World.fairness_key, "queue.change_key", ADMINS, {"weight": "3", "max_running": "7"}),
+    "handler.pause": Case(World.handler, "handler.pause", OPERATORS, WHY),
+    "handler.resume": Case(lambda world: world.handler(paused=True), "handler.resume", OPERATORS, {}),
     "application.quotas": Case(World.application, "application.set", ADMINS, {"max_running": "9"}),
     "application.pause-queues": Case(World.application, "queue.pause", OPERATORS, WHY),
     "application.resume-queues": Case(World.paused_application, "queue.resume", OPERATORS, {}),

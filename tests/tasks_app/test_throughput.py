@@ -107,7 +107,7 @@ def test_cleanup_is_behind_only_a_day_after_a_span_has_expired(tenant: Tenant):
 
 
 def test_waits_are_distinguished_by_their_classes():
-    numbers = [0] * tallies.COUNTERS_PER_KEY
+    numbers = [0] * tallies.THROUGHPUT_COUNTERS
     numbers[5 + 2] = 90  # of 100 to 300 ms
     numbers[5 + 5] = 10  # of 3 to 10 s
     figures = Figures(1).plus(numbers)

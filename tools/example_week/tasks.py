@@ -296,9 +296,12 @@ class TaskMaker:
         """The feed, the throughput and the trail of a task; its revision in the end."""
         place, rows, revision, ready_at = task.place, self._made.rows, 0, task.available_at
         handler_ref = place.handler_refs[task.handler]
+        started_at = None
         for at, kind, state, data in task.events:
+            ran_us = None if started_at is None or kind is EventType.UNKNOWN else at - started_at
+            started_at = at if kind is EventType.STARTED else None
             waited_us = max(0, at - ready_at) if kind is EventType.STARTED else None
-            count_in(self._made.tallies, at, kind, place.queue_id, handler_ref, waited_us=waited_us)
+            count_in(self._made.tallies, at, kind, place.queue_id, handler_ref, ran_us, waited_us=waited_us)
             if kind is EventType.RETRY_SCHEDULED:
                 ready_at = at + BACKOFF_US
             revision += kind is not EventType.YIELDED

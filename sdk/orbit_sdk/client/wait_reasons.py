@@ -8,6 +8,7 @@ _AWAITED = {
     "NOT_DUE": "its scheduled time",
     "YIELD_DELAY": "another task to go first",
     "QUEUE_PAUSED": "its queue to be resumed",
+    "HANDLER_PAUSED": "its task function to be resumed",
     "KEY_PAUSED": "its fairness key to be resumed",
     "NO_COMPATIBLE_WORKER": "a worker that can run it",
     "KEY_LIMIT": "a running task with its fairness key to end",

@@ -65,6 +65,14 @@ add_tile("dead", _("Dead letters"), attention.dead_letters, _TASK, url="tasks_ap
 add_tile("starving", _("Starving priorities"), attention.starving, _QUEUE, url="tasks_app_queue_backlog")
 add_tile("full", _("Queues at their limit"), attention.full_queues, _QUEUE, "?full=1")
 add_tile("paused", _("Paused queues"), attention.paused_queues, _QUEUE, "?paused__exact=1")
+add_tile(
+    "functions",
+    _("Paused task functions"),
+    attention.paused_functions,
+    "tasks_app.handler",
+    "?paused=1",
+    url="tasks_app_functions",
+)
 add_tile("late", _("Applications with overdue work"), attention.late, _TASK, "?question=overdue&_oldest=1")
 add_tile("webhooks", _("Failing webhooks"), attention.failing_webhooks, "tasks_app.webhook", "?failing=1")
 add_tile("nodes", _("Unresponsive nodes"), attention.silent_nodes, "tasks_app.node", "?silent=1")
@@ -78,6 +86,7 @@ _EXPLANATIONS: Final = {
     "starving": _("Due tasks of these priorities have waited too long for a worker."),
     "full": _("These queues have reached their limit of running or unfinished tasks."),
     "paused": _("These queues accept tasks but do not start them."),
+    "functions": _("Tasks of these functions are accepted but not started."),
     "late": _("Scheduled tasks, timeouts or plans were not processed on time. Check that a node runs maintenance."),
     "webhooks": _("Deliveries to these webhooks keep failing."),
     "nodes": _("These Orbit servers have stopped sending heartbeats."),

@@ -8,7 +8,6 @@ from django.core.paginator import Paginator
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
-from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import gettext_noop
 
@@ -148,7 +147,7 @@ def _status(progress: bulk.Progress) -> str:
         tone, label = "warning", _("Stopped")
     else:
         tone, label = "warning" if progress.refused or progress.operation.left_out else "success", _("Completed")
-    return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
+    return columns.badge(tone, label)
 
 
 def _is_unattended(progress: bulk.Progress) -> bool:

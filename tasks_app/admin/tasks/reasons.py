@@ -28,6 +28,7 @@ def sentence(waiting: Waiting) -> str:
         Reason.NOT_DUE: _("Scheduled to start at %(available_at)s."),
         Reason.YIELD_DELAY: _("Yielded to another task. It can start again at %(visible_at)s."),
         Reason.QUEUE_PAUSED: paused,
+        Reason.HANDLER_PAUSED: _("The task function is paused: %(pause_reason)s"),
         Reason.NO_COMPATIBLE_WORKER: _("No connected worker on this queue can run the handler %(handler)s."),
         Reason.APPLICATION_LIMIT: _("The application is at its concurrency limit (%(running)s of %(max_running)s)."),
         Reason.QUEUE_LIMIT: _("The queue is at its concurrency limit (%(running)s of %(max_running)s)."),

@@ -18,7 +18,7 @@ from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.starvation import starving_priorities
 from tasks_app.domain.tasks.rows import due_by_application
 from tasks_app.instants import US_PER_SECOND, from_datetime
-from tasks_app.models import Application, Namespace, Node, Plan, Queue, Task, Webhook
+from tasks_app.models import Application, HandlerPause, Namespace, Node, Plan, Queue, Task, Webhook
 from tasks_app.states import Policy
 
 COUNTED_MAX: Final = 1000
@@ -116,6 +116,11 @@ def full_queues(tenants: Tenants = None) -> AttentionSummary:
 
 def paused_queues(tenants: Tenants = None) -> AttentionSummary:
     return _summarize(filter_by_tenants(Queue.objects.filter(paused=True), "application_id", tenants), "updated_at")
+
+
+def paused_functions(tenants: Tenants = None) -> AttentionSummary:
+    pauses = filter_by_tenants(HandlerPause.objects.all(), "namespace__application_id", tenants)
+    return _summarize(pauses, "paused_at", names=("namespace__application__name", "namespace__name", "handler"))
 
 
 def late(tenants: Tenants = None) -> AttentionSummary:

@@ -1,15 +1,17 @@
 """Decides which priorities of a queue are starving.
 
-A task whose fairness key is paused or at a limit waits on purpose. It is part of the backlog, but raises no alarm.
+A task whose handler is paused, or whose fairness key is paused or at a limit, waits on purpose. It is part of the
+backlog, but raises no alarm.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from django.conf import settings
 
+from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.limits import key_gates
+from tasks_app.domain.limits import key_gates, paused_handlers
 from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import AGED_STEP_SECONDS
@@ -20,7 +22,7 @@ SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a key tha
 
 
 def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> list[int]:
-    """Returns the priorities with a task that has waited for `ORBIT_STARVATION_ALERT_MS` and is not held by its key.
+    """Returns the priorities with a task that has waited for `ORBIT_STARVATION_ALERT_MS` and is not held back.
 
     `oldest_at` has the oldest `available_at` of each priority, and gives the order of the result.
     """
@@ -28,6 +30,9 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
     overdue = [priority for priority, at in oldest_at.items() if at <= due_by]
     if not overdue:
         return []
+    if paused := paused_handlers.in_queue(tx, queue_id):
+        others = [(lane, ref, tier) for lane, ref, tier in ready_groups(tx, queue_id) if ref not in paused]
+        return [priority for priority in overdue if _starves_among(tx, queue_id, others, priority, due_by, paused)]
     sql = "SELECT has_fairness_keys, unfinished FROM orbit_queue WHERE queue_id = %s"
     has_keys, tasks = tx.row(sql, [queue_id]) or (False, 0)
     if not has_keys:
@@ -40,6 +45,25 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
         if _is_oldest_not_held(tx, queue_id, groups, priority, oldest_at[priority])
         or _has_task_not_held(tx, queue_id, priority, due_by)
     ]
+
+
+def _starves_among(
+    tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, due_by: int, paused: Collection[int]
+) -> bool:
+    """Whether one of the `groups` has a starving task. The paused backlog is read only if keys hold tasks back too."""
+    sql = (
+        f"SELECT fairness_key FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"
+        " AND dispatch_at <= %s AND available_at - dispatch_at = %s ORDER BY dispatch_at LIMIT 1"
+    )
+    queries = [
+        (sql, [queue_id, lane, handler_ref, tier, due_by - (priority + tier) * STEP_US, (priority + tier) * STEP_US])
+        for lane, handler_ref, tier in groups
+        if tier in (0, -priority)
+    ]
+    keys = {key for rows in tx.queries(*queries) for (key,) in rows} if queries else set()
+    if not keys:
+        return False
+    return _is_any_not_held(tx, queue_id, keys) or _has_task_not_held(tx, queue_id, priority, due_by, paused)
 
 
 def _is_oldest_not_held(
@@ -57,17 +81,24 @@ def _is_oldest_not_held(
         for lane, handler_ref, tier in groups
     ]
     keys = {key for rows in tx.queries(*queries) for (key,) in rows}
-    return None in keys or any(gate.hold(tx.now_us) is None for gate in key_gates.read(tx, queue_id, keys).values())
+    return _is_any_not_held(tx, queue_id, keys)
 
 
-def _has_task_not_held(tx: Tx, queue_id: str, priority: int, due_by: int) -> bool:
+def _is_any_not_held(tx: Tx, queue_id: str, keys: Collection[str | None]) -> bool:
+    named = {key for key in keys if key is not None}
+    return None in keys or any(gate.hold(tx.now_us) is None for gate in key_gates.read(tx, queue_id, named).values())
+
+
+def _has_task_not_held(tx: Tx, queue_id: str, priority: int, due_by: int, paused: Collection[int] = ()) -> bool:
     index = tx.dialect.force_index("task_of_fairness_key")
     # The priority is computed from the columns of the index, so that no row is read.
     overdue = (
         f"SELECT fairness_key FROM orbit_task{index} WHERE queue_id = %s AND state = 'READY' AND available_at <= %s"
         f" AND available_at - {tx.dialect.filter_only('dispatch_at')} = (%s + tier) * {STEP_US}"
     )
-    params = [queue_id, due_by, priority]
+    if paused:
+        overdue += f" AND handler_ref NOT IN ({dialect.placeholders(paused)})"
+    params = [queue_id, due_by, priority, *paused]
     if tx.row(f"{overdue} AND fairness_key IS NULL LIMIT 1", params):
         return True
     after = ""

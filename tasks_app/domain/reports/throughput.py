@@ -7,7 +7,7 @@ compared with the previous one.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -17,9 +17,9 @@ from tasks_app.databases import dialect
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, run_transaction
 from tasks_app.domain.reports.attention import Tenants
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.models.throughput import COUNTER_COLUMNS
+from tasks_app.models.throughput import COUNTER_COLUMNS, RUN_COLUMNS
 from tasks_app.observability import tallies
-from tasks_app.observability.tallies import COUNTED, WAIT_BUCKETS_MS, Tallies
+from tasks_app.observability.tallies import COUNTED, THROUGHPUT_COUNTERS, WAIT_BUCKETS_MS, Tallies
 from tasks_app.states import EventType
 
 STORE_SECONDS: Final = 20.0
@@ -73,10 +73,16 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
             for index, number in enumerate(numbers):
                 sums[index] += number
     # Rows are written in key order, so that nodes that update the same rows cannot deadlock.
-    values = [(*key, *rows[key]) for key in sorted(rows)]
+    keys = sorted(rows)
+    _add_rows(tx, "orbit_throughput", COUNTER_COLUMNS, [(*key, *rows[key][:THROUGHPUT_COUNTERS]) for key in keys])
+    runs = [(*key, *numbers) for key in keys if any(numbers := rows[key][THROUGHPUT_COUNTERS:])]
+    _add_rows(tx, "orbit_run_tally", RUN_COLUMNS, runs)
+
+
+def _add_rows(tx: Tx, table: str, columns: Sequence[str], values: Sequence[Sequence[object]]) -> None:
     for start in range(0, len(values), BATCH_ROWS):
         batch = values[start : start + BATCH_ROWS]
-        tx.execute(*tx.dialect.insert_or_add("orbit_throughput", _KEY, COUNTER_COLUMNS, batch))
+        tx.execute(*tx.dialect.insert_or_add(table, _KEY, columns, batch))
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,17 +105,21 @@ class Figures:
 
     def waited_ms(self, percent: int) -> int | None:
         """A percentile of the waits, interpolated in their histogram; None: nothing started."""
-        buckets = self.numbers[len(COUNTED) :]
-        rank = sum(buckets) * percent / 100
-        if not rank:
-            return None
-        lower = 0
-        for upper, count in zip(WAIT_BUCKETS_MS, buckets, strict=False):
-            if count and rank <= count:
-                return round(lower + (upper - lower) * rank / count)
-            rank -= count
-            lower = upper
-        return lower
+        return percentile(WAIT_BUCKETS_MS, self.numbers[len(COUNTED) :], percent)
+
+
+def percentile(limits: Sequence[int], buckets: Sequence[int], percent: int) -> int | None:
+    """Interpolates in a histogram. Returns the last limit for its overflow bucket, and None if it is empty."""
+    rank = sum(buckets) * percent / 100
+    if not rank:
+        return None
+    lower = 0
+    for upper, count in zip(limits, buckets, strict=False):
+        if count and rank <= count:
+            return round(lower + (upper - lower) * rank / count)
+        rank -= count
+        lower = upper
+    return lower
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,11 @@ from django.db.models import Count, Q
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
-from tasks_app.domain.limits import key_gates
+from tasks_app.domain.limits import key_gates, paused_handlers
 from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.limits.key_gates import KeyHold
 from tasks_app.domain.tenants.applications import budget_of
+from tasks_app.domain.tenants.handlers import pause_of
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Application, Child, Queue, Task, Wait
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
@@ -32,6 +33,7 @@ class Reason(Enum):
     NOT_DUE = "NOT_DUE"
     YIELD_DELAY = "YIELD_DELAY"
     QUEUE_PAUSED = "QUEUE_PAUSED"
+    HANDLER_PAUSED = "HANDLER_PAUSED"
     KEY_PAUSED = "KEY_PAUSED"
     NO_COMPATIBLE_WORKER = "NO_COMPATIBLE_WORKER"
     KEY_LIMIT = "KEY_LIMIT"
@@ -93,6 +95,8 @@ def explain(task_id: str) -> Waiting | None:
         return Waiting(Reason.YIELD_DELAY, {"visible_at": from_datetime(task.visible_at), "yields": task.yields})
     if task.queue.paused:
         return Waiting(Reason.QUEUE_PAUSED, {"pause_reason": task.queue.pause_reason})
+    if (pause := pause_of(task.handler)) is not None:
+        return Waiting(Reason.HANDLER_PAUSED, {"handler": pause.handler, "pause_reason": pause.reason})
     by_key = _by_fairness_key(task, now_us)
     if by_key is not None and by_key.reason is Reason.KEY_PAUSED:
         return by_key
@@ -215,7 +219,7 @@ def _ahead(tx: Tx, task: Task) -> int:
     )
     dispatch_at, available_at = from_datetime(task.dispatch_at), from_datetime(task.available_at)
     place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
-    total = 0
+    total, paused = 0, paused_handlers.in_queue(tx, task.queue_id)
     for lane in (Lane.OPEN, Lane.KEYED):
         prefix = [task.queue_id, TaskState.READY.value, *keys, lane.value]
         handler_ref = 0
@@ -227,6 +231,8 @@ def _ahead(tx: Tx, task: Task) -> int:
             if row is None:
                 break
             (handler_ref,) = row
+            if handler_ref in paused:
+                continue
             ((count,),) = tx.rows(
                 f"SELECT COUNT(*) FROM (SELECT 1 FROM {in_lane}"
                 f" AND handler_ref = %s AND {before} LIMIT {AHEAD_MAX + 1 - total}) ahead",

@@ -40,7 +40,7 @@ from tasks_app.domain.reports import throughput
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
-from tasks_app.models import Burst, Child, PlanFiring, Task, Throughput
+from tasks_app.models import Burst, Child, PlanFiring, RunTally, Task, Throughput
 from tasks_app.observability import telemetry
 from tasks_app.states import UNFINISHED
 
@@ -212,6 +212,9 @@ def _find_spans(tx: Tx, after: Any, cutoff: int, size: int) -> Expired:
 
 
 def _delete_spans(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
+    for span, at in spans:
+        # Earlier spans are included, because a node of an older release deletes only from the other table.
+        RunTally.objects.filter(span_seconds=span, began_at__lte=at).delete()
     return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)
 
 

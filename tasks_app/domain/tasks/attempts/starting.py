@@ -8,7 +8,7 @@ from typing import Any
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.limits import key_gates
+from tasks_app.domain.limits import key_gates, paused_handlers
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 from tasks_app.domain.limits.key_gates import KeyGate
 from tasks_app.domain.limits.quotas import spend_statement
@@ -47,6 +47,7 @@ class StartBatch:
     queues: Mapping[str, _StartLimits]
     applications: Mapping[str, _StartLimits]
     keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
+    paused_handlers: Collection[int]
 
     def limits_of(self, row: TaskRow) -> list[_StartLimits]:
         """Returns the limits of a reserved task."""
@@ -86,14 +87,15 @@ def lock_and_authorize(
     queues: dict[str, _StartLimits] = {}
     applications: dict[str, _StartLimits] = {}
     with_key_limits: set[str] = set()
-    for queue_id, application_id, paused, has_key_limits, *gate_columns in limit_rows:
+    for queue_id, application_id, paused, has_key_limits, *gate_columns, _paused_handler in limit_rows:
         if has_key_limits:
             with_key_limits.add(queue_id)
         queue, application = gates_from(gate_columns)
         queues[queue_id] = _start_limits(tx, queue, paused=paused)
         applications[application_id] = _start_limits(tx, application)
     rows = [row for row in map(tasks.rows.get, task_ids) if row is not None and row.queue_id in with_key_limits]
-    return StartBatch(tasks, consumers, queues, applications, _key_limits(tx, rows))
+    paused_refs = {ref for *_, ref in limit_rows if ref is not None}
+    return StartBatch(tasks, consumers, queues, applications, _key_limits(tx, rows), paused_refs)
 
 
 def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
@@ -114,10 +116,10 @@ def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _Sta
 
 
 def _limits_query(tx: Tx, task_ids: Sequence[str]) -> Query:
-    """Selects the gates of the queues and applications of these tasks."""
+    """Selects the gates of the queues and applications of these tasks, and their paused handlers."""
     sql = (
-        f"SELECT DISTINCT q.queue_id, a.application_id, q.paused, {key_gates.HAS_KEY_LIMITS_SQL}, {GATE_COLUMNS}"
-        f" FROM orbit_task{tx.dialect.force_primary_key()}"
+        f"SELECT DISTINCT q.queue_id, a.application_id, q.paused, {key_gates.HAS_KEY_LIMITS_SQL}, {GATE_COLUMNS},"
+        f" {paused_handlers.OF_TASK_SQL} FROM orbit_task{tx.dialect.force_primary_key()}"
         " JOIN orbit_queue q ON q.queue_id = orbit_task.queue_id"
         " JOIN orbit_application a ON a.application_id = q.application_id"
         f" WHERE orbit_task.task_id IN ({dialect.placeholders(task_ids)})"
@@ -217,6 +219,8 @@ def _admit(tx: Tx, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_f
         return Answer.EXPIRED
     if batch.queues[row.queue_id].paused:
         return Answer.QUEUE_PAUSED
+    if row.handler_ref in batch.paused_handlers:
+        return Answer.LIMITED
     all_limits = batch.limits_of(row)
     for limits in all_limits:
         if limits.over_limit > 0:

@@ -18,7 +18,8 @@ from tasks_app.states import Lane, TaskState
 def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity, list[Candidate]]:
     """Returns the capacity of a claim and its first candidates.
 
-    To save a round trip, the index is read together with the limits, before it is known which queues are open.
+    To save a round trip, the index is read together with the limits, before it is known which queues are open and
+    which handlers are paused.
     """
     tx = ledger.tx
     gates_query = claim_capacity.gates_query(tx, request)
@@ -28,6 +29,7 @@ def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity,
         rows_query = ready_index.rows_query(tx, seeks, request.limit, request.max_urgent, tried=0)
         gate_rows, index_rows = tx.queries(gates_query, rows_query)
         capacity = claim_capacity.from_gates(ledger, request, gate_rows)
+        seeks = [seek for seek in seeks if seek.handler_ref not in capacity.paused_handlers]
         found = _eligible(index_rows, capacity, tried=())
         # In a queue with fairness keys, these rows only show that there is work.
         with_keys = capacity.queues_with_keys.intersection(candidate.queue_id for candidate in found)
@@ -36,6 +38,7 @@ def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity,
 
     gate_rows, *bounds = tx.queries(gates_query, *ready_index.bounds_queries(tx, ranges))
     capacity = claim_capacity.from_gates(ledger, request, gate_rows)
+    ranges = ready_index.without(ranges, capacity.paused_handlers)
     seeks = ready_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
     return capacity, _read_seeks(ledger, seeks, capacity, tried=())
 
@@ -43,8 +46,10 @@ def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity,
 def read(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
     """Returns the first candidates of every open queue, except the tasks that the claim has already `tried`."""
     tx = ledger.tx
-    ranges = ready_index.ranges_of(request.claimant, capacity.open_queues)
-    if not ranges:
+    ranges = ready_index.without(
+        ready_index.ranges_of(request.claimant, capacity.open_queues), capacity.paused_handlers
+    )
+    if not any(ranges.values()):
         return []
     if ready_index.has_few_seeks(ranges):
         seeks = ready_index.all_seeks(ranges)
@@ -86,7 +91,7 @@ def _eligible(index_rows: Sequence[tuple[Any, ...]], capacity: Capacity, tried: 
     """Returns the untried tasks of open queues in claim order. Urgent and normal tasks are capped per queue."""
     eligible: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
-    for candidate in map(Candidate._make, sorted(index_rows)):
+    for candidate in ready_index.candidates_of(index_rows, capacity.paused_handlers):
         if candidate.task_id in tried or not capacity.is_open(candidate.queue_id):
             continue
         group = (candidate.queue_id, candidate.is_urgent)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.limits import paused_handlers
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 from tasks_app.domain.limits.key_gates import KeyGate
 from tasks_app.domain.limits.quotas import StartBudget
@@ -38,6 +39,7 @@ class Capacity:
     is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
     has_tiers: bool = False  # the namespace is STRICT
     queues_with_keys: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
+    paused_handlers: frozenset[int] = frozenset()
     free_slots: int = 0  # as in `ClaimRequest`
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     # What `key_candidates.py` has found in those queues:
@@ -92,10 +94,11 @@ class _QueueRow(NamedTuple):
 
 
 def gates_query(tx: Tx, request: ClaimRequest) -> Query:
-    """Selects the limits of the requested queues and of their application, and the database clock."""
+    """Selects the limits of the requested queues and of their application, the clock and the paused handlers."""
     sql = (
-        f"SELECT q.queue_id, q.weight, q.paused, q.has_fairness_keys, {GATE_COLUMNS}, {tx.now_sql}"
+        f"SELECT q.queue_id, q.weight, q.paused, q.has_fairness_keys, {GATE_COLUMNS}, {tx.now_sql}, h.handler_ref"
         " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
+        f" {paused_handlers.JOIN_SQL}"
         f" WHERE q.queue_id IN ({dialect.placeholders(request.queue_ids)}) AND q.namespace_id = %s"
     )
     return sql, [*request.queue_ids, request.claimant.namespace_id]
@@ -104,7 +107,8 @@ def gates_query(tx: Tx, request: ClaimRequest) -> Query:
 def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequence[Any]]) -> Capacity:
     """Returns the capacity for the rows of `gates_query`, including this transaction's unwritten changes."""
     tx = ledger.tx
-    rows = [_queue_row(ledger, request, row) for row in gate_rows]
+    one_per_queue = {row[0]: row for row in gate_rows}
+    rows = [_queue_row(ledger, request, row) for row in one_per_queue.values()]
     if not rows:
         return Capacity()
     tx.set_now(rows[0].now_us)
@@ -112,6 +116,7 @@ def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequen
     gates = [application, *(row.queue for row in rows)]
     capacity = Capacity(
         urgent_left=request.max_urgent,
+        paused_handlers=frozenset(ref for *_, ref in gate_rows if ref is not None),
         free_slots=request.free_slots,
         slow_keys=request.slow_keys,
         has_tiers=request.claimant.policy is Policy.STRICT,
@@ -142,7 +147,7 @@ def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequen
 
 
 def _queue_row(ledger: Ledger, request: ClaimRequest, row: Sequence[Any]) -> _QueueRow:
-    queue_id, weight, paused, has_fairness_keys, *gate_columns, now_us = row
+    queue_id, weight, paused, has_fairness_keys, *gate_columns, now_us, _paused_handler = row
     queue, application = gates_from(gate_columns)
     queue = queue.after(ledger.running_change(queue_id))
     application = application.after(ledger.running_change(request.claimant.application_id))

@@ -94,7 +94,7 @@ def read_first_keys(
         next_opens_at=next_opens_at,
         backlogs=[backlog for backlog in unskipped if (backlog.group.lane, backlog.group.handler_ref) in served],
         keyless=Contender(None, weight=1, running=keyless_running, turn=keyless_turn, turn_at=0),
-        keyless_tasks=[task for task in map(Candidate._make, sorted(keyless_rows)) if task.task_id not in tried],
+        keyless_tasks=[task for task in ready_index.candidates_of(keyless_rows) if task.task_id not in tried],
     )
 
 

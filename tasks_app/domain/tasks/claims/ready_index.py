@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.claims.values import Candidate
 from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Lane
 
@@ -32,6 +33,13 @@ def ranges_of(claimant: Claimant, queue_ids: Sequence[str]) -> Ranges:
     lanes = (Lane.OPEN.value, Lane.KEYED.value) if claimant.resource_keys else (Lane.OPEN.value,)
     refs = sorted(claimant.handler_refs)
     return {(queue_id, lane): refs for queue_id in queue_ids for lane in lanes if refs}
+
+
+def without(ranges: Ranges, handler_refs: Collection[int]) -> Ranges:
+    """Removes handlers. A range that becomes empty stays, so that the ranges still match their `bounds_queries`."""
+    if not handler_refs:
+        return ranges
+    return {queue_lane: [ref for ref in refs if ref not in handler_refs] for queue_lane, refs in ranges.items()}
 
 
 def has_few_seeks(ranges: Ranges) -> bool:
@@ -54,7 +62,7 @@ def rows_query(
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
     select = (
-        f"SELECT tier, dispatch_at, available_at, task_id, queue_id FROM orbit_task{index}"
+        f"SELECT tier, dispatch_at, available_at, task_id, queue_id, handler_ref FROM orbit_task{index}"
         f" WHERE queue_id = %s AND state = 'READY'{' AND fairness_key IS NULL' if keyless else ''}"
         " AND lane = %s AND handler_ref = %s{urgency}"
         f" ORDER BY {key_order}tier, dispatch_at, available_at, task_id LIMIT %s"
@@ -66,6 +74,11 @@ def rows_query(
             selects.append(select.format(urgency=urgency))
             params += [*seek, limit + tried]
     return tx.dialect.union_all(selects) if len(selects) > 1 else selects[0], params
+
+
+def candidates_of(rows: Sequence[tuple[Any, ...]], paused_handlers: Collection[int] = ()) -> list[Candidate]:
+    """Returns the rows of `rows_query` in claim order, except those of paused handlers."""
+    return sorted(Candidate._make(columns) for *columns, handler_ref in rows if handler_ref not in paused_handlers)
 
 
 def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:

@@ -1,0 +1,26 @@
+"""Finds the handlers that an operator has paused.
+
+A pause changes no task. The claim index, resource keys and fairness keys all group waiting tasks by handler, so a claim
+only leaves out the paused groups, and their tasks are in nobody's way.
+"""
+
+from typing import Final
+
+from tasks_app.databases.transactions import Tx
+
+# Repeats a row of `orbit_queue q` for each paused `h.handler_ref` of its namespace. Without any, that column is NULL.
+JOIN_SQL: Final = (
+    "LEFT JOIN orbit_handler_pause p ON p.namespace_id = q.namespace_id"
+    " LEFT JOIN orbit_handler h ON h.namespace_id = p.namespace_id AND h.handler = p.handler"
+)
+# The `handler_ref` of a row of `orbit_task` if it is paused, and otherwise NULL.
+OF_TASK_SQL: Final = (
+    "(SELECT h.handler_ref FROM orbit_handler h JOIN orbit_handler_pause p"
+    " ON p.namespace_id = h.namespace_id AND p.handler = h.handler WHERE h.handler_ref = orbit_task.handler_ref)"
+)
+
+
+def in_queue(tx: Tx, queue_id: str) -> frozenset[int]:
+    """Returns the references of the handlers whose tasks must not start in this queue."""
+    rows = tx.rows(f"SELECT h.handler_ref FROM orbit_queue q {JOIN_SQL} WHERE q.queue_id = %s", [queue_id])
+    return frozenset(ref for (ref,) in rows if ref is not None)

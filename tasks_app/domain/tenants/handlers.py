@@ -1,0 +1,62 @@
+"""Pauses and resumes a handler in all queues of its namespace. `limits/paused_handlers.py` has the effect."""
+
+from django.db.models import QuerySet
+
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_insert_transaction, run_transaction
+from tasks_app.domain import audit
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import first_or_not_found, require_length
+from tasks_app.instants import to_datetime
+from tasks_app.limits import REASON_LENGTH_MAX
+from tasks_app.models import Handler, HandlerPause
+from tasks_app.runtime.hints import Hint, HintKind, publish
+
+
+def pause(principal: Principal, name: str, *, reason: str, actor: Actor) -> None:
+    """Keeps the tasks of every version from starting. Idempotent. Raises InvalidArgument and NotFound."""
+    require_length("reason", reason, 1, REASON_LENGTH_MAX)
+    handler = _first_version(principal, name)
+
+    def run(tx: Tx) -> None:
+        if pause_of(handler) is None:
+            HandlerPause.objects.create(
+                namespace_id=handler.namespace_id, handler=name, reason=reason, paused_at=to_datetime(tx.now_us)
+            )
+            _audit(tx, actor, "handler.pause", handler, reason)
+
+    run_insert_transaction(run, unique="handler_pause_unique", on_unknown=lambda: run_transaction(run))
+
+
+def resume(principal: Principal, name: str, *, actor: Actor) -> None:
+    """Idempotent. Other nodes find the tasks in their next scan cycle. Raises NotFound."""
+    handler = _first_version(principal, name)
+
+    def run(tx: Tx) -> None:
+        deleted, _by_model = _pauses(handler).delete()
+        if deleted:
+            _audit(tx, actor, "handler.resume", handler, None)
+
+    run_idempotent_transaction(run)
+    publish(Hint(HintKind.LIMITS_CHANGED, namespace_id=handler.namespace_id))
+
+
+def pause_of(handler: Handler) -> HandlerPause | None:
+    return _pauses(handler).first()
+
+
+def _pauses(handler: Handler) -> QuerySet[HandlerPause]:
+    return HandlerPause.objects.filter(namespace_id=handler.namespace_id, handler=handler.handler)
+
+
+def _first_version(principal: Principal, name: str) -> Handler:
+    """The row that stands for all versions in the audit log."""
+    versions = Handler.objects.filter(namespace_id=principal.namespace_id, handler=name).order_by("pk")
+    return first_or_not_found(versions, "no such handler")
+
+
+def _audit(tx: Tx, actor: Actor, action: str, handler: Handler, reason: str | None) -> None:
+    data = {"handler": handler.handler}
+    audit.write(
+        tx, actor, action, "handler", str(handler.pk), namespace_id=handler.namespace_id, reason=reason, data=data
+    )

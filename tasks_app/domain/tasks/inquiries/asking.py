@@ -8,13 +8,14 @@ from django.db.models import Q, QuerySet
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.claims.values import Offer
+from tasks_app.domain.tasks.inquiry_rows import close_statement
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tenants.credentials import reload_principal
 from tasks_app.instants import to_datetime
 from tasks_app.limits import INQUIRY_LEASE_SECONDS, INQUIRY_SECONDS_MAX
 from tasks_app.models import Attempt, Inquiry, Step, Task
 from tasks_app.rules.inquiries import Call, Respondent, Subject, backoff
-from tasks_app.states import Action, InquiryKind
+from tasks_app.states import Action, InquiryKind, TaskState
 
 _CANDIDATES = 16  # Workers that ask at the same moment lock the first ones.
 
@@ -45,7 +46,10 @@ def take(respondent: Respondent) -> Question | None:
         for task_id in due.order_by("due_at").values_list("pk", flat=True)[:_CANDIDATES]:
             row = lock(tx, [task_id], skip_locked=True).get(task_id)
             still_due = Inquiry.objects.filter(answerable, pk=task_id, due_at__lte=tx.now_us)
-            if row is not None and (inquiry := still_due.first()) is not None:
+            if row is None:
+                if not Task.objects.filter(pk=task_id).exists():
+                    still_due.delete()  # A node of a release without inquiries has pruned the task.
+            elif (inquiry := still_due.first()) is not None and not _close_if_decided(tx, inquiry):
                 _lease(inquiry, respondent, to_datetime(tx.now_us))
                 return _question(inquiry, row, Call(row.revision, tx.now_us))
         return None
@@ -59,6 +63,14 @@ def due_subjects(tx: Tx) -> frozenset[Subject]:
 
 def _due(tx: Tx) -> QuerySet[Inquiry]:
     return using_index(Inquiry.objects.filter(due_at__lte=tx.now_us), "inquiry_to_ask")
+
+
+def _close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
+    """A node of a release without inquiries leaves one open when it reconciles the task."""
+    unchanged = Task.objects.filter(pk=inquiry.pk, state=TaskState.UNKNOWN, updated_at__lte=inquiry.opened_at)
+    if is_decided := not unchanged.exists():
+        tx.execute(*close_statement(inquiry.pk))
+    return is_decided
 
 
 def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:

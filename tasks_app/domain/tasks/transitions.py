@@ -78,7 +78,7 @@ class Ledger:
         self._resources = resource_keys.Changes()
         self._hints: list[Hint] = []
         self._ended: list[TaskState] = []
-        self._counted: list[tuple[EventType, str, int]] = []
+        self._counted: list[tuple[EventType, str, int, int | None]] = []
 
     def move(
         self,
@@ -297,7 +297,10 @@ class Ledger:
             is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
             # `attempt_start.move_to_running` counts a start, with the time waited.
             if event is not EventType.STARTED and not is_undone_start:
-                self._counted.append((event, task.queue_id, task.handler_ref))
+                # An attempt that ends clears `started_at`. If its lease has expired, its run time is not known.
+                started_at = task.started_at if "started_at" in columns and task.has_lease(now_us) else None
+                ran_us = None if started_at is None else now_us - started_at
+                self._counted.append((event, task.queue_id, task.handler_ref, ran_us))
             if event not in states.EVENTS_WITHOUT_REVISION:
                 columns["revision"] = task.revision + 1
                 columns["updated_at"] = now_us
@@ -360,7 +363,7 @@ class Ledger:
         self.hint(Hint(kind, namespace_id=task.namespace_id, queue_id=task.queue_id, task_id=task.task_id, **more))
 
 
-def _announce(hints: list[Hint], ended: list[TaskState], counted: list[tuple[EventType, str, int]]) -> None:
+def _announce(hints: list[Hint], ended: list[TaskState], counted: list[tuple[EventType, str, int, int | None]]) -> None:
     publish(*hints)
     for state in ended:
         telemetry.ENDED.labels(state=state).inc()

@@ -1,5 +1,6 @@
 """Runs the server's alert job against local stand-ins."""
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -10,16 +11,23 @@ from django.conf import settings
 from django.test import override_settings
 
 from orbit_project.config.configuration import BY_NAME
-from tasks_app.domain.alerts import problems
+from tasks_app.domain.alerts import channels, problems
 from tasks_app.domain.alerts.sending import Alerts
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.rules.attempt_items import Declaration, StartItem
 from tests.support.mail_server import MailServer
+from tests.tasks_app import factories as f
 
 
 @contextmanager
 def alerting(**environ: str) -> Iterator[None]:
-    """Applies these server settings. An incident is due as soon as it is complete."""
+    """Applies these server settings. An incident is due as soon as it is complete, even on a slow machine."""
     values = {BY_NAME[name].attribute: BY_NAME[name].kind.parse(text) for name, text in environ.items()}
-    with override_settings(ORBIT=replace(settings.ORBIT, **values)), mock.patch.object(problems, "GATHER_SECONDS", 0):
+    with (
+        override_settings(ORBIT=replace(settings.ORBIT, **values)),
+        mock.patch.object(problems, "GATHER_SECONDS", 0),
+        mock.patch.object(channels, "SLOW_SEARCH_SECONDS", math.inf),
+    ):
         yield
 
 
@@ -29,6 +37,13 @@ def mailing(site_url: str) -> Iterator[MailServer]:
         smtp_url = f"smtp://127.0.0.1:{server.port}"
         with alerting(ORBIT_SITE_URL=site_url, ORBIT_ALERT_EMAILS="ops@example.com", ORBIT_SMTP_URL=smtp_url):
             yield server
+
+
+def lose_with_reconcile(tenant: f.Tenant) -> None:
+    offer = f.reserved(tenant)
+    starter = f.starter(tenant, declarations={offer.task.handler_ref: Declaration(reconcile_after_ms=120_000)})
+    attempts.start([StartItem(f.held(offer), starter)])
+    f.lose(offer)
 
 
 def link_in(mail: EmailMessage) -> str:

@@ -1,5 +1,6 @@
 """Alerts by log, mail, chat and through workers. Each `Alerts()` stands for another node, or a restarted one."""
 
+import itertools
 import json
 import ssl
 import threading
@@ -7,19 +8,24 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from django.db import connections
 
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.alerts import channels, problems
 from tasks_app.domain.alerts.problems import Kind
 from tasks_app.domain.alerts.sending import Alerts
 from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.rows import lock_own
+from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.upkeep import observation
-from tasks_app.models import AlertChannel, Observation
+from tasks_app.models import AlertChannel, Inquiry, Observation
+from tasks_app.rules.attempt_items import error_json
 from tasks_app.rules.endings import Report
-from tasks_app.states import TaskState
-from tests.support.alerts import alerting, link_in, mailing
+from tasks_app.states import EventType, TaskState
+from tests.support.alerts import alerting, link_in, lose_with_reconcile, mailing
 from tests.support.certificates import CertificateAuthority
 from tests.support.mail_server import MailServer
 from tests.support.receiver import Receiver
@@ -49,7 +55,7 @@ def subjects(mail: MailServer) -> list[str]:
     """Runs the job, and returns the subjects of the new mail without the tenant."""
     known = len(mail.got)
     Alerts().step()
-    return [one["Subject"].removeprefix("[Orbit] ").partition(" in ")[0] for one in mail.got[known:]]
+    return [one["Subject"].strip().removeprefix("[Orbit] ").partition(" in ")[0] for one in mail.got[known:]]
 
 
 def age_alerts(seconds: int) -> None:
@@ -100,6 +106,38 @@ def test_a_task_that_keeps_raising_unknown_gives_one_mail_an_hour_without_conten
     assert not any("CANARY" in one.get_content() for one in mail.got)
 
 
+@pytest.mark.parametrize("has_given_up", [True, False])
+def test_a_task_with_reconcile_is_mailed_only_when_it_is_left_to_a_person(tenant, mail, has_given_up: bool, caplog):
+    lose_with_reconcile(tenant)
+    assert subjects(mail) == [] and "tasks have an unknown outcome" in caplog.text
+    f.lose(f.running(tenant))
+    f.execute("UPDATE orbit_attempt SET finished_at = finished_at - %s", [HOUR * f.SECOND])
+    assert subjects(mail) == ["1 task has an unknown outcome"]
+    age_alerts(HOUR)
+    assert subjects(mail) == []
+    Inquiry.objects.update(asked_at=f.now() - 400 * f.SECOND, due_at=None if has_given_up else f.now() - 301 * f.SECOND)
+    assert subjects(mail) == ["2 tasks have an unknown outcome"]
+    age_alerts(HOUR)
+    assert subjects(mail) == []
+
+
+def test_restored_tasks_are_one_incident_with_or_without_an_attempt(tenant: Tenant, mail: MailServer):
+    def restore(tx: Tx) -> None:
+        ledger = Ledger(tx)
+        for task_id in task_ids:
+            changes = {"error": error_json("RESTORED", "may have run", None), "error_code": "RESTORED"}
+            ledger.move(
+                lock_own(tx, tenant.principal, task_id), TaskState.UNKNOWN, event=EventType.UNKNOWN, changes=changes
+            )
+        ledger.flush()
+
+    f.lose(retried := f.running(tenant, retry=f.SAFE))
+    task_ids = [f.id_of(retried), f.submit(tenant, handler="other")]
+    run_transaction(restore)
+    assert subjects(mail) == ["2 tasks have an unknown outcome"]
+    assert "restored from a backup" in mail.got[0].get_content()
+
+
 def test_the_incidents_of_a_crash_loop_are_combined_after_a_burst(tenant: Tenant, mail: MailServer):
     for number in range(22):
         f.lose(f.running(session(tenant, number)))
@@ -139,6 +177,16 @@ def test_of_two_nodes_that_find_an_incident_at_once_one_claims_it(tenant: Tenant
 
     with ThreadPoolExecutor(2) as nodes:
         assert sorted(nodes.map(claims, range(2))) == [False, True]
+
+
+def test_a_slow_search_is_followed_by_a_pause(tenant: Tenant):
+    channel, find = channels.Channel(tenant.namespace_id, Kind.DEAD_LETTERS, "mail"), mock.Mock(return_value=[])
+    clock = mock.Mock(monotonic=itertools.count(step=60).__next__)
+    with mock.patch.multiple(channels, SLOW_SEARCH_SECONDS=1, time=clock):
+        for seconds, searches in [(0, 1), (60, 1), (HOUR, 2)]:
+            age_alerts(seconds)
+            channels.claim(channel, find)
+            assert find.call_count == searches
 
 
 def test_names_stay_text_in_chat_and_mail(database: None, mail: MailServer):
@@ -194,7 +242,9 @@ def test_each_stall_of_a_queue_is_reported_once_unless_it_is_paused(tenant: Tena
 )
 def test_the_password_is_sent_only_over_verified_tls(tenant, tmp_path: Path, monkeypatch, scheme, certified, is_sent):
     authority, tls = CertificateAuthority(tmp_path), None
-    monkeypatch.setenv("SSL_CERT_FILE", str(authority.certificate))
+    trusting = ssl.create_default_context(cafile=authority.certificate)
+    trusting.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 asks for extensions that the test authority omits.
+    monkeypatch.setattr(ssl, "create_default_context", lambda: trusting)
     if certified:
         issued, tls = authority.issue(certified), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(issued.certificate, issued.key)

@@ -126,6 +126,7 @@ BROKEN: dict[str, list[Row]] = {
     "inquiry_after_not_negative": [{"after_ms": -1}],
     "inquiry_step_iff_about_step": [{"kind": "STEP"}, {"step": "charge"}],
     "inquiry_finding_has_time": [{"finding": "UNDECIDED"}, {"answered_at": AT}],
+    "alert_claimed_iff_claim": [{"claim_id": an_id(9)}, {"claimed": "{}"}],
     "attempt_number_positive": [{"number": 0}],
     "attempt_fencing_token_positive": [{"fencing_token": 0}],
     "attempt_finished_at_iff_over": [{"finished_at": AT}, {"state": "LOST"}],

@@ -52,6 +52,10 @@ VALID: dict[type[models.Model], Row] = {
         "step_id": an_id(14), "task_id": an_id(5), "name": "charge", "number": 1, "state": "DONE", "attempt": 1,
         "done_at": AT,
     },
+    orbit.AlertChannel: {
+        "channel_id": an_id(8), "namespace_id": an_id(2), "kind": "INCIDENTS", "next_at": AT, "refilled_at": AT,
+        "sent": "{}",
+    },
     orbit.Inquiry: {
         "task_id": an_id(5), "queue_id": an_id(3), "handler_ref": 1, "kind": "TASK", "after_ms": 0, "asks": 0,
         "opened_at": AT, "heard_at": AT, "runs_until": AT,

@@ -8,6 +8,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, project_task
+from orbit_sdk.errors import NotFound
 from orbit_sdk.states import TaskState
 
 _log = logging.getLogger("orbit_sdk.settled")
@@ -20,6 +21,7 @@ class UnknownTasks:
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
         self._mail = mail
+        self._seen: set[tuple[str, int]] = set()
         self._logged: set[tuple[str, int]] = set()
 
     def run(self, stopping: threading.Event) -> None:
@@ -30,17 +32,25 @@ class UnknownTasks:
         unknown = self._client.list_tasks(states=[TaskState.UNKNOWN], page_size=200)
         current = {(task.task_id, task.attempts): task for task in unknown}
         self._logged.intersection_update(current)
+        resolving = self._resolving() if current.keys() - self._logged else set()
         for attempt, task in current.items():
-            if attempt in self._logged:
-                continue
-            self._logged.add(attempt)
-            message = "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it %s"
-            _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
-            if loaded_task(task.handler) is None:
+            if attempt not in self._logged and task.task_id not in resolving:
+                self._logged.add(attempt)
+                message = "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it %s"
+                _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
+            if attempt not in self._seen and loaded_task(task.handler) is None:
                 project_task(self._client.get_task(task.task_id))  # Load it: it may have `on_settled`.
+        self._seen = set(current)
         if current and self._mail is not None:
             self._mail.send_next()
         return CHECK_SECONDS
+
+    def _resolving(self) -> set[str]:
+        """The ids of the tasks whose outcome Orbit is still finding out."""
+        try:
+            return {task.task_id for task in self._client.list_unknown_tasks(page_size=200) if not task.needs_operator}
+        except NotFound:  # An older server resolves no task by itself.
+            return set()
 
     def _where_to_reconcile(self, task_id: str) -> str:
         if self._client is in_memory.orbit:  # It has no admin site.

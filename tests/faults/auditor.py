@@ -20,6 +20,8 @@ LEASED = ("RESERVED", "RUNNING")
 ENDS = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 CATCH_UP_LIMIT = 100  # of a plan that names none
 FULL = "QUEUE_FULL"
+NOTES = ("YIELDED", "PROGRESS", "STEP_BEGUN", "STEP_DONE", "STEP_UNDONE", "SIGNALED")  # events without a new revision
+OPERATOR, LATE_RESULT = "OPERATOR", "LATE_RESULT"  # sources of a decision
 CHILDREN = 2  # of an order, wherever tests have one
 
 # What a task may end with: its handler never works, its workers died too often, its children found no place or no node.
@@ -48,6 +50,9 @@ class History:
 
     def write(self, event: str, **fields: Any) -> None:
         self._file.write("\n" + json.dumps({"event": event, "at": time.time(), **fields}) + self.END)
+
+    def close(self) -> None:
+        self._file.close()
 
     @staticmethod
     def read(paths: Iterable[Path]) -> list[dict[str, Any]]:
@@ -148,6 +153,7 @@ def audit(
     faults += _limits_held(database, history)
     faults += _cancellations_held(database, history)
     faults += _feed_was_complete(database, history)
+    faults += audit_late_results(database, books)
     if books is not None:
         faults += _once_is_once(database, books)
     if at_rest:
@@ -364,14 +370,15 @@ def _cancellations_held(database: Database, history: list[dict[str, Any]]) -> li
         if entry["event"] == "canceled" and entry["state"] == "CANCELED" != states.get(entry["task_id"])
     ]
     asked: set[str] = set()
-    for task_id, kind in database.rows(
-        "SELECT task_id, type FROM orbit_event WHERE type IN ('CANCEL_REQUESTED', 'RECONCILED', 'STARTED')"
+    for task_id, kind, data in database.rows(
+        "SELECT task_id, type, data FROM orbit_event WHERE type IN ('CANCEL_REQUESTED', 'RECONCILED', 'STARTED')"
         " ORDER BY task_id, revision"
     ):
         if kind == "CANCEL_REQUESTED":
             asked.add(task_id)
         elif kind == "RECONCILED":
-            asked.discard(task_id)
+            if decided_by(data) == OPERATOR:
+                asked.discard(task_id)
         elif task_id in asked:
             faults.append(f"task {task_id} began again although it was to be canceled")
     return faults
@@ -443,8 +450,7 @@ def _events_are_gapless(database: Database) -> list[str]:
     """Every revision of a task has exactly one event, and the last is the task's own."""
     revisions: dict[str, list[int]] = defaultdict(list)
     for task_id, revision in database.rows(
-        "SELECT task_id, revision FROM orbit_event WHERE type NOT IN"
-        " ('YIELDED', 'PROGRESS', 'STEP_BEGUN', 'STEP_DONE', 'STEP_UNDONE', 'SIGNALED') ORDER BY task_id, revision"
+        f"SELECT task_id, revision FROM orbit_event WHERE type NOT IN {NOTES} ORDER BY task_id, revision"
     ):
         revisions[task_id].append(revision)
     return [
@@ -527,6 +533,35 @@ def _once_is_once(database: Database, books: Books) -> list[str]:
             asked = "no cancellation" if canceled_at is None else "a cancellation"
             faults.append(f"task {task_id} ({handler}) failed with {code} after {attempts} attempts and {asked}")
     return faults
+
+
+def audit_late_results(database: Database, books: Books | None) -> list[str]:
+    """A report after the end of a lease changes a task only as a reconciliation. It must be the success of the attempt
+    that made the task UNKNOWN, with no decision and no newer attempt since."""
+    lost = set(database.rows("SELECT task_id, number FROM orbit_attempt WHERE state = 'LOST'"))
+    faults, attempts, previous = [], Counter[str](), None
+    for task_id, kind, data in database.rows(
+        f"SELECT task_id, type, data FROM orbit_event WHERE type NOT IN {(*NOTES, 'CANCEL_REQUESTED')}"
+        " ORDER BY task_id, revision"
+    ):
+        attempts[task_id] += kind == "STARTED"
+        newest = attempts[task_id]
+        if kind == "SUCCEEDED" and (task_id, newest) in lost:
+            faults.append(f"task {task_id}: attempt {newest} succeeded without its lease")
+        elif kind == "RECONCILED" and decided_by(data) == LATE_RESULT:
+            if previous != "UNKNOWN":
+                faults.append(f"task {task_id}: a late result changed it after {previous}")
+            if (decision := json.loads(data)["decision"]) not in ("SUCCEEDED", "CONTINUE"):
+                faults.append(f"task {task_id}: a late result decided {decision}")
+            if books is not None and not books.happened(task_id, newest):
+                faults.append(f"task {task_id}: the late result is not that of attempt {newest}")
+        previous = kind
+    return faults
+
+
+def decided_by(data: str) -> str:
+    """The source of the decision in a RECONCILED event."""
+    return str(json.loads(data).get("source", OPERATOR))
 
 
 def leases_were_kept(database: Database, *, lease_ms: int) -> list[str]:

@@ -37,6 +37,7 @@ from tests.faults.auditor import (
     History,
     audit,
     audit_rows,
+    decided_by,
     leases_were_kept,
     slots_were_free,
     starts_with_a_finish,
@@ -76,6 +77,7 @@ CLOCK_HOURS = -25, -1, 0, 1, 25
 PLAN_MS = 1_000
 ACCEPTED = "SELECT COUNT(*) FROM orbit_task WHERE plan_id IS NULL AND parent_task_id IS NULL"
 UNFINISHED = f"SELECT COUNT(*) FROM orbit_task WHERE state NOT IN {ENDS}"
+DECISIONS = "SELECT data FROM orbit_event WHERE type = 'RECONCILED'"
 IDLE_KEYS = "SELECT COUNT(expires_at) + (SELECT COUNT(*) FROM orbit_key_backlog) FROM orbit_fairness_key"
 DEBOUNCED = 0.04  # the share of a client's tasks
 
@@ -417,7 +419,7 @@ class Torture(Stage):
             repeated = database.value("SELECT COUNT(*) FROM orbit_attempt WHERE number > 1")
             states = dict(database.rows("SELECT state, COUNT(*) FROM orbit_task GROUP BY state"))
             attempts = dict(database.rows("SELECT state, COUNT(*) FROM orbit_attempt GROUP BY state"))
-            reconciled = database.value("SELECT COUNT(*) FROM orbit_event WHERE type = 'RECONCILED'")
+            decided = Counter(map(decided_by, database.column(DECISIONS)))
             sessions = database.value(
                 "SELECT COUNT(*) FROM orbit_worker_session WHERE connection_id IS NOT NULL"
                 f" AND seen_at < {int(time.time() - GIVEN_UP_SECONDS) * 1_000_000}"
@@ -431,7 +433,8 @@ class Torture(Stage):
         self.result.lines += [
             f"tasks accepted from clients and from the outbox: {accepted:,}",
             f"tasks: {sum(states.values()):,} ({listed(states)})",
-            f"attempts: {sum(attempts.values()):,} ({listed(attempts)}); {reconciled:,} decisions by an operator",
+            f"attempts: {sum(attempts.values()):,} ({listed(attempts)})",
+            f"decisions on UNKNOWN tasks: {decided.total():,} ({listed(decided)})",
             f"attempts after a task's first: {repeated:,}",
             f"acceptances told: {events['accepted']:,}; refusals: {events['rejected']:,}",
             f"tasks not safe to repeat that were started by a finish: {handed_over:,}",

@@ -1,7 +1,8 @@
-"""Registers orders in the shop's admin site, where the outbox also appears."""
+"""Registers orders and customers in the shop's admin site, where the outbox also appears."""
 
 from django.contrib import admin
 
-from shop.models import Order
+from shop.models import Customer, Order
 
 admin.site.register(Order, list_display=["pk", "email", "total", "payment"])
+admin.site.register(Customer, list_display=["email", "points"])

@@ -22,3 +22,9 @@ def charge(order_id: int, total: int) -> str:
     if total >= LARGE:
         time.sleep(60)
     return f"R-{order_id}"
+
+
+def find_receipt(order_id: int, total: int) -> str | None:
+    """Return the receipt number if the amount was charged."""
+    charges = LEDGER.read_text().splitlines() if LEDGER.exists() else []
+    return f"R-{order_id}" if f"order {order_id}: {total}" in charges else None

@@ -1,4 +1,4 @@
-"""Orders."""
+"""Orders and customers."""
 
 from django.db import models
 
@@ -11,3 +11,10 @@ class Order(models.Model):
     payment = models.CharField(max_length=8, default="PENDING")
     receipt = models.TextField(blank=True)
     invoice = models.TextField(blank=True)
+
+
+class Customer(models.Model):
+    """A customer earns loyalty points with each paid order."""
+
+    email = models.EmailField(unique=True)
+    points = models.PositiveIntegerField(default=0)

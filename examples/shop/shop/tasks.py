@@ -1,10 +1,12 @@
 """The shop's background tasks."""
 
 from django.core.mail import send_mail
+from django.db.models import F
 
+from orbit_sdk import Done, NotDone
 from orbit_sdk.contrib.django import task
 from shop import bank
-from shop.models import Order
+from shop.models import Customer, Order
 
 
 @task(retry=3, timeout=30)
@@ -14,18 +16,28 @@ def confirm(order_id):
     send_mail("Your order", f"Order {order.pk}: {order.total}", None, [order.email])
 
 
+def find_charge(order_id, total):
+    """Orbit calls this when it cannot know whether the card was charged."""
+    receipt = bank.find_receipt(order_id, total)
+    return Done(receipt) if receipt else NotDone()
+
+
 @task(takes_context=True, steps=True)
 def fulfil(context, order_id):
-    """Charge the card once, then write the invoice. After a crash, the task resumes after its last completed step."""
+    """Charge the card once, then finish the order. After a crash, the task resumes after its last completed step."""
     orders = Order.objects.filter(pk=order_id)
-    total = orders.get().total
+    order = orders.get()
     try:
-        receipt = context.step("charge", bank.charge, order_id, total, once=True, refused=(bank.Declined,))
+        receipt = context.step(
+            "charge", bank.charge, order_id, order.total, once=True, refused=(bank.Declined,), reconcile=find_charge
+        )
     except bank.Declined:
         orders.update(payment="FAILED")
         return
     orders.update(payment="PAID", receipt=receipt)
-    context.gather([context.child(write_invoice, args=(order_id,))], strict=True)
+    invoice = context.child(write_invoice, args=(order_id,))
+    points = context.child(award_points, args=(order.email, order.total))
+    context.gather([invoice, points], strict=True)
 
 
 @task(retry=3)
@@ -33,6 +45,13 @@ def write_invoice(order_id):
     order = Order.objects.get(pk=order_id)
     order.invoice = f"Invoice {order.pk}: {order.total}"
     order.save(update_fields=["invoice"])
+
+
+@task(atomic=True)
+def award_points(email, points):
+    """The points are added exactly once, even if the worker dies right after the commit."""
+    Customer.objects.get_or_create(email=email)
+    Customer.objects.filter(email=email).update(points=F("points") + points)
 
 
 @task(takes_context=True, retry=3)

@@ -7,11 +7,14 @@ from django.test import TestCase
 
 from orbit_sdk.testing import orbit_in_memory
 from shop.bank import Declined
-from shop.models import Order
+from shop.models import Customer, Order
 from shop.tasks import fulfil
 
 
 class Orders(TestCase):
+    def setUp(self):
+        self.find_receipt = self.enterContext(patch("shop.bank.find_receipt", return_value=None))
+
     def test_an_order_is_confirmed_invoiced_and_paid(self):
         with orbit_in_memory() as orbit, patch("shop.bank.charge", return_value="R-1") as bank:
             self.client.post("/orders/", {"email": "a@b.com", "total": 50})
@@ -20,7 +23,17 @@ class Orders(TestCase):
         order = Order.objects.get()
         self.assertEqual((order.payment, order.receipt, order.invoice), ("PAID", "R-1", f"Invoice {order.pk}: 50"))
         self.assertEqual(len(mail.outbox), 1)
+        self.assertEqual(Customer.objects.get().points, 50)
         bank.assert_called_once_with(order.pk, 50)
+
+    def test_a_charge_that_timed_out_is_found_at_the_bank_and_not_repeated(self):
+        self.find_receipt.return_value = "R-1"
+        with orbit_in_memory() as orbit, patch("shop.bank.charge", side_effect=TimeoutError) as bank:
+            self.client.post("/orders/", {"email": "a@b.com", "total": 50})
+            orbit.run_pending()
+
+        order = Order.objects.get()
+        self.assertEqual((order.payment, order.receipt, bank.call_count), ("PAID", "R-1", 1))
 
     def test_a_declined_card_is_a_failed_payment_and_a_timeout_is_unknown(self):
         for error, payment, state in ((Declined(), "FAILED", "SUCCEEDED"), (TimeoutError(), "PENDING", "UNKNOWN")):

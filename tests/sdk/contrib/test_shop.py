@@ -1,5 +1,5 @@
 """`examples/shop` as the guide for Django projects runs it: one command beside the web server, a worker that is killed
-in the middle of a charge, and a person who settles it."""
+in the middle of two charges, and the bank and a person who settle them."""
 
 import os
 import re
@@ -130,14 +130,18 @@ def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.smoke
-def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_task_resumes(shop: Shop) -> None:
+def test_the_bank_or_an_operator_settles_a_charge_whose_worker_was_killed(shop: Shop) -> None:
     small = shop.place_order(50)
     eventually(lambda: shop.order(small)["payment"] == "PAID", SECONDS, describe=shop.said)
     eventually(lambda: shop.order(small)["invoice"] == f"Invoice {small}: 50", SECONDS, describe=shop.said)
-    eventually(lambda: len(re.findall(r"shop\.tasks\.\w+ \w{32} SUCCEEDED in", shop.said())) == 3, SECONDS)
+    eventually(lambda: len(re.findall(r"shop\.tasks\.\w+ \w{32} SUCCEEDED in", shop.said())) == 4, SECONDS)
 
-    large = shop.place_order(5000)  # the bank takes its time
+    found = shop.place_order(4000)  # the bank takes its time
+    eventually(lambda: shop.charges(found) == 1, SECONDS, describe=shop.said)
+    large = shop.place_order(5000)
     eventually(lambda: shop.charges(large) == 1, SECONDS, describe=shop.said)
+    ledger = shop.folder / "bank.txt"
+    ledger.write_text(ledger.read_text().replace("5000", "under review"))  # The bank's search misses this one.
     os.kill(worker_of(shop), signal.SIGKILL)
     with OrbitClient.from_credentials_file(shop.folder / ".orbit/credentials.json") as orbit:
         charge = next(orbit.list_tasks(handler="shop.tasks.fulfil"))  # the newest
@@ -148,6 +152,8 @@ def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_task_resum
     eventually(lambda: shop.order(large)["payment"] == "PAID", SECONDS, describe=shop.said)
     eventually(lambda: shop.order(large)["invoice"] == f"Invoice {large}: 5000", SECONDS, describe=shop.said)
     assert (shop.order(large)["receipt"], shop.charges(large)) == ("R-77", 1)
+    eventually(lambda: shop.order(found)["payment"] == "PAID", SECONDS, describe=shop.said)
+    assert (shop.order(found)["receipt"], shop.charges(found)) == (f"R-{found}", 1)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Proves that the auditor notices: plants bugs into a copy of the product and runs `torture` on it.
+"""Proves that the auditor notices: plants bugs into a copy of the product and starts a fault run on it.
 
     python -m tests.faults.planted_bugs [--only EXPRESSION]
 
@@ -23,7 +23,13 @@ KEY_GATES = "tasks_app/domain/limits/key_gates.py"
 SECONDS_MAX = 600
 MINUTES, PATIENCE = "1", "20"
 WORKERS, FREEZES, COMMITS = "^worker", "^worker frozen", "database (killed|frozen)|COMMIT"
-OPERATIONS = "node killed|COMMIT.*(closed|reset)"  # in the run of operations
+OPERATIONS = "node killed|COMMIT.*(closed|reset)"
+OUTCOMES = "^worker killed"
+TORTURE = "tests.faults.torture", "--minutes", MINUTES, "--patience", PATIENCE
+OTHER_RUNS = {  # by their faults
+    OPERATIONS: ("tests.faults.operations", "--minutes", MINUTES, "--patience", PATIENCE),
+    OUTCOMES: ("tests.faults.outcomes", "--transfers", "1000"),
+}
 
 
 class Bug:
@@ -394,6 +400,25 @@ RUNS: list[tuple[str, list[Bug]]] = [
             ),
         ],
     ),
+    (
+        OUTCOMES,
+        [
+            Bug(
+                "an atomic task ignores its completion record",
+                r"transfer\S+ happened [2-9] times",
+                "sdk/orbit_sdk/contrib/django/atomic/records.py",
+                "json.dumps([digest, work.step])",
+                "json.dumps([work.ctx.attempt_id])",
+            ),
+            Bug(
+                "NotDone counts without the waiting time",
+                r"charge\S+ happened [2-9] times",
+                f"{TASKS}/inquiries/answering.py",
+                "if began_at < inquiry.conclusive_at:",
+                "if False:",
+            ),
+        ],
+    ),
 ]
 BUGS = [bug for _, bugs in RUNS for bug in bugs]
 
@@ -410,12 +435,11 @@ def run(faults: str, bugs: Sequence[Bug], copy: Path) -> dict[str, str]:
     sound = {file: (copy / file).read_text() for bug in bugs for file, _, _ in bug.edits}
     for file, old, new in (edit for bug in bugs for edit in bug.edits):
         (copy / file).write_text((copy / file).read_text().replace(old, new))
-    program = "tests.faults.operations" if faults == OPERATIONS else "tests.faults.torture"
-    command = [sys.executable, "-m", program, "--minutes", MINUTES, "--only", faults]
     kept = {name: text for name, text in os.environ.items() if not name.startswith("ORBIT_TEST_")}
+    kept["PYTHONPATH"] = str(copy / "sdk")  # The installed SDK has no bugs planted.
     try:
         done = subprocess.run(
-            [*command, "--patience", PATIENCE],
+            [sys.executable, "-m", *OTHER_RUNS.get(faults, TORTURE), "--only", faults],
             cwd=copy, env=kept, capture_output=True, text=True, timeout=SECONDS_MAX, check=False,
         )  # fmt: skip
     finally:

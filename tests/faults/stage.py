@@ -100,6 +100,7 @@ class Stage(abc.ABC):
     # A COMMIT is lost in a transaction that contains one of these; b"" is any.
     statements: Sequence[bytes] = (b"",)
     losses_in_a_row = 3, 8
+    has_proxies = True  # They are slow, and only faults of connections need them.
     poll_seconds = 0.5  # between two questions whether the run has gone on for long enough
 
     def __init__(
@@ -120,9 +121,11 @@ class Stage(abc.ABC):
         self.proxies: list[DatabaseProxy] = []
         self.nodes: list[ServerProcess] = []
         for number, its in enumerate(settings):
-            proxy = tls.proxy(database_url) if tls else proxy_to(database_url, remember=0)
-            url = tls.url(proxy, database_url) if tls else proxy.instead_of(database_url)
-            self.proxies.append(proxy)
+            url = database_url
+            if self.has_proxies:
+                proxy = tls.proxy(database_url) if tls else proxy_to(database_url, remember=0)
+                url = tls.url(proxy, database_url) if tls else proxy.instead_of(database_url)
+                self.proxies.append(proxy)
             self.nodes.append(ServerProcess(url, ORBIT_NODE_ID=f"node-{number}", **its))
         self.urls = [node.url for node in self.nodes]
 

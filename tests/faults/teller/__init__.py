@@ -1,0 +1,1 @@
+"""The Django project that `outcomes.py` runs. Its files are in the working directory."""

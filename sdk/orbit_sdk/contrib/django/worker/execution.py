@@ -241,7 +241,7 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
 
 def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
     if ctx.cancel_reason == _LEASE_LOST:
-        return  # Orbit will refuse this attempt's report.
+        return  # Orbit decides whether a late result counts.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
     update_result(
         result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=_copy_json(value)

@@ -35,3 +35,8 @@ def id_floor(at_us: int) -> str:
     """The smallest id that `new_id` can make at `at_us`: a bound for ranges over primary keys."""
     stamp = at_us * 4096 // 1000
     return f"{(stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64:032x}"
+
+
+def time_of(identity: str) -> int:
+    """The time with which an id was stamped, in microseconds, rounded down to a millisecond."""
+    return int(identity[:12], 16) * 1000

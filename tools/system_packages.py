@@ -22,6 +22,8 @@ def missing() -> list[str]:
     has_server = find_program("mariadbd") and find_program("mariadb-install-db")
     if not has_server and not os.environ.get("ORBIT_TEST_MYSQL_URL"):
         names += SERVER
+    if shutil.which("mariadb-dump") is None:
+        names.append("mariadb-client")
     if postgres.find_programs() is None:  # Even with a given server, the tests need pg_dump and private servers.
         names.append("postgresql")
     if find_program("pgbouncer") is None:

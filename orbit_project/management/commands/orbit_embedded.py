@@ -102,7 +102,8 @@ def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
         guard.confirm(own_id)
     elif setup.get("reports"):
         parent.wait_for_admission(f"database {own_id}")
-    guard.require_original()
+    with as_command_errors():
+        guard.require_original()
     return guard
 
 

@@ -9,9 +9,8 @@ Only the entries of the project's main `TASKS` alias are sent. The project may u
 
 import enum
 import itertools
-import json
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -29,16 +28,13 @@ from orbit_project.serving.outboxes.forms import equivalent_forms
 from orbit_project.serving.outboxes.updates import COMMAND_TABLE, Changes, by_index, delete, update_pending
 from orbit_project.serving.outboxes.updates import ENTRY_TABLE as TABLE
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
-from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import reads
 from tasks_app.domain.tasks.standing_cancels import clock_correction
-from tasks_app.domain.tasks.submission.submission import Outcome, Submission, accept_some
-from tasks_app.domain.tenants import queues
+from tasks_app.domain.tasks.submission.outbox_requests import submission_of
+from tasks_app.domain.tasks.submission.submission import Outcome, accept_some
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import (
-    AlreadyExists,
     FailedPrecondition,
     IdempotencyConflict,
     InvalidArgument,
@@ -47,17 +43,15 @@ from tasks_app.errors import (
     PayloadTooLarge,
     PermissionDenied,
 )
-from tasks_app.ids import is_id
 from tasks_app.instants import from_datetime
 from tasks_app.models import Namespace
 from tasks_app.observability import telemetry
-from tasks_app.rules.submission_request import check_idempotency_key, digest, read_task
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.shared.outbox.bursts import Bursts, NewerTask
+from tasks_app.shared.outbox.exports import ExportedEntry
 from tasks_app.shared.outbox.key_rotation import KeyRotation
 from tasks_app.states import NOT_STARTED
-from tasks_app.wire.strict_json import parse_document
 from tasks_app.wire.trace_context import read_traceparent
 
 ENTRIES: Final = 32
@@ -67,6 +61,7 @@ ATTEMPTS_BEFORE_WARNING: Final = 3  # a queue that is full for a moment is not w
 WARNING_SECONDS: Final = 60.0  # between two warnings about postponed entries
 PRUNE_SECONDS: Final = 60.0
 PRUNE_ENTRIES: Final = 500
+EXPORT_ENTRIES: Final = 500
 DUE_INDEX: Final = "orbit_outbox_due"  # from migration 0001
 URGENT_INDEX: Final = "orbit_outbox_urgent"  # from migration 0003
 BY_PRIORITY: Final = "priority DESC, next_attempt_at, id"
@@ -139,6 +134,21 @@ class Outbox:
         except DatabaseError:
             self._schema = Schema.FIRST  # A migration may have been reversed.
             raise
+
+    def export(self) -> Iterator[ExportedEntry]:
+        """Yield the sent and pending entries, for a recovery."""
+        statement = (
+            f"SELECT id, {self.quoted('key')}, request, task_id, created_at FROM {self.by_index('PRIMARY')}"
+            " WHERE id > %s AND state <> 'REFUSED'"
+        )
+        try:
+            destination_filter, last_id = "AND destination = ''" if self._has_destinations() else "", 0
+            while rows := self.execute(f"{statement} {destination_filter} ORDER BY id LIMIT {EXPORT_ENTRIES}", last_id):
+                for _, key, request, task_id, created_at in rows:
+                    yield ExportedEntry(key, request, task_id, created_at.replace(tzinfo=UTC).isoformat())
+                last_id = rows[-1][0]
+        finally:
+            self._databases.close_all()
 
     def _send(self) -> bool:
         self._detect_migrations()
@@ -237,7 +247,7 @@ class Outbox:
         for entry_id, key, request, attempts, created_at, _, traceparent in entries:
             enqueued_at = from_datetime(created_at.replace(tzinfo=UTC)) + correction
             try:
-                submission = self._submission(principal, known, key, request)
+                submission = submission_of(principal, known, key, request)
                 submission = replace(submission, traceparent=read_traceparent(traceparent), enqueued_at=enqueued_at)
                 valid.append((entry_id, attempts, request, submission))
             except OrbitError as error:
@@ -254,7 +264,7 @@ class Outbox:
     def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome:
         """Submit one request. With `any_form`, the same call in another form is no conflict. Raises OrbitError."""
         known = queues_by_name(principal.namespace_id)
-        (outcome,) = accept_some(principal, [self._submission(principal, known, key, request)])
+        (outcome,) = accept_some(principal, [submission_of(principal, known, key, request)])
         is_conflict = any_form and isinstance(outcome, IdempotencyConflict)
         same_call = self._same_call(principal, known, key, request) if is_conflict else None
         return outcome if same_call is None else same_call
@@ -263,7 +273,7 @@ class Outbox:
         """After a key conflict, return the outcome if the key was used for the same call in another form, else None."""
         for form in equivalent_forms(request):
             try:
-                submission = self._submission(principal, known, key, form)
+                submission = submission_of(principal, known, key, form)
             except InvalidArgument:  # a priority that this namespace does not have
                 continue
             for outcome in accept_some(principal, [submission]):
@@ -282,19 +292,6 @@ class Outbox:
         if found is None:
             raise NotFound(f"ORBIT_OUTBOXES: there is no namespace {self._config.namespace}")
         return operator_of(found.namespace_id)
-
-    def _submission(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Submission:
-        """Validate an entry as the HTTP API would. Raises OrbitError if it is not a valid request."""
-        check_idempotency_key([key])
-        document = parse_document(request)
-        members = {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
-        queue = json.loads(members.pop("queue", "null"))
-        if not isinstance(queue, str):
-            raise InvalidArgument.about("queue", "must be the name or the id of a queue")
-        members["queue_id"] = json.dumps(_queue_id(principal, known, queue))
-        text = ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items())
-        submit = read_task(parse_document(f"{{{text}}}"))
-        return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
 
     def _changes(self, entry_id: int, attempts: int, outcome: Outcome) -> Changes:
         """Count the outcome in the metrics, and return the values that record it in the entry."""
@@ -337,15 +334,3 @@ class Outbox:
         with self._databases["default"].cursor() as cursor:
             cursor.execute(statement, values)
             return list(cursor.fetchall()) if cursor.description else []
-
-
-def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
-    """Return the id of a queue, creating the queue if necessary. An unknown id never becomes a new queue's name."""
-    if name not in known and is_id(name):
-        return name
-    if name not in known:
-        try:
-            known[name] = queues.create(principal, QueueSettings(name), actor=SYSTEM).queue_id
-        except AlreadyExists:
-            known.update(queues_by_name(principal.namespace_id))
-    return known[name]

@@ -29,7 +29,7 @@ from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.submission.submission import Accepted, Submission, accept
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import IdempotencyConflict, OrbitError, Unavailable
-from tasks_app.instants import format_rfc3339, to_datetime
+from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import FiringStatus, Operation, Plan, PlanFiring
 from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import digest
@@ -63,6 +63,7 @@ class _DuePlan:
     next_fire_at: int
     definition: PlanDefinition
     now_us: int
+    fencing_token: int = 0  # of its tasks
 
 
 def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
@@ -125,6 +126,15 @@ def fire_plan(plan_id: str) -> None:
         _fire(plan, seconds=TURN_SECONDS)
     except (OrbitError, BadSchedule) as error:  # The time stays due, and a broken version can still be replaced.
         _failing.failed(plan_id, error, plan_id=plan_id, namespace_id=namespace_id)
+
+
+def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, fencing_token: int) -> None:
+    """Fires what was due at `until`, as tasks with this fencing token. Raises Unavailable."""
+    overdue = Plan.objects.filter(pk=plan.pk, active_version=plan.active_version, next_fire_at__lte=until)
+    while (next_fire_at := overdue.values_list("next_fire_at", flat=True).first()) is not None:
+        times = from_datetime(plan.activated_at), from_datetime(next_fire_at)
+        due_plan = _DuePlan(plan.pk, plan.namespace_id, plan.active_version, *times, definition, until, fencing_token)
+        _fire(due_plan, seconds=TURN_SECONDS)
 
 
 def _is_frequent(definition: str) -> bool:
@@ -208,6 +218,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
         actor=SYSTEM,
         operation=Operation.PLAN_FIRE,
         plan_id=plan.plan_id,
+        fencing_token=plan.fencing_token,
         before_insert=lambda tx, task: _record_fired(tx, plan, at, task, then),
     )
     try:

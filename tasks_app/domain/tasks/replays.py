@@ -25,7 +25,7 @@ from tasks_app.databases.transactions import (
 )
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import idempotency_locks
+from tasks_app.domain.tasks import idempotency_locks, restored
 from tasks_app.domain.tasks.cancellation import cancel_locked
 from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.domain.tasks.reads import TaskView
@@ -123,6 +123,7 @@ def replay(
         before_insert=lambda tx, task: _mark_replayed(tx, principal, source, task, revision, author, reason, changes),
         after_insert=inherit,
         handler_ref=handler_ref,
+        fencing_token=restored.token_of_replay(source),
     )
     try:
         return accept(principal, submission).receipt

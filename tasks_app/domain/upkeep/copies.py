@@ -1,4 +1,4 @@
-"""Keeps a server from working on a copy of Orbit's database until someone confirms it.
+"""Keeps a server from working on a copy of Orbit's database until someone confirms it, or during a recovery.
 
 Every claim, firing and delivery begins with a transaction, so a process that starts none does nothing.
 """
@@ -45,7 +45,7 @@ class CopyGuard:
             self._passed_at, self._has_logged = now, False
 
     def is_copy(self) -> bool:
-        stored = _stored()
+        stored = _stored().fingerprint
         return stored is not None and self._current().is_copy_of(Fingerprint.from_json(stored))
 
     def confirm(self, database_id: str) -> bool:
@@ -57,7 +57,10 @@ class CopyGuard:
         return row.exists()
 
     def _compare(self) -> None:
-        text = _stored()
+        identity = _stored()
+        if identity.recovering_since is not None:
+            raise DatabaseHeld("a recovery is unfinished: wait for orbit_recover, or run it again")
+        text = identity.fingerprint
         if text is None:
             self._adopt()
             return
@@ -83,14 +86,17 @@ class CopyGuard:
     def _log_copy(self) -> None:
         if not self._has_logged:
             command = f"orbit_confirm_copy {DatabaseIdentity.objects.get().database_id}"
-            advice = f"To run its tasks, schedules and webhooks here, run the server command `{command}`"
+            advice = (
+                "After a restore, run orbit_recover. "
+                f"To run a copy's tasks, schedules and webhooks here, run the server command `{command}`"
+            )
             logger.error("the database is a copy, so nothing runs", extra={"detail": advice})
             self._has_logged = True
 
 
-def _stored() -> str | None:
+def _stored() -> DatabaseIdentity:
     try:
-        text: str | None = DatabaseIdentity.objects.values_list("fingerprint", flat=True).first()
+        identity: DatabaseIdentity | None = DatabaseIdentity.objects.first()
     except ProgrammingError as error:
         raise DatabaseHeld("the database's fingerprint cannot be read: run manage.py migrate") from error
-    return text
+    return identity or DatabaseIdentity()

@@ -8,6 +8,8 @@ import sys
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
+from orbit_project.config.database_urls import parse_database_url
+from tests.support import engine
 from tests.support.databases import connect
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
@@ -168,3 +170,35 @@ class Project:
         """The process id of the worker that has started the task `held(name)`."""
         marker = eventually(lambda: next(self.folder.glob(f"{name}-*.started"), None), SECONDS)
         return int(marker.stem.rpartition("-")[2])
+
+
+def execute(url: str, *statements: str) -> None:
+    with closing(connect(url)) as connection:
+        for statement in statements:
+            connection.cursor().execute(statement)
+
+
+def project_on(url: str, folder: Path, stack: ExitStack, **database: str) -> Project:
+    """A project whose own database is `url`. Its `database_url` is where Orbit's tables are expected."""
+    own = parse_database_url(url)
+    if own.engine == engine.SQLITE:
+        orbit_url = url.replace(".sqlite3", "_orbit.sqlite3")
+    elif own.engine == engine.MYSQL:
+        orbit_url = url.replace(own.name, f"{own.name}_orbit")
+        stack.callback(execute, url, f"DROP DATABASE IF EXISTS {own.name}_orbit")
+    else:
+        orbit_url = url
+    folder.mkdir(exist_ok=True)
+    project = Project(folder, orbit_url, stack)
+    project.node = {"BIND": f"127.0.0.1:{free_port()}"}
+    changes: dict[str, object] = {"NAME": own.name}
+    if own.engine != engine.SQLITE:
+        changes |= {"ENGINE": f"django.db.backends.{own.engine}", "OPTIONS": own.option}
+        changes |= {"USER": own.user, "PASSWORD": own.password, "HOST": own.host, "PORT": own.port}
+    (folder / "settings.py").write_text(f'{SETTINGS}DATABASES["default"] |= {changes | database}\n')
+    return project
+
+
+def create_orbit_database(url: str) -> None:
+    if engine.chosen_engine() == engine.MYSQL:
+        execute(url, f"CREATE DATABASE {parse_database_url(url).name}_orbit CHARACTER SET utf8mb4")

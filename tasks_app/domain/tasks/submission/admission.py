@@ -7,6 +7,7 @@ to `read_snapshot`, so that it costs no extra round trip.
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from tasks_app import errors, ids
@@ -32,6 +33,7 @@ from tasks_app.domain.tasks.workflows.children import is_flow
 from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
 from tasks_app.errors import OrbitError
 from tasks_app.rules.debounce import OpenBurst
+from tasks_app.rules.restores import may_have_run
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault
 from tasks_app.states import Policy, TaskState
 
@@ -97,11 +99,11 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
             new_by_key[submission.key] = NewTask(submission, accepted.task, accepted.canceled_by)
         elif accepted.task is not None:
             queue_id = accepted.task.queue_id
-            if snapshot.bursts.open_for(submission.request) is None:
+            if snapshot.bursts.open_for(submission.request) is None and submission.recovered_id is None:
                 if snapshot.queues[queue_id].quota_error(added_by_queue[queue_id], added_by_queue.total()) is not None:
                     break
                 added_by_queue[queue_id] += 1
-            new_by_key[submission.key] = NewTask(submission, accepted.task)
+            new_by_key[submission.key] = NewTask(_with_token_of_parent(snapshot, submission), accepted.task)
             snapshot.bursts.add(new_by_key[submission.key])
         outcomes.append(accepted)
 
@@ -137,9 +139,18 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
     canceled_by = _covering_cancel(snapshot, submission, task)
-    if burst is None and canceled_by is None:  # Otherwise the number of unfinished tasks stays the same.
+    adds_unfinished_task = burst is None and canceled_by is None
+    if adds_unfinished_task and submission.recovered_id is None:
         _raise_if_error(queue.quota_error())
     return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
+
+
+def _with_token_of_parent(snapshot: Snapshot, submission: Submission) -> Submission:
+    """A parent that may have run before a restore may also have submitted this child then."""
+    parent = snapshot.parents.get(submission.request.parent_task_id or "")
+    if parent is None or not may_have_run(parent.fencing_token):
+        return submission
+    return replace(submission, fencing_token=parent.fencing_token)
 
 
 def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:
@@ -232,7 +243,7 @@ def _build_task(
     request = submission.request
     available_at, deadline_at = resolve_times(request, tx.now_us, burst)
     return TaskView(
-        task_id=ids.new_id(tx.now_us),
+        task_id=submission.recovered_id or ids.new_id(tx.now_us),
         queue_id=request.queue_id,
         handler=request.handler,
         handler_version=request.handler_version,

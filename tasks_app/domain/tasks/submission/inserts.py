@@ -14,6 +14,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import quotas, resource_keys
+from tasks_app.domain.tasks import restored
 from tasks_app.domain.tasks.origins import child_origin, new_origin
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.references import reference_of
@@ -50,13 +51,17 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> Non
     references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     bursts.store(tx)
     rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
-    if bursts.replaced or any(new.canceled_by for new in new_tasks):
-        _insert_and_cancel(tx, principal, new_tasks, rows, references, bursts)
+    if bursts.replaced or any(new.canceled_by or _follows_restore(new) for new in new_tasks):
+        _insert_and_move(tx, principal, new_tasks, rows, references, bursts)
     else:
         _insert_tasks(tx, principal, new_tasks, rows, references)
     for submission, task, _ in new_tasks:
         if submission.after_insert is not None:
             submission.after_insert(tx, task)
+
+
+def _follows_restore(new: NewTask) -> bool:
+    return bool(new.submission.fencing_token or new.submission.recovered_id)
 
 
 def _insert_tasks(
@@ -88,7 +93,7 @@ def _insert_tasks(
     tx.after_commit(lambda: _notify(principal, new_tasks, references))
 
 
-def _insert_and_cancel(
+def _insert_and_move(
     tx: Tx,
     principal: Principal,
     new_tasks: Sequence[NewTask],
@@ -99,8 +104,9 @@ def _insert_and_cancel(
     """Like `_insert_tasks`, but also cancels replaced debounced tasks, and new tasks that a bulk cancel covers.
 
     One ledger counts both changes, so a replacement fits in a full queue. `_insert_tasks` is faster without a ledger.
+    A task that may have run before a restore, and must not run twice, becomes UNKNOWN.
     """
-    ledger = Ledger(tx)
+    ledger = Ledger(tx, checks_limits=not all(new.submission.recovered_id for new in new_tasks))
     tasks = [new.task for new in new_tasks]
     tx.script(_task_inserts(rows))
     for statement in _related_inserts(rows, tasks):
@@ -115,6 +121,9 @@ def _insert_and_cancel(
             row, data = inserted[new.task.task_id], {"reason": order.reason} if order.reason else None
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
             ledger.write_audit(order.actor, "task.cancel", row, revision=row.revision - 1, reason=order.reason)
+    for row in inserted.values():
+        if row.state is TaskState.READY and restored.must_not_start(row):
+            restored.make_unknown(ledger, row)
     ledger.flush()
 
 
@@ -226,7 +235,7 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "lane": (Lane.HELD if waits_for_key else Lane.OPEN).value,
         "attempts": 0,
         "losses": 0,
-        "fencing_token": 0,
+        "fencing_token": submission.fencing_token,
         "yields": 0,
         "yieldable": True,
         "retry_mode": retry.mode,

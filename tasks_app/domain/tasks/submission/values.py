@@ -37,6 +37,8 @@ class Submission:
     before_insert: Callable[[Tx, TaskView], None] | None = None
     after_insert: Callable[[Tx, TaskView], None] | None = None
     handler_ref: int | None = None  # overrides the handler's reference, for a replay that inherits recorded steps
+    fencing_token: int = 0  # raised if the task may have run before a restore; see `rules/restores.py`
+    recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.tasks import restored
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
@@ -69,7 +70,10 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
-        ledger.move(row, TaskState.READY)
+        if restored.must_not_start(row):
+            restored.make_unknown(ledger, row)
+        else:
+            ledger.move(row, TaskState.READY)
     elif row.yield_has_ended(now):  # A READY task that was hidden for a while, to let higher priorities run.
         ledger.requeue_yielded(row)
     elif row.state is TaskState.RESERVED and not row.has_lease(now):

@@ -19,7 +19,7 @@ from typing import Any
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
-from tasks_app.domain.tasks import inquiry_rows
+from tasks_app.domain.tasks import inquiry_rows, restored
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
@@ -28,6 +28,7 @@ from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS
 from tasks_app.models import Step
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
+from tasks_app.rules.restores import may_have_run
 from tasks_app.states import EventType, Steps, StepState
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
@@ -63,23 +64,31 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     by_task = load(tx, tasks.rows.values(), {item.name for item in items})
     ledger = Ledger(tx)
     results = []
+    in_doubt: set[str] = set()  # tasks that have opened a step which may have run before a restore
     for item in items:
         row = tasks.running(item.held)
-        if row is None:
+        if row is None or row.task_id in in_doubt:
             inquiry_rows.restart_wait(tx, tasks.rows.get(item.held.task_id), item.held)
             results.append(tasks.refusal(item.held))
             continue
+        may_be_repeat = by_task[row.task_id].may_repeat_lost_step(item)
         try:
             answer = by_task[row.task_id].report(item)
         except StepRefused as refused:
             results.append(Result(item.held.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
             continue
-        results.append(Result(item.held.attempt_id, answer))
+        if may_be_repeat:
+            in_doubt.add(row.task_id)
+        results.append(Result(item.held.attempt_id, Answer.LOST if may_be_repeat else answer))
         if answer is Answer.RECORDED:
             event = EventType(f"STEP_{item.event.value}")
             ledger.note(row, event=event, data={"attempt": row.attempts, "step": item.name})
     for task_id, changes in write(ledger, by_task.values()).items():
         ledger.note(tasks.rows[task_id], changes=changes)
+    if in_doubt:
+        ledger.flush(is_last=False)  # The open steps are read back.
+    for task_id in sorted(in_doubt):
+        restored.make_unknown(ledger, tasks.rows[task_id], step_details=open_step_as_details(task_id))
     ledger.flush()
     crash_points.point("step.before_commit")
     return results
@@ -136,6 +145,12 @@ class TaskSteps:
         step = self.put(item.name, after, result)
         step.reconcile_after_ms, step.reconcile_call = item.reconcile_after_ms, item.reconcile_call
         return Answer.RECORDED
+
+    def may_repeat_lost_step(self, item: StepItem) -> bool:
+        """Whether this begins a once step that may have run before a restore, and that nobody has decided yet."""
+        step = self.steps.get(item.name)
+        is_first_start = item.event is StepEvent.BEGUN and (step is None or step.begun_at is None)
+        return is_first_start and may_have_run(self.row.fencing_token)
 
     def put(self, name: str, state: StepState, result: str | None) -> _Step:
         """Adds or changes a step. Raises StepRefused at a limit."""

@@ -41,6 +41,8 @@ class DatabaseGuard:
             return
         backend = "" if self._alias == "default" else f" --backend {self._alias}"
         refusal = f"{objection}, run `manage.py orbit_confirm_database{backend} {database_id}`"
+        if is_copy:
+            refusal += f". If you have restored a backup, run `manage.py orbit_recover{backend}` instead"
         if self._admitted_id:
             self._refuse(refusal)
         raise ConfigError(refusal)

@@ -1,0 +1,163 @@
+"""`manage.py orbit_recover`: makes a database that was restored from a backup safe to use."""
+
+import argparse
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import Error as DatabaseError
+from django.db import connection
+from django.db.migrations.executor import MigrationExecutor
+
+from orbit_project.serving.outboxes.relay import Outbox
+from tasks_app import ids
+from tasks_app.domain.recovery import lost_tasks, recovery
+from tasks_app.domain.recovery.lost_tasks import Entry
+from tasks_app.domain.recovery.period import Fate
+from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.instants import format_rfc3339, from_datetime, parse_rfc3339
+from tasks_app.management import arguments
+from tasks_app.models import Attempt, Namespace
+from tasks_app.models.nodes import DatabaseIdentity
+from tasks_app.shared.outbox.exports import ExportedEntry, read_export
+
+FATES: Final = {
+    Fate.UNKNOWN: "UNKNOWN",
+    Fate.REPEATED: "safe to repeat",
+    Fate.NOT_DUE: "not yet due",
+    Fate.ENDED: "failed, canceled or expired, and possibly replayed since",
+}
+UNKNOWABLE: Final = """
+Orbit cannot know what else happened after the backup. Check these:
+  - Revoked credentials and removed operators are valid again. New ones are gone.
+  - Cancellations, signals, dismissals and decisions about UNKNOWN tasks are undone.
+  - Queues, functions, limits, schedules and webhooks have their earlier settings and pauses.
+  - Tasks that clients submitted without an outbox are gone, and so are their idempotency keys.
+  - A task that runs again repeats its calls of enqueue(), and webhooks can repeat events.
+  - Operation intents may be missing or outdated. Compare them with the external service before you start a node.
+"""
+
+
+class Command(BaseCommand):
+    help = "After a restore, pause all queues, recover lost tasks, and make those that must not run twice UNKNOWN."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        mode = parser.add_mutually_exclusive_group()
+        mode.add_argument("--dry-run", action="store_true", help="print the report, and change nothing")
+        mode.add_argument("--resume", action="store_true", help="only resume the queues that this command paused")
+        parser.add_argument(
+            "--stopped-at", type=_instant, metavar="TIME", help="a time by which all workers had stopped (default: now)"
+        )
+        parser.add_argument("--again", action="store_true", help="recover a database that was recovered before")
+        parser.add_argument(
+            "--outbox",
+            type=_outbox,
+            action="append",
+            default=[],
+            metavar="APPLICATION/NAMESPACE=FILE",
+            help="a file from a project's `manage.py orbit_recover --export`; can be repeated",
+        )
+        # A project's own orbit_recover passes these.
+        parser.add_argument("--database-id", help=argparse.SUPPRESS)
+        parser.add_argument("--project-copy-id", help=argparse.SUPPRESS)
+
+    def handle(self, *args: Any, dry_run: bool, again: bool, stopped_at: int | None, **options: Any) -> None:
+        if options["resume"] and (again or stopped_at is not None or options["outbox"]):
+            raise CommandError("--resume cannot be combined with --again, --stopped-at or --outbox", returncode=2)
+        with arguments.as_command_errors():
+            _require_backup()
+            _require_database_of_project(options["database_id"], options["project_copy_id"])
+            if options["resume"]:
+                self.stdout.write(f"Queues resumed: {recovery.resume()}")
+                return
+            _require_no_later_start(stopped_at)
+            outboxes = [(config.namespace, Outbox(config).export()) for config in settings.ORBIT.outboxes]
+            outboxes += [(namespace, _read_file(path)) for namespace, path in options["outbox"]]
+            lost = [entry for outbox in outboxes for entry in lost_tasks.missing(_entries(*outbox))]
+            report = recovery.recover(lost, stopped_at=stopped_at, again=again, dry_run=dry_run)
+        self.stdout.write("\n".join(_lines(report, [namespace for namespace, _ in outboxes], dry_run=dry_run)))
+        if report.failures:
+            raise CommandError("\n  ".join(["these cannot be recovered:", *report.failures]), returncode=3)
+
+
+def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
+    if report.continues is None:
+        groups = {"Tasks in the backup": report.kept, "Scheduled runs due since the backup": report.scheduled}
+    else:
+        groups = {}
+        yield f"Already recovered at {format_rfc3339(report.continues)}. After another restore, add --again."
+    for title, fates in {**groups, "Tasks recovered from outboxes": report.lost}.items():
+        yield f"{title}: {fates.total()}"
+        yield from (f"  {fates[fate]} {text}" for fate, text in FATES.items() if fates[fate])
+    yield f"Outboxes read: {', '.join(outboxes) or 'none (see --outbox)'}"
+    if report.bulk_operations:
+        yield f"Bulk operations stopped: {report.bulk_operations}"
+    yield UNKNOWABLE
+    if dry_run:
+        yield "This was a dry run. Nothing was changed."
+    else:
+        yield "The queues are paused. Start Orbit, repeat those changes, and then run `orbit_recover --resume`."
+
+
+def _require_backup() -> None:
+    executor = MigrationExecutor(connection)
+    is_migrated = not executor.migration_plan(executor.loader.graph.leaf_nodes())
+    if executor.loader.applied_migrations and not is_migrated:
+        advice = "run the server's manage.py migrate (in a Django project, manage.py orbit_server migrate)"
+        raise CommandError(f"the backup is from an earlier release; {advice}", returncode=2)
+    if not is_migrated or not Namespace.objects.exists():
+        raise CommandError("the database is empty; load the backup first", returncode=2)
+
+
+def _require_database_of_project(database_id: str | None, project_copy_id: str | None) -> None:
+    if database_id is not None and not DatabaseIdentity.objects.filter(database_id=database_id).exists():
+        message = f"this is not the project's Orbit database {database_id}; check NODE and the backup that you loaded"
+        raise CommandError(message, returncode=2)
+    if project_copy_id is not None and not CopyGuard().is_copy():
+        raise CommandError(
+            "the project's database is a copy, but Orbit's is not. Check that NODE does not lead to the original's "
+            f"Orbit database, run `manage.py orbit_confirm_database {project_copy_id}`, and repeat this command",
+            returncode=2,
+        )
+
+
+def _require_no_later_start(stopped_at: int | None) -> None:
+    last = Attempt.objects.order_by("pk").last()
+    if stopped_at is not None and last is not None and from_datetime(last.started_at) > stopped_at:
+        message = f"--stopped-at is too early: a task started at {format_rfc3339(last.started_at)}"
+        raise CommandError(message, returncode=2)
+
+
+def _entries(name: str, exported: Iterable[ExportedEntry]) -> Iterator[Entry]:
+    application, _, namespace = name.partition("/")
+    found = Namespace.objects.filter(application__name=application, name=namespace).first()
+    if found is None:
+        raise CommandError(f"there is no namespace {name} for the outbox; create it first", returncode=2)
+    try:
+        for key, request, task_id, enqueued_at in exported:
+            if task_id and not ids.is_id(task_id):
+                raise ValueError(f"the task_id of {key!r} must be 32 hex digits")
+            yield Entry(found.namespace_id, key, request, task_id, parse_rfc3339(enqueued_at))
+    except (OSError, ValueError, DatabaseError) as error:
+        raise CommandError(f"the outbox of {name} cannot be read: {error}", returncode=2) from error
+
+
+def _read_file(path: Path) -> Iterator[ExportedEntry]:
+    with path.open(encoding="utf-8") as file:
+        yield from read_export(file)
+
+
+def _outbox(text: str) -> tuple[str, Path]:
+    namespace, _, path = text.partition("=")
+    if "/" not in namespace or not path:
+        raise argparse.ArgumentTypeError(f"must be APPLICATION/NAMESPACE=FILE, not {text!r}")
+    return namespace, arguments.path(path)
+
+
+def _instant(text: str) -> int:
+    try:
+        return parse_rfc3339(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None

@@ -1,0 +1,36 @@
+"""The file in which a project hands its outbox to the server's `orbit_recover`: one JSON object for each line."""
+
+import json
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, TextIO
+
+_FIRST_LINE = '{"format": "orbit outbox 1"}\n'
+_LAST_LINE = '{"complete": true}\n'
+
+
+class ExportedEntry(NamedTuple):
+    key: str
+    request: str
+    task_id: str  # empty while the entry is pending
+    enqueued_at: str  # RFC 3339
+
+
+def write_export(file: TextIO, entries: Iterable[ExportedEntry]) -> None:
+    file.write(_FIRST_LINE)
+    file.writelines(json.dumps(entry._asdict()) + "\n" for entry in entries)
+    file.write(_LAST_LINE)
+
+
+def read_export(file: TextIO) -> Iterator[ExportedEntry]:
+    """Raises ValueError, at the latest after the last entry."""
+    if file.readline() != _FIRST_LINE:
+        raise ValueError("the file was not written by `manage.py orbit_recover --export`")
+    for number, line in enumerate(file, start=2):
+        if line == _LAST_LINE and not file.read(1):
+            return
+        match json.loads(line):
+            case {"key": str(key), "request": str(request), "task_id": str(task_id), "enqueued_at": str(enqueued_at)}:
+                yield ExportedEntry(key, request, task_id, enqueued_at)
+            case _:
+                raise ValueError(f"line {number} is not an outbox entry")
+    raise ValueError("the file is incomplete")

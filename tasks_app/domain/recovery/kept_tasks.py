@@ -1,0 +1,77 @@
+"""Recovers the tasks that are in the backup, and that may have run or been replayed after it."""
+
+from collections import Counter
+from collections.abc import Mapping
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.recovery.period import Fate, LostPeriod, fate_if_due
+from tasks_app.domain.tasks.attempts.finishing import expire_lease
+from tasks_app.domain.tasks.restored import make_unknown
+from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows.steps import open_step_as_details
+from tasks_app.domain.upkeep.checks import walk
+from tasks_app.models import Step
+from tasks_app.rules.restores import RESTORED
+from tasks_app.states import FINAL_STATES, AttemptState, EventType, Steps, StepState, TaskState
+
+BATCH_TASKS: Final = 100
+# A signal or the end of a child may have woken a task that was not due.
+_AFFECTED: Final = (
+    "SELECT t.task_id, t.state, t.retry_mode, t.steps FROM orbit_task t"
+    " LEFT JOIN orbit_wait w ON w.task_id = t.task_id AND w.attempt = t.attempts"
+    " WHERE t.task_id > %s AND t.task_id <= %s AND t.fencing_token < %s"
+    " AND t.state <> 'SUCCEEDED' AND t.replayed_as IS NULL"
+    " AND (t.state <> 'SCHEDULED' OR t.available_at <= %s OR w.signals <> '[]' OR w.child_id IS NOT NULL)"
+)
+
+
+def recover(period: LostPeriod, *, dry_run: bool) -> Counter[Fate]:
+    counts: Counter[Fate] = Counter()
+    rows = walk(_AFFECTED, period.token, period.ended_at)
+    while fates := {task_id: _fate(*columns) for task_id, *columns in islice(rows, BATCH_TASKS)}:
+        counts.update(fates.values())
+        if not dry_run:
+            run_idempotent_transaction(partial(_recover_in, fates=fates, token=period.token))
+            crash_points.point("recovery.committed")
+    return counts
+
+
+def _fate(state: str, retry_mode: str, steps: int) -> Fate:
+    if state in FINAL_STATES:
+        return Fate.ENDED
+    return Fate.UNKNOWN if state == TaskState.UNKNOWN or steps == Steps.OPEN else fate_if_due(retry_mode)
+
+
+def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
+    rows = [row for row in lock(tx, fates).values() if row.fencing_token < token]
+    ledger = Ledger(tx)
+    for row in rows:
+        ledger.note(row, changes={"fencing_token": token})
+    ledger.flush(is_last=False)
+    # A step that had no effect before the backup may have been tried again, so it counts as new.
+    Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
+    for row in rows:
+        if fates[row.task_id] is Fate.UNKNOWN:
+            details = open_step_as_details(row.task_id) if row.steps == Steps.OPEN else None
+            make_unknown(ledger, row, step_details=details)
+        elif row.state is TaskState.RUNNING:
+            _restart(ledger, row)
+        elif row.state is TaskState.RESERVED:
+            ledger.move(row, TaskState.READY)
+    ledger.flush()
+
+
+def _restart(ledger: Ledger, row: TaskRow) -> None:
+    """The restore is not the task's failure, so it does not use up an attempt."""
+    if row.cancel_requested_at is not None:
+        expire_lease(ledger, row)
+        return
+    assert row.attempt_id is not None
+    ledger.end_attempt(row.attempt_id, AttemptState.LOST)
+    data, changes = {"attempt": row.attempts, "error_code": RESTORED}, {"max_attempts": row.max_attempts + 1}
+    ledger.move(row, TaskState.READY, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)

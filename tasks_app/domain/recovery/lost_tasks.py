@@ -1,0 +1,136 @@
+"""Submits the tasks of outbox entries that the restored database does not know. The outbox is never written to.
+
+A sent entry's task gets its old id. A pending entry may have been sent too: the outbox may come from the same backup,
+or its relay may have stopped before it recorded the receipt. That relay later finds the task by its idempotency key.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import groupby, islice
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from django.conf import settings
+
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.recovery.period import ACTOR, Fate, LostPeriod, fate_if_due
+from tasks_app.domain.tasks.submission.outbox_requests import read_request, submission_of
+from tasks_app.domain.tasks.submission.submission import Submission, accept_some
+from tasks_app.domain.tenants.applications import queues_by_name
+from tasks_app.domain.tenants.credentials import Principal, operator_of
+from tasks_app.domain.upkeep.retention import cutoff_of
+from tasks_app.errors import OrbitError, Unavailable
+from tasks_app.instants import US_PER_MS
+from tasks_app.models import IdempotencyRecord, Operation, Task
+from tasks_app.rules.submission_request import SubmitRequest, resolve_times
+
+BATCH_ENTRIES: Final = 100
+
+
+class Entry(NamedTuple):
+    namespace_id: str
+    key: str
+    request: str
+    task_id: str  # empty while the entry is pending
+    enqueued_at: int
+
+    @property
+    def submitted_at(self) -> int:
+        """When Orbit accepted it, or for a pending entry, the earliest time at which it may have."""
+        return ids.time_of(self.task_id) if self.task_id else self.enqueued_at
+
+
+def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
+    """The entries of which Orbit has no record, except those whose records retention may have deleted."""
+    kept_from = cutoff_of(settings.ORBIT.retain_receipts_days)
+    for namespace_id, batch in _batches(one for one in entries if not one.task_id or one.submitted_at > kept_from):
+        records = IdempotencyRecord.objects.filter(
+            namespace_id=namespace_id, operation=Operation.TASK_SUBMIT, idempotency_key__in=[one.key for one in batch]
+        )
+        keys = set(records.values_list("idempotency_key", flat=True))
+        if unknown := [entry for entry in batch if entry.key not in keys]:
+            tasks = set(with_ids(Task, [entry.task_id for entry in unknown]).values_list("pk", flat=True))
+            yield from (entry for entry in unknown if entry.task_id not in tasks)
+
+
+def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:
+    """Returns the fates of the tasks, and a line for each entry that Orbit refuses. Raises Unavailable."""
+    fates: Counter[Fate] = Counter()
+    failures = []
+    for namespace_id, batch in _batches(entries):
+        principal, queue_ids, now_us = operator_of(namespace_id), queues_by_name(namespace_id), database_now_us()
+        outcomes: dict[str, Fate | OrbitError] = {}
+        submissions = []
+        for entry in batch:
+            try:
+                fate = _fate(period, entry)
+                if fate is Fate.NOT_DUE and not entry.task_id:
+                    continue  # Its relay sends it as usual.
+                outcomes[entry.key] = fate
+                if not dry_run:
+                    original = submission_of(principal, queue_ids, entry.key, entry.request)
+                    submissions.append(_resubmission(original, entry, fate, period, now_us))
+            except OrbitError as error:
+                outcomes[entry.key] = error
+        outcomes.update(_submit(principal, submissions))
+        for key, outcome in outcomes.items():
+            if isinstance(outcome, Unavailable):
+                raise outcome
+            if isinstance(outcome, Fate):
+                fates[outcome] += 1
+            else:
+                failures.append(f"outbox entry {key!r}: {outcome.message}")
+    return fates, failures
+
+
+def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, list[Entry]]]:
+    for namespace_id, group in groupby(entries, key=attrgetter("namespace_id")):
+        remaining = iter(group)
+        while batch := list(islice(remaining, BATCH_ENTRIES)):
+            yield namespace_id, batch
+
+
+def _fate(period: LostPeriod, entry: Entry) -> Fate:
+    request = read_request(entry.request, queue_id_of=lambda name: ids.id_floor(0))  # The queue is irrelevant here.
+    # A debounced call can be due at once, if its burst has reached the longest wait.
+    due_at, _ = resolve_times(replace(request, debounce=None), entry.submitted_at)
+    return fate_if_due(request.retry.mode) if due_at <= period.ended_at else Fate.NOT_DUE
+
+
+def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPeriod, now_us: int) -> Submission:
+    """It keeps the digest of the original request, so that a repeat of that request is a duplicate."""
+    request = replace(original.request, parent_task_id=None, parent_fencing_token=None)  # That attempt has ended.
+    if fate is Fate.UNKNOWN or request.debounce is None:
+        request = _with_original_times(replace(request, debounce=None), entry, now_us)
+    return replace(
+        original,
+        request=request,
+        actor=ACTOR,
+        enqueued_at=entry.enqueued_at,
+        recovered_id=entry.task_id or ids.new_id(now_us),
+        fencing_token=0 if fate is Fate.NOT_DUE else period.token,
+    )
+
+
+def _with_original_times(request: SubmitRequest, entry: Entry, now_us: int) -> SubmitRequest:
+    available_at, deadline_at = resolve_times(request, entry.submitted_at)
+    if deadline_at is not None and entry.task_id:  # Time in the outbox does not count towards a deadline.
+        request = replace(request, expires_in_ms=max(0, deadline_at - now_us) // US_PER_MS + 1)
+    return replace(request, available_at=available_at, delay_ms=None)
+
+
+def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str, OrbitError]:
+    """Returns the refusals by key."""
+    refusals = {}
+    while submissions:
+        outcomes = accept_some(principal, submissions)
+        crash_points.point("recovery.committed")
+        for submission, outcome in zip(submissions, outcomes, strict=False):
+            if isinstance(outcome, OrbitError):
+                refusals[submission.key] = outcome
+        submissions = submissions[len(outcomes) :]
+    return refusals

@@ -1,0 +1,130 @@
+"""Runs the steps of a recovery. Each skips what it has already done, so an interrupted recovery can be continued.
+
+Nodes start no transaction while a recovery is unfinished (`upkeep/copies.py`). The queues stay paused after it, so that
+an operator can repeat the cancellations and other changes that the restore has undone.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from django.db.models import QuerySet
+
+from tasks_app import ids
+from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
+from tasks_app.domain import audit
+from tasks_app.domain.recovery import kept_tasks, lost_tasks, schedules
+from tasks_app.domain.recovery.lost_tasks import Entry
+from tasks_app.domain.recovery.period import ACTOR, Fate, LostPeriod
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import operator_of
+from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.domain.upkeep.identity import create_identity
+from tasks_app.errors import FailedPrecondition
+from tasks_app.instants import format_rfc3339, from_datetime
+from tasks_app.models import Attempt, BulkOperation, EventHead, Queue
+from tasks_app.models.nodes import DatabaseIdentity
+from tasks_app.shared.fingerprints import CHECK_SECONDS
+
+PAUSE_REASON: Final = "Restored from a backup. Resume with orbit_recover --resume."
+
+
+@dataclass
+class Report:
+    """What one run did, or would do."""
+
+    kept: Counter[Fate] = field(default_factory=Counter)  # tasks in the backup
+    scheduled: Counter[Fate] = field(default_factory=Counter)  # runs of schedules that have become due since
+    lost: Counter[Fate] = field(default_factory=Counter)  # tasks from outboxes
+    failures: list[str] = field(default_factory=list)
+    bulk_operations: int = 0
+    continues: int | None = None  # the time of the finished recovery to which this run only adds outbox entries
+
+
+def recover(
+    lost: Sequence[Entry], *, stopped_at: int | None = None, again: bool = False, dry_run: bool = False
+) -> Report:
+    """`lost` is the result of `lost_tasks.missing`. Raises FailedPrecondition if no new restore is evident."""
+    identity = DatabaseIdentity.objects.first() or DatabaseIdentity()
+    if identity.recovering_since is not None:
+        started_at = from_datetime(identity.recovering_since)
+    elif identity.recovered_at is None or again or _is_restored_since(from_datetime(identity.recovered_at), lost):
+        started_at = database_now_us()
+    else:
+        return _add_entries(_period(from_datetime(identity.recovered_at), stopped_at), lost, dry_run=dry_run)
+
+    period, running_operations = _period(started_at, stopped_at), BulkOperation.objects.filter(run_at__isnull=False)
+    report = Report(bulk_operations=running_operations.count())
+    if not dry_run:
+        run_idempotent_transaction(lambda tx: _begin(period))
+        _pause_queues()
+        time.sleep(CHECK_SECONDS)  # A node that was left running notices the recovery within this time.
+        run_idempotent_transaction(lambda tx: running_operations.update(run_at=None))
+    report.kept = kept_tasks.recover(period, dry_run=dry_run)
+    report.scheduled, schedule_failures = schedules.recover(period, dry_run=dry_run)
+    report.lost, entry_failures = lost_tasks.recover(period, lost, dry_run=dry_run)
+    report.failures = schedule_failures + entry_failures
+    if not dry_run:
+        _pause_queues()  # Lost tasks may have needed new ones.
+        CopyGuard().confirm(DatabaseIdentity.objects.get().database_id)
+        run_idempotent_transaction(lambda tx: _finish(tx, period))
+    return report
+
+
+def resume() -> int:
+    """Resumes the queues that a recovery has paused, and returns their number. Raises FailedPrecondition."""
+    if DatabaseIdentity.objects.filter(recovering_since__isnull=False).exists():
+        raise FailedPrecondition("the recovery is unfinished; run orbit_recover without --resume first")
+    paused = list(held_queues())
+    for queue in paused:
+        queues.resume(operator_of(queue.namespace_id), queue.queue_id, actor=ACTOR)
+    return len(paused)
+
+
+def held_queues() -> QuerySet[Queue]:
+    return Queue.objects.filter(paused=True, pause_reason=PAUSE_REASON)
+
+
+def _period(started_at: int, stopped_at: int | None) -> LostPeriod:
+    return LostPeriod(ended_at=started_at if stopped_at is None else min(stopped_at, started_at), token=started_at)
+
+
+def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
+    """A backup contains the record of every earlier recovery, so that record alone proves nothing."""
+    first_id = ids.id_floor(recovered_at)
+    return CopyGuard().is_copy() or any(entry.task_id > first_id for entry in lost)
+
+
+def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) -> Report:
+    """Repeats a finished recovery. Only an outbox that it did not read can have anything left to recover."""
+    is_held = held_queues().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()
+    if not is_held:
+        raise FailedPrecondition(
+            f"nothing was changed: the database was recovered at {format_rfc3339(period.token)}, and work has resumed. "
+            "If you have restored it again since then, or have left out an outbox, add --again"
+        )
+    fates, failures = lost_tasks.recover(period, lost, dry_run=dry_run)
+    if fates and not dry_run:
+        _pause_queues()
+    return Report(lost=fates, failures=failures, continues=period.token)
+
+
+def _begin(period: LostPeriod) -> None:
+    create_identity()
+    DatabaseIdentity.objects.update(recovering_since=period.token)
+    # Readers of the feed may hold positions from the lost period. New events must come after all of them.
+    EventHead.objects.filter(position__lt=period.token).update(position=period.token)
+
+
+def _pause_queues() -> None:
+    for queue in Queue.objects.filter(paused=False):
+        queues.pause(operator_of(queue.namespace_id), queue.queue_id, reason=PAUSE_REASON, actor=ACTOR)
+
+
+def _finish(tx: Tx, period: LostPeriod) -> None:
+    unfinished = DatabaseIdentity.objects.filter(recovering_since=period.token)
+    if unfinished.update(recovering_since=None, recovered_at=period.token):
+        data = {"stopped_at": format_rfc3339(period.ended_at)}
+        audit.write(tx, ACTOR, "database.recover", "database", "database", data=data)

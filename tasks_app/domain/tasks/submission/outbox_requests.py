@@ -1,0 +1,46 @@
+"""Reads the requests that Django projects store in their outboxes. They name a queue by its name or its id."""
+
+import json
+from collections.abc import Callable
+from functools import partial
+
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tasks.submission.values import Submission
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.applications import queues_by_name
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.tenants.queues import QueueSettings
+from tasks_app.errors import AlreadyExists, InvalidArgument
+from tasks_app.ids import is_id
+from tasks_app.rules.submission_request import SubmitRequest, check_idempotency_key, digest, read_task
+from tasks_app.wire.strict_json import parse_document
+
+
+def submission_of(principal: Principal, known: dict[str, str], key: str, request: str) -> Submission:
+    """Validates an entry as the HTTP API would. `known` caches the ids of queues by name. Raises OrbitError."""
+    check_idempotency_key([key])
+    submit = read_request(request, queue_id_of=partial(_queue_id, principal, known))
+    return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
+
+
+def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRequest:
+    document = parse_document(request)
+    members = {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
+    queue = json.loads(members.pop("queue", "null"))
+    if not isinstance(queue, str):
+        raise InvalidArgument.about("queue", "must be the name or the id of a queue")
+    members["queue_id"] = json.dumps(queue_id_of(queue))
+    text = ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items())
+    return read_task(parse_document(f"{{{text}}}"))
+
+
+def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
+    """Return the id of a queue, creating the queue if necessary. An unknown id never becomes a new queue's name."""
+    if name not in known and is_id(name):
+        return name
+    if name not in known:
+        try:
+            known[name] = queues.create(principal, QueueSettings(name), actor=SYSTEM).queue_id
+        except AlreadyExists:
+            known.update(queues_by_name(principal.namespace_id))
+    return known[name]

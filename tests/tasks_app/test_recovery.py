@@ -1,0 +1,290 @@
+"""The server's `orbit_recover`. Each test's database stands for a backup that was just restored."""
+
+import io
+import json
+from dataclasses import replace
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from orbit_project.management.commands.orbit_recover import Command
+from tasks_app import ids
+from tasks_app.domain.plans import firing
+from tasks_app.domain.recovery import recovery
+from tasks_app.domain.tasks import event_feed, replays
+from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.submission import outbox_requests, submission
+from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.instants import format_rfc3339
+from tasks_app.models import DatabaseIdentity, Namespace, Queue, Task
+from tasks_app.rules.attempt_items import Answer, StepEvent
+from tasks_app.rules.endings import Report
+from tasks_app.runtime.readiness import DatabaseHeld
+from tasks_app.shared.fingerprints import Fingerprint
+from tasks_app.shared.outbox.exports import ExportedEntry, write_export
+from tasks_app.states import UNFINISHED
+from tasks_app.states import TaskState as S
+from tests.support.domain import plans
+from tests.support.domain.consistency import assert_sound
+from tests.tasks_app import factories as f
+from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, SECOND
+
+HOUR = 3600 * SECOND
+RETRY = {"mode": "SAFE", "max_attempts": 3}
+
+
+@pytest.fixture(autouse=True)
+def no_nodes_to_wait_for(monkeypatch):
+    monkeypatch.setattr(recovery, "CHECK_SECONDS", 0)
+
+
+@pytest.fixture
+def outbox(tenant, tmp_path):
+    """Writes entries to a file, and returns the option that names it."""
+
+    def export(*entries: ExportedEntry) -> str:
+        namespace = Namespace.objects.get(pk=tenant.namespace_id)
+        with (tmp_path / "outbox").open("w") as file:
+            write_export(file, entries)
+        return f"--outbox={namespace.application.name}/{namespace.name}={tmp_path / 'outbox'}"
+
+    return export
+
+
+def entry(key: str, *, ago: int = HOUR, is_sent: bool = True, **members) -> ExportedEntry:
+    request = {"queue": "new", "handler": "h", "handler_version": "1", "payload_version": "1", "payload": key}
+    at = f.now() - ago
+    return ExportedEntry(key, json.dumps(request | members), ids.new_id(at) if is_sent else "", format_rfc3339(at))
+
+
+def recover(*arguments: str) -> str:
+    call_command(Command(), *arguments, stdout=(output := io.StringIO()))
+    return output.getvalue()
+
+
+def recover_and_resume(*arguments: str) -> None:
+    recover(*arguments)
+    recover("--resume")
+
+
+def is_in_doubt(task) -> bool:
+    return (f.state(task), f.row(task).error_code) == (S.UNKNOWN, "RESTORED")
+
+
+def next_attempt(tenant):
+    offer = f.claim_one(tenant, supports_steps=True)
+    f.start_knowing_steps(tenant, offer)
+    return offer
+
+
+@pytest.mark.parametrize("state", sorted(UNFINISHED))
+def test_an_unsafe_task_runs_only_after_a_decision_and_with_a_higher_token(tenant, state):
+    task = f.in_state(tenant, state, resource_key="k", fairness_key="customer")
+    f.due(task, seconds_ago=1)
+    second = f.submit(tenant, resource_key="k")
+    recover_and_resume()
+    assert is_in_doubt(task) and is_in_doubt(second)
+    assert_sound()
+
+    f.reconcile(tenant, task, Decision.RETRY)
+    f.reconcile(tenant, second, Decision.SUCCEEDED)
+    assert f.run_one(tenant).task.fencing_token > 1_000_000
+    assert_sound()
+
+
+def test_safe_tasks_run_again_after_the_resume_and_earlier_pauses_stay(tenant):
+    running = f.running(tenant, retry=replace(SAFE, max_attempts=1))
+    reserved = f.reserved(tenant, retry=SAFE)
+    f.pause(tenant, paused := f.make_queue(tenant))
+    recover()
+    assert f.claim_ids(tenant) == []
+    assert f.finish(running).answer is Answer.LOST
+
+    recover("--resume")
+    assert {f.id_of(offer) for offer in f.run_all(tenant, 5)} == {f.id_of(running), f.id_of(reserved)}
+    assert f.queue_row(paused).paused
+    assert_sound()
+
+
+def test_a_task_that_was_not_due_is_in_doubt_only_if_it_could_be_woken(tenant):
+    f.wait(signaled := f.running(tenant), "approved")
+    f.wait(sleeping := f.running(tenant), until=f.now() + HOUR)
+    delayed = f.submit(tenant, delay_ms=3_600_000)
+    recover()
+    f.come_due(delayed)
+    assert is_in_doubt(signaled)
+    assert (f.state(sleeping), f.state(delayed)) == (S.SCHEDULED, S.READY)
+
+
+def test_each_once_step_needs_one_decision(tenant):
+    task = f.running(tenant, retry=SAFE_AT_ONCE)
+    f.step(task, "refused", StepEvent.BEGUN)
+    f.step(task, "refused", StepEvent.UNDONE)
+    f.step(task, "open", StepEvent.BEGUN)
+    recover_and_resume()
+
+    for decided, following in (("open", "refused"), ("refused", "new"), ("new", "last")):
+        assert is_in_doubt(task)
+        assert json.loads(f.row(task).error)["details"]["step"] == decided
+        f.reconcile(tenant, task, Decision.RETRY)
+        attempt = next_attempt(tenant)
+        assert f.step(attempt, decided, StepEvent.BEGUN).answer is Answer.RECORDED
+        assert f.step(attempt, decided).answer is Answer.RECORDED
+        assert f.step(attempt, following, StepEvent.BEGUN).answer is Answer.LOST
+    f.reconcile(tenant, task, Decision.CONTINUE, step="last")
+    assert f.finish(next_attempt(tenant)).state is S.SUCCEEDED
+    assert_sound()
+
+
+def test_the_unsafe_descendants_of_a_repeated_task_are_in_doubt_when_they_are_due(tenant):
+    f.submit(tenant, retry=SAFE)
+    recover_and_resume()
+    parent = f.run_one(tenant)
+    child, delayed = f.submit_child(tenant, parent), f.submit_child(tenant, parent, delay_ms=3_600_000)
+    f.submit_child(tenant, parent, retry=SAFE)
+    grandchild = f.submit_child(tenant, f.run_one(tenant), resource_key="k", fairness_key="customer")
+    assert f.state(delayed) is S.SCHEDULED
+    f.come_due(delayed)
+    assert all(map(is_in_doubt, (child, delayed, grandchild)))
+    assert f.state(f.submit_child(tenant, f.running(tenant))) is S.READY
+    assert_sound()
+
+
+def test_a_dead_letter_may_have_been_replayed(tenant):
+    dead = f.in_state(tenant, S.FAILED)
+    recover_and_resume()
+    replay = replays.replay(tenant.principal, f.id_of(dead), key="first").task_id
+    assert is_in_doubt(replay)
+    f.reconcile(tenant, replay, Decision.FAILED)
+    assert f.state(replays.replay(tenant.principal, replay, key="second").task_id) is S.READY
+
+
+def test_the_replay_of_a_repeated_workflow_stops_at_once_steps_too(tenant):
+    task = f.submit(tenant, retry=SAFE)
+    recover_and_resume()
+    f.finish(f.run_one(tenant), Report.FAILED, retryable=False)
+    replays.replay(tenant.principal, task, key="again")
+    assert f.step(next_attempt(tenant), "pay", StepEvent.BEGUN).answer is Answer.LOST
+
+
+def test_a_scheduled_run_that_a_node_would_catch_up_on_is_in_doubt(tenant):
+    plan = plans.make(tenant, schedule={"interval_ms": 3_600_000}, misfire="FIRE_ONCE")
+    plans.come_due(plan, ago_us=5 * HOUR)
+    assert "since the backup: 1\n  1 UNKNOWN" in recover()
+    firing.fire_due()
+    (run,) = plans.tasks_of(plan)
+    assert is_in_doubt(run.task_id)
+
+
+def test_a_reader_whose_cursor_is_past_the_restored_feed_misses_no_new_event(tenant):
+    recover()
+    task = f.submit(tenant)
+    assert [one.task_id for one in event_feed.read_feed(tenant.principal, after=10**9, limit=10).events] == [task]
+
+
+def test_lost_tasks_keep_their_ids_and_times_beyond_a_quota(tenant, outbox):
+    f.set_quotas(tenant, max_unfinished=1)
+    unsafe, safe, later = (
+        entry("unsafe", delay_ms=60_000),
+        entry("safe", retry=RETRY),
+        entry("later", delay_ms=7_200_000),
+    )
+    expired, pruned = entry("expired", retry=RETRY, expires_in_ms=1000), entry("pruned", ago=100 * 24 * HOUR)
+    burst = [entry(key, retry=RETRY, debounce={"key": "k", "wait_ms": 600_000}) for key in ("older", "newer")]
+    recover(outbox(unsafe, safe, later, expired, pruned, *burst))
+    f.sweep()
+    assert is_in_doubt(unsafe.task_id)
+    states = [f.state(one.task_id) for one in (safe, later, expired, *burst)]
+    assert states == [S.READY, S.SCHEDULED, S.EXPIRED, S.CANCELED, S.SCHEDULED]
+    assert f.row(later.task_id).available_at == ids.time_of(later.task_id) + 2 * HOUR
+    assert not Task.objects.filter(pk=pruned.task_id).exists()
+    assert Queue.objects.get(name="new").paused
+    assert_sound()
+
+
+def test_a_pending_entry_is_in_doubt_unless_it_was_written_after_the_workers_stopped(tenant, outbox):
+    entries = entry("before", ago=3 * HOUR, is_sent=False, delay_ms=5), entry("after", is_sent=False)
+    recover(outbox(*entries), f"--stopped-at={format_rfc3339(f.now() - 2 * HOUR)}")
+    relayed = [outbox_requests.submission_of(tenant.principal, {}, one.key, one.request) for one in entries]
+    before, after = (submission.accept(tenant.principal, one).receipt.task_id for one in relayed)
+    assert is_in_doubt(before)
+    assert f.state(after) is S.READY
+
+
+def test_a_refused_entry_is_listed_and_does_not_stop_the_others(outbox):
+    valid = entry("valid")
+    with pytest.raises(CommandError, match="'gone': no such queue"):
+        recover(outbox(entry("gone", queue="f" * 32), valid))
+    assert is_in_doubt(valid.task_id)
+
+
+def test_a_dry_run_prints_the_same_report_and_changes_nothing(tenant, outbox):
+    f.submit(tenant)
+    plans.come_due(plans.make(tenant, schedule={"interval_ms": 3_600_000}, misfire="FIRE_ONCE"))
+    option = outbox(entry("lost", retry=RETRY))
+    with f.nothing_changes():
+        dry = recover("--dry-run", option)
+    assert not DatabaseIdentity.objects.exists()
+    assert dry.splitlines()[:-1] == recover(option).splitlines()[:-1]
+
+
+def test_an_interrupted_recovery_holds_the_nodes_until_it_is_repeated(tenant, outbox, points):
+    task, lost = f.submit(tenant), entry("lost")
+    points.once("recovery.committed", lambda: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        recover(outbox(lost))
+    with pytest.raises(DatabaseHeld, match="orbit_recover"):
+        CopyGuard().require_original()
+    with f.refused(CommandError, "unfinished"):
+        recover("--resume")
+
+    recover(outbox(lost))
+    CopyGuard().require_original()
+    assert f.events_of(task) == f.events_of(lost.task_id) == ["ACCEPTED", "UNKNOWN"]
+
+
+def test_a_second_run_keeps_decisions_and_new_work(tenant, outbox):
+    task, option = f.submit(tenant), outbox(entry("lost"))
+    recover(option)
+    f.reconcile(tenant, task, Decision.RETRY)
+    f.submit(tenant)
+    with f.nothing_changes():
+        assert "Already recovered" in recover(option)
+    recover("--resume")
+    f.run_one(tenant)
+    with f.refused(CommandError, "work has resumed"):
+        recover(option)
+
+
+@pytest.mark.parametrize("evidence", ["option", "outbox", "copy"])
+def test_a_backup_that_contains_an_earlier_recovery_is_recovered(tenant, outbox, evidence):
+    recover_and_resume()
+    task = f.submit(tenant)
+    if evidence == "copy":
+        DatabaseIdentity.objects.update(fingerprint=Fingerprint(["elsewhere"], []).to_json())
+    recover(*{"option": ["--again"], "outbox": [outbox(entry("lost", ago=0))], "copy": []}[evidence])
+    assert is_in_doubt(task)
+    assert not CopyGuard().is_copy()
+
+
+def test_bad_input_is_refused_before_any_change(tenant, outbox, tmp_path):
+    f.running(tenant)
+    truncated, file = outbox(entry("lost")), tmp_path / "outbox"
+    file.write_text("".join(file.read_text().splitlines(keepends=True)[:-1]))
+    for option, message in {
+        truncated: "incomplete",
+        f"{truncated}.missing": "cannot be read",
+        f"--outbox=no/such={file}": "no namespace no/such",
+        "--outbox=file": "APPLICATION/NAMESPACE=FILE",
+        "--stopped-at=noon": "--stopped-at",
+        "--stopped-at=2020-01-01T00:00:00Z": "too early",
+        f"--database-id={'0' * 32}": "not the project's Orbit database",
+        f"--project-copy-id={'0' * 32}": "orbit_confirm_database",
+    }.items():
+        with f.refused(CommandError, message):
+            recover(option)
+
+
+def test_an_empty_database_is_refused(database):
+    with f.refused(CommandError, "load the backup"):
+        recover()

@@ -31,6 +31,7 @@ MESSAGES: Final = (
     gettext_noop("only an UNKNOWN task can be reconciled; this one is %(state)s"),
     gettext_noop("the task has an open step, and its remaining steps would not run; resolve it individually"),
     gettext_noop("cancellation was requested for the task; to run it again, resolve it individually"),
+    gettext_noop("its worker reported success after the lease expired; resolve the task individually"),
     gettext_noop("only a FAILED task can be dismissed; this one is %(state)s"),
     gettext_noop("the task was already replayed"),
     gettext_noop("the task ended during this request: replay it again"),

@@ -100,7 +100,8 @@ def test_a_task_that_resolves_itself_is_decided_only_on_request(world: World, op
     of_task = {"task": asked, "queue_id": asked.queue_id, "handler_ref": asked.handler_id}
     Inquiry.objects.create(kind=InquiryKind.TASK, after_ms=0, asks=0, **of_task, **times)
     assert [(group.tasks, group.automatic) for group in groups(operator)] == [(2, 1)]
-    assert "Resolving automatically" in text(operator.get(TASKS))
+    listed = text(operator.get(TASKS))
+    assert "Resolving automatically" in listed and "Worker lost: worker" in listed
 
     resolve(operator)
     assert still_unknown() == {asked.pk} and "No action needed" in text(operator.get(url("unknown")))

@@ -17,11 +17,9 @@ from tasks_app.admin.paging import KeysetChangeList, Scanned
 from tasks_app.admin.search import SearchMode
 from tasks_app.admin.tasks import reasons, task_filters, task_search
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
-from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter
+from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
 from tasks_app.databases.index_hints import PRIMARY
-from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks.inquiries.status import needs_person
 from tasks_app.models import Task
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, TaskState
 
@@ -117,7 +115,7 @@ class TaskList(OrbitModelAdmin):
         keys = task_search.idempotency_keys([task.task_id for task in rows])
         waits = reasons.waiting_for(rows)
         suspended = reasons.suspended_ids(rows)
-        waits |= dict.fromkeys(_resolving_automatically(rows), str(_("Resolving automatically")))
+        waits |= list_details(rows)
         for task in rows:
             task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
             task.is_suspended = task.task_id in suspended
@@ -163,14 +161,6 @@ def _details(task: Any, *, message: str) -> SafeString:
     if reason := str(_("Offered to a worker, not started yet")) if is_reserved else task.waiting_for:
         return columns.two_lines(reason, ": ".join(filter(None, (task.error_code, message))))
     return columns.two_lines(task.error_code, message)
-
-
-def _resolving_automatically(rows: list[Task]) -> list[str]:
-    unknown = [task.task_id for task in rows if task.state == TaskState.UNKNOWN]
-    if not unknown:
-        return []
-    tasks = Task.objects.filter(pk__in=unknown).exclude(needs_person(database_now_us()))
-    return list(tasks.values_list("task_id", flat=True))
 
 
 def _possible_states(request: HttpRequest) -> set[str]:

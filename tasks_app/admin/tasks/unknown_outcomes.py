@@ -1,4 +1,4 @@
-"""The page that groups UNKNOWN tasks by incident and handler, and the task list's filter for one incident."""
+"""The page that groups UNKNOWN tasks by incident and handler, and what the task list shows of incidents."""
 
 from collections.abc import Sequence
 from itertools import islice
@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
 from django.core.paginator import Paginator
-from django.db.models import Q
+from django.db.models import F, Q
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
@@ -21,8 +21,10 @@ from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks import incidents
 from tasks_app.domain.tasks.incidents import Cause, Incident, UnknownTask
+from tasks_app.domain.tasks.inquiries.status import needs_person
 from tasks_app.instants import to_datetime
-from tasks_app.models import Namespace
+from tasks_app.models import Attempt, Namespace, Task
+from tasks_app.states import AttemptState, TaskState
 
 INCIDENTS_PER_PAGE: Final = 20
 FILTERED_TASKS_MAX: Final = 10_000  # the filter puts their IDs into one statement
@@ -104,6 +106,21 @@ def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask]) -> _G
 
 def _query(incident: Incident, **filters: str) -> str:
     return urlencode({"attention": "UNKNOWN", "incident": incident.incident_id, **filters})
+
+
+def list_details(rows: Sequence[Task]) -> dict[str, str]:
+    """Describes the UNKNOWN tasks that are resolving themselves, or have no error that names the cause."""
+    unknown = [task for task in rows if task.state == TaskState.UNKNOWN]
+    if not unknown:
+        return {}
+    unexplained = [task.task_id for task in unknown if task.error_code is None]
+    lost = Attempt.objects.filter(task_id__in=unexplained, number=F("task__attempts"), state=AttemptState.LOST)
+    details = {
+        task_id: gettext("Worker lost: %(worker)s") % {"worker": worker_name}
+        for task_id, worker_name in lost.values_list("task_id", "worker_name")
+    }
+    automatic = Task.objects.filter(~needs_person(database_now_us()), pk__in=[task.task_id for task in unknown])
+    return details | dict.fromkeys(automatic.values_list("task_id", flat=True), gettext("Resolving automatically"))
 
 
 class IncidentFilter(NameFilter):

@@ -7,13 +7,15 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.reconciliation import Decision, Verdict, reconcile
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_found
-from tasks_app.models import AuditEntry, Task
+from tasks_app.models import Attempt, AuditEntry, Task
+from tasks_app.rules.endings import Report
 from tasks_app.states import Steps, TaskState
 
 REQUEST_TASKS_MAX: Final = 200
 DECISIONS: Final = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)  # CONTINUE needs the result of each step
 CHANGED: Final = "the task changed after it was selected"
 HAS_OPEN_STEP: Final = "the task has an open step, and its remaining steps would not run; resolve it individually"
+REPORTED_SUCCESS: Final = "its worker reported success after the lease expired; resolve the task individually"
 WAS_CANCELED: Final = "cancellation was requested for the task; to run it again, resolve it individually"
 
 
@@ -25,7 +27,7 @@ def resolve(
     Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
     """
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
-    task = first_or_not_found(own.only("queue", "state", "revision", "steps", "cancel_requested_at"), "no such task")
+    task = first_or_not_found(own.defer("payload", "result", "error"), "no such task")
     principal.require_queue(task.queue_id)
     if task.revision == revision:
         _require_suitable(task, decision)  # This needs no lock, because `reconcile` checks the revision again.
@@ -49,6 +51,14 @@ def _require_suitable(task: Task, decision: Decision) -> None:
             raise FailedPrecondition(HAS_OPEN_STEP)
     elif decision is Decision.RETRY and task.cancel_requested_at is not None:
         raise FailedPrecondition(WAS_CANCELED)
+    if decision is not Decision.SUCCEEDED and _has_reported_success(task):
+        raise FailedPrecondition(REPORTED_SUCCESS)
+
+
+def _has_reported_success(task: Task) -> bool:
+    """A worker that does not ask for late results leaves its report as evidence, which only the task's page shows."""
+    reports = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).values_list("late_report", flat=True)
+    return any(json.loads(report, parse_int=str)["outcome"] == Report.SUCCEEDED.value for report in reports if report)
 
 
 def _is_repeat(task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor) -> bool:

@@ -98,6 +98,15 @@ def test_a_canceled_task_is_not_restarted(tenant: Tenant, caller: Caller):
     assert f.state(offer) == "UNKNOWN"
 
 
+def test_a_late_report_of_success_is_not_overruled(tenant: Tenant, caller: Caller):
+    offer = f.running(tenant)
+    f.lose(offer)
+    tasks = seen(f.id_of(offer))
+    f.finish(offer)
+    assert skipped(resolve(caller, tasks)) == {f.id_of(offer): "FAILED_PRECONDITION"}
+    assert resolve(caller, tasks, "SUCCEEDED").data["resolved"] == [f.id_of(offer)]
+
+
 def test_other_tenants_and_queues_are_out_of_reach(tenant: Tenant, foreign_caller: Caller):
     (task_id,) = lost(tenant, 1)
     scoped = Caller.of(tenant, queue_ids=[tenant.queue()])

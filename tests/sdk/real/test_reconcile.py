@@ -18,7 +18,7 @@ from tests.workers_app.nodes import serving
 @pytest.fixture(scope="module")
 def orbit_server(orbit_site: Site) -> Iterator[RunningOrbit]:
     """NotDone counts after half a lease at the earliest."""
-    with serving(orbit_site, ORBIT_LEASE_MS="10000") as running:
+    with serving(orbit_site, ORBIT_LEASE_MS="10000", ORBIT_RESERVATION_MS="8000") as running:
         yield running
 
 

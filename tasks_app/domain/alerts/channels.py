@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
 from tasks_app.domain.alerts.problems import Kind, Problem
-from tasks_app.instants import US_PER_SECOND, from_datetime
+from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import AlertChannel
 
 CLAIM_SECONDS: Final = 120
@@ -93,7 +93,8 @@ def _row_of(channel: Channel) -> AlertChannel:
     rows = AlertChannel.objects.filter(pk=channel.channel_id)
     if row := rows.first():
         return row
-    new = AlertChannel(channel.channel_id, channel.namespace_id, channel.kind.value, 0, 0, _NOTHING_SENT)
+    never = to_datetime(0)
+    new = AlertChannel(channel.channel_id, channel.namespace_id, channel.kind.value, never, never, _NOTHING_SENT)
     run_idempotent_transaction(lambda tx: AlertChannel.objects.bulk_create([new], ignore_conflicts=True))
     return rows.get()
 

@@ -118,12 +118,12 @@ def _decide_ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending
     if row.attempts > 1 and report in _MAY_RETRY:  # A first attempt has had no wait, which saves the query.
         running = replace(running, waits=waits.count(tx, row.task_id))
     look_up = partial(ending_of, report=report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
-    ending = look_up(running)
+    ending = look_up(running=running)
     if ending.state is not TaskState.UNKNOWN:
         return ending
     declared = inquiry_rows.declaration_of(tx, row)
     inquiry_rows.open_if_declared(tx, row, declared)
-    return look_up(replace(running, is_atomic=True)) if declared.is_atomic else ending
+    return look_up(running=replace(running, is_atomic=True)) if declared.is_atomic else ending
 
 
 def _apply_ending(

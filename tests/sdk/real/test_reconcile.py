@@ -8,9 +8,10 @@ from decimal import Decimal
 
 import pytest
 
-from orbit_sdk import Done, Fail, NotDone, OrbitClient, RetryPolicy, SubmitTask, Task, TaskState, Unknown, Worker
+from orbit_sdk import Done, Fail, NotDone, OrbitClient, RetryPolicy, SubmitTask, Task, TaskState, Worker
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.fixtures import RunningOrbit, Site
+from tests.support.sdk.silent_bank import time_out
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import serving
 
@@ -45,10 +46,6 @@ def run(either_orbit: OrbitClient, queue: str, worker: Worker) -> Callable[..., 
         return either_orbit.get_task(task_id)
 
     return run
-
-
-def time_out(*args, **kwargs):
-    raise Unknown("the bank did not answer")
 
 
 async def find_charge(reference, *, amount):

@@ -435,3 +435,13 @@ def test_the_loop_restarts_after_a_failure(tenant: Tenant, monkeypatch) -> None:
     while loop.step():
         pass
     assert rows_of("orbit_task", "finished_at IS NOT NULL") == []
+
+
+def test_a_replayed_task_stays_as_long_as_its_replay(tenant: Tenant, in_days: Callable[..., Any]) -> None:
+    replay_id = replays.replay(tenant.principal, finished(tenant, Report.FAILED), key="again").task_id
+    in_days(31)
+    assert prune("tasks") == {"tasks": 0}
+
+    cancel(tenant, replay_id)
+    in_days(62)
+    assert [prune("tasks"), prune("tasks")] == [{"tasks": 1}] * 2

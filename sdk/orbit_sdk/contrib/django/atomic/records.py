@@ -138,7 +138,7 @@ class _Completion:
 
     def _take_callbacks(self, start: int) -> list[Callable[[], object]]:
         """Django would drop them after a lost reply, and would raise their errors as if the commit had failed."""
-        callbacks = [entry[1] for entry in self._connection.run_on_commit[start:]]
+        callbacks: list[Callable[[], object]] = [entry[1] for entry in self._connection.run_on_commit[start:]]
         del self._connection.run_on_commit[start:]
         return callbacks
 

@@ -56,6 +56,16 @@ def test_counts_link_to_their_tasks_and_other_tenants_stay_hidden(world: World, 
     assert [(one.name, one.accepted) for one in shown(tied(viewer, world))] == [("h", 3), ("other", 1)]
 
 
+def test_run_times_come_from_reported_attempts_and_not_from_lost_ones(world: World, viewer):
+    tallies.drain()
+    slow, _lost = world.started(), world.unknown()
+    f.set_columns(slow, started_at=f.now() - 30 * tallies.MINUTE_US)
+    f.finish(slow)
+    throughput.store()
+    (function,) = shown(viewer)
+    assert 25 * 60_000 < function.p50_ms <= 60 * 60_000
+
+
 def test_the_report_reads_no_task(world: World):
     world.failed()
     with CaptureQueriesContext(connection) as sent:

@@ -43,6 +43,7 @@ def places(world: World) -> dict[str, str]:
         "dead-letters": url("dead_letters"),
         "dead-letter": detail(failed),
         "waiting": detail(world.ready(priority=3, fairness_key="customer:7")),
+        "functions": url("functions"),
         "backlog": url("queue_backlog"),
         "fairness": url("fairness"),
         "queue": detail(world.queue()),

@@ -31,9 +31,9 @@ def stopped_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def move(minutes: int) -> None:
     """What was stored happened so many minutes earlier."""
-    run_transaction(
-        lambda tx: tx.execute("UPDATE orbit_throughput SET began_at = began_at - %s", [minutes * MINUTE_US])
-    )
+    tables = ("orbit_throughput", "orbit_run_tally")
+    updates = [(f"UPDATE {table} SET began_at = began_at - %s", [minutes * MINUTE_US]) for table in tables]
+    run_transaction(lambda tx: tx.script(updates))
 
 
 def test_what_happens_to_a_task_is_seen_a_minute_later(tenant: Tenant):
@@ -87,13 +87,14 @@ def test_a_period_is_compared_with_the_same_time_a_week_ago_and_tenants_see_thei
 
 
 def test_old_spans_are_deleted_and_a_week_stays_comparable(tenant: Tenant):
-    submit(tenant)
+    tallies.count(EventType.SUCCEEDED, tenant.queue_id, 1, ran_us=1000)
     throughput.store()
     (kind,) = (kind for kind in kinds() if kind.name == "throughput")
     for minutes, kept in ((150, {600, 3600}), (2 * 24 * 60, {3600}), (13 * 24 * 60, set())):
         move(minutes)
         assert sum(batch.rows for batch in run(kind)) == 1
         assert {row.span_seconds for row in rows_of("orbit_throughput")} == kept
+        assert {row.span_seconds for row in rows_of("orbit_run_tally")} == kept
 
 
 def test_cleanup_is_behind_only_a_day_after_a_span_has_expired(tenant: Tenant):

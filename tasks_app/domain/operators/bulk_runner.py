@@ -14,7 +14,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import current_operator
 from tasks_app.errors import NotFound, PermissionDenied
-from tasks_app.instants import US_PER_SECOND
+from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import BulkOperation
 
 STEP_SECONDS: Final = 1.0  # also how long a stop or a withdrawn permission takes to have an effect
@@ -45,8 +45,8 @@ def step() -> bool:
 def _lease(tx: Tx, bulk_id: str, user_name: str) -> QuerySet[BulkOperation] | None:
     """Returns a query that matches the operation while this lease holds, or None if the operation is taken."""
     operation = BulkOperation.objects.filter(pk=bulk_id, run_by=user_name)
-    lease_until = tx.now_us + LEASE_SECONDS * US_PER_SECOND
-    is_ours = operation.filter(run_at__lte=tx.now_us).update(run_at=lease_until)
+    lease_until = to_datetime(tx.now_us + LEASE_SECONDS * US_PER_SECOND)
+    is_ours = operation.filter(run_at__lte=to_datetime(tx.now_us)).update(run_at=lease_until)
     return operation.filter(run_at=lease_until) if is_ours else None
 
 

@@ -84,6 +84,7 @@ VALID: dict[type[models.Model], Row] = {
         "bulk_id": an_id(13), "form_key": "key", "verb": "REPLAY", "actor": "ana", "reason": "r", "selection": "[]",
         "results": "{}", "selected": 2, "created_at": AT, "updated_at": AT,
     },
+    orbit.HandlerPause: {"namespace_id": an_id(2), "handler": "h", "reason": "r", "paused_at": AT},
     orbit.TaskLog: {"attempt_id": an_id(6), "content": "a line\n", "written_at": AT},
     orbit.Webhook: {
         "webhook_id": an_id(15), "namespace_id": an_id(2), "name": "chat", "url": "https://example.com/",

@@ -296,7 +296,7 @@ class TaskMaker:
         """The feed, the throughput and the trail of a task; its revision in the end."""
         place, rows, revision, ready_at = task.place, self._made.rows, 0, task.available_at
         handler_ref = place.handler_refs[task.handler]
-        started_at = None
+        started_at: int | None = None
         for at, kind, state, data in task.events:
             ran_us = None if started_at is None or kind is EventType.UNKNOWN else at - started_at
             started_at = at if kind is EventType.STARTED else None

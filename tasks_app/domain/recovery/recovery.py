@@ -23,7 +23,7 @@ from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.domain.upkeep.identity import create_identity
 from tasks_app.errors import FailedPrecondition
-from tasks_app.instants import format_rfc3339, from_datetime
+from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Attempt, BulkOperation, EventHead, Queue
 from tasks_app.models.nodes import DatabaseIdentity
 from tasks_app.shared.fingerprints import CHECK_SECONDS
@@ -124,7 +124,7 @@ def _pause_queues() -> None:
 
 
 def _finish(tx: Tx, period: LostPeriod) -> None:
-    unfinished = DatabaseIdentity.objects.filter(recovering_since=period.token)
+    unfinished = DatabaseIdentity.objects.filter(recovering_since=to_datetime(period.token))
     if unfinished.update(recovering_since=None, recovered_at=period.token):
         data = {"stopped_at": format_rfc3339(period.ended_at)}
         audit.write(tx, ACTOR, "database.recover", "database", "database", data=data)

@@ -1,6 +1,7 @@
 """Applies one decision to the UNKNOWN tasks of a selection, which the operator has not looked at one by one."""
 
 import json
+from functools import partial
 from typing import Final
 
 from tasks_app.domain.audit import Actor
@@ -9,7 +10,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_found
 from tasks_app.models import Attempt, AuditEntry, Task
 from tasks_app.rules.endings import Report
-from tasks_app.states import Steps, TaskState
+from tasks_app.states import Steps
 
 REQUEST_TASKS_MAX: Final = 200
 DECISIONS: Final = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)  # CONTINUE needs the result of each step
@@ -30,9 +31,9 @@ def resolve(
     task = first_or_not_found(own.defer("payload", "result", "error"), "no such task")
     principal.require_queue(task.queue_id)
     if task.revision == revision:
-        _require_suitable(task, decision)  # This needs no lock, because `reconcile` checks the revision again.
+        check = partial(_require_suitable, task, decision)  # It needs the lock: a late report keeps the revision.
         try:
-            reconcile(principal, task_id, Verdict(decision, reason), revision=revision, actor=actor)
+            reconcile(principal, task_id, Verdict(decision, reason), revision=revision, actor=actor, check=check)
         except (FailedPrecondition, RevisionConflict):
             if own.filter(revision=revision).exists():
                 raise
@@ -44,8 +45,6 @@ def resolve(
 
 def _require_suitable(task: Task, decision: Decision) -> None:
     """Refuses a decision that would do more to this task than to the rest of the selection."""
-    if task.state != TaskState.UNKNOWN:
-        return
     if task.steps == Steps.OPEN:
         if decision is Decision.SUCCEEDED:
             raise FailedPrecondition(HAS_OPEN_STEP)

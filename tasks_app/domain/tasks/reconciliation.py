@@ -1,6 +1,7 @@
 """Applies an operator's or a worker's decision about a task whose outcome is UNKNOWN."""
 
 import json
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
@@ -51,8 +52,19 @@ class Verdict:
     ending: TaskState | None = None  # the final state that was deferred until an inquiry found no commit
 
 
-def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> TaskRow:
-    """Resolves an UNKNOWN task. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict."""
+def reconcile(
+    principal: Principal,
+    task_id: str,
+    verdict: Verdict,
+    *,
+    revision: int,
+    actor: Actor,
+    check: Callable[[], None] | None = None,
+) -> TaskRow:
+    """Resolves an UNKNOWN task. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
+
+    `check` runs under the task's lock, and raises to refuse the decision.
+    """
 
     def run(tx: Tx, *, may_be_done: bool = False) -> TaskRow:
         row = lock_own(tx, principal, task_id)
@@ -62,6 +74,8 @@ def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision:
             message = f"only an UNKNOWN task can be reconciled; this one is {row.state.value}"
             raise wrong_state(row, "must be UNKNOWN", message)
         require_revision(row, revision)
+        if check is not None:
+            check()
         if verdict.decision is Decision.CONTINUE:
             _require_open_step(principal, task_id, verdict.step)
         decide(tx, row, verdict, actor)

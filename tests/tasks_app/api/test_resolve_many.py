@@ -107,6 +107,18 @@ def test_a_late_report_of_success_is_not_overruled(tenant: Tenant, caller: Calle
     assert resolve(caller, tasks, "SUCCEEDED").data["resolved"] == [f.id_of(offer)]
 
 
+def test_a_late_report_just_before_the_lock_is_not_overruled(tenant: Tenant, caller: Caller, monkeypatch):
+    f.lose(offer := f.running(tenant))
+
+    def overtaken(*arguments: Any, **options: Any) -> None:
+        f.finish(offer)
+        reconcile(*arguments, **options)
+
+    monkeypatch.setattr(bulk_reconciliation, "reconcile", overtaken)
+    assert skipped(resolve(caller, seen(f.id_of(offer)))) == {f.id_of(offer): "FAILED_PRECONDITION"}
+    assert f.state(offer) == "UNKNOWN"
+
+
 def test_other_tenants_and_queues_are_out_of_reach(tenant: Tenant, foreign_caller: Caller):
     (task_id,) = lost(tenant, 1)
     scoped = Caller.of(tenant, queue_ids=[tenant.queue()])

@@ -10,6 +10,7 @@ import pytest
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome, cancel_tasks
 from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.inquiries import answering, asking, late_results
 from tasks_app.domain.tasks.inquiries.status import needs_person
@@ -18,7 +19,7 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import children, steps
-from tasks_app.errors import Unauthenticated
+from tasks_app.errors import FailedPrecondition, Unauthenticated
 from tasks_app.models import AuditEntry, Handler, Inquiry, Task
 from tasks_app.rules.attempt_items import UNDECLARED, Answer, Declaration, ErrorReport, StartItem, StepEvent, StepItem
 from tasks_app.rules.endings import Report
@@ -26,6 +27,7 @@ from tasks_app.rules.inquiries import Call, Reply, Respondent
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Finding, InquiryKind, TaskState
 from tests.tasks_app import factories as f
+from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant
 
 S = TaskState
@@ -211,6 +213,28 @@ def test_an_unanswered_inquiry_is_asked_again_and_the_first_decision_wins(worker
     assert [worker.answer(Finding.DONE, one) for one in (slow, second)] == [Answer.COMMITTED, Answer.LOST]
 
 
+def test_one_of_two_concurrent_answers_decides(worker: Worker):
+    task, slow = worker.lose(), worker.take()
+    let_pass(120)
+    second = worker.take()
+    done, not_done = together(
+        [lambda: worker.answer(Finding.DONE, slow), lambda: worker.answer(Finding.NOT_DONE, second)]
+    )
+    assert {done, not_done} == {Answer.COMMITTED, Answer.LOST}
+    assert f.state(task) is (S.SUCCEEDED if done is Answer.COMMITTED else S.READY)
+    assert f.events_of(task).count("RECONCILED") == 1
+
+
+def test_either_an_answer_or_a_concurrent_operator_decides(tenant: Tenant, worker: Worker):
+    task, question = worker.lose(), worker.take()
+    answer, decision = together(
+        [lambda: worker.answer(Finding.DONE, question), lambda: f.reconcile(tenant, task, Decision.RETRY)]
+    )
+    outcome = answer, isinstance(decision, FailedPrecondition), f.state(task)
+    assert outcome in {(Answer.COMMITTED, True, S.SUCCEEDED), (Answer.LOST, False, S.READY)}
+    assert f.events_of(task).count("RECONCILED") == 1
+
+
 def test_an_answer_about_an_earlier_attempt_changes_nothing(tenant: Tenant, worker: Worker):
     task, old = worker.lose(), worker.take()
     f.reconcile(tenant, task, Decision.RETRY)
@@ -304,6 +328,35 @@ def test_a_lost_atomic_attempt_is_checked_before_the_task_ends(atomic: Worker, c
     assert f.state(task) is S.UNKNOWN and not is_left_to_operator(task)
     atomic.answer(finding)
     assert f.state(task) is (S.SUCCEEDED if finding is Finding.DONE else intended)
+
+
+def cancel_in_bulk(tenant: Tenant, task: Offer) -> Outcome:
+    done = cancel_tasks(tenant.principal, [f.id_of(task)], CancelOptions(SYSTEM, children=True), is_over=lambda: False)
+    return done.outcomes[f.id_of(task)]
+
+
+def cancel_family(tenant: Tenant, task: Offer) -> None:
+    children.cancel_family(tenant.principal, f.id_of(task), revision=f.row(task).revision, reason=None, actor=SYSTEM)
+
+
+def test_a_bulk_cancellation_of_a_lost_atomic_attempt_can_be_repeated(tenant: Tenant, atomic: Worker):
+    task = atomic.lose(retry=SLOW_RETRY)
+    assert [cancel_in_bulk(tenant, task) for _ in range(2)] == [Outcome.REQUESTED] * 2
+    atomic.answer(Finding.NOT_DONE)
+    assert f.state(task) is S.CANCELED
+
+
+@pytest.mark.parametrize("cancel", [cancel_in_bulk, cancel_family])
+@pytest.mark.parametrize(("finding", "end"), [(Finding.DONE, S.SUCCEEDED), (Finding.NOT_DONE, S.CANCELED)])
+def test_a_lost_atomic_child_is_checked_when_its_family_is_canceled(
+    tenant: Tenant, atomic: Worker, cancel: Callable, finding: Finding, end: S
+):
+    parent = f.running(tenant)
+    child = atomic.lose(retry=SLOW_RETRY, **f.child_of(parent))
+    cancel(tenant, parent)
+    assert f.state(child) is S.UNKNOWN and not is_left_to_operator(child)
+    atomic.answer(finding)
+    assert f.state(child) is end
 
 
 @pytest.mark.parametrize("retry", [f.NEVER, RetryPolicy.safe(max_attempts=1)])

@@ -17,6 +17,7 @@ from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import reads, standing_cancels
 from tasks_app.domain.tasks.cancellation import CANCELABLE, cancel_locked
+from tasks_app.domain.tasks.inquiry_rows import is_being_canceled
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.workflows import children
@@ -32,7 +33,7 @@ TRANSACTION_TASKS_MAX: Final = 50
 
 class Outcome(Enum):
     CANCELED = auto()
-    REQUESTED = auto()  # it is running, and its worker was asked to stop
+    REQUESTED = auto()  # its worker was asked to stop, or a lost atomic attempt must be checked first
     SKIPPED = auto()  # it left the cancelable states after it was selected, or was deleted
     REFUSED = auto()  # a descendant is in a queue outside the principal's scope, so nothing was changed
 
@@ -180,7 +181,7 @@ def _cancel_in(
         is_running = row.state is TaskState.RUNNING
         if not is_own or (is_running and task_id in skip_if_running):
             continue
-        if row.state in CANCELABLE or row.state is TaskState.CANCELED:
+        if row.state in CANCELABLE or row.state is TaskState.CANCELED or is_being_canceled(row):
             cancel_locked(tx, row, revision=row.revision, reason=options.reason, actor=options.actor)
             outcomes[task_id] = Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
     return outcomes

@@ -8,12 +8,15 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk import OrbitClient, ReconcileResult, errors
+from orbit_sdk import OrbitClient, ReconcileResult, SubmitTask, Worker, errors
 from orbit_sdk.cli.commands import unknown
 from orbit_sdk.cli.root import run
 from orbit_sdk.client import reconciliations
 from orbit_sdk.testing import InMemoryOrbit
 from tests.sdk.fake_api import a_task
+from tests.support.sdk.silent_bank import time_out
+
+FAIL_ALL = ["task", "reconcile-all", "--decision", "FAILED", "--reason", "checked", "--yes"]
 
 
 @pytest.fixture
@@ -93,3 +96,34 @@ def test_the_command_resolves_only_what_was_confirmed(node, orbit, queue: str, m
     assert [task["task_id"] for task in json.loads(capsys.readouterr().out)["items"]] == later
     assert run(["--json", *command, *later, "--yes"]) == 0
     assert json.loads(capsys.readouterr().out) == {"resolved": later, "skipped": []}
+
+
+@pytest.fixture
+def undecided(monkeypatch) -> InMemoryOrbit:
+    """The command's Orbit, with one task whose reconcile function has no answer yet."""
+    memory = InMemoryOrbit(queues=["q"])
+    monkeypatch.setattr(type(unknown.session), "client", property(lambda session: memory))
+    worker = Worker.from_credentials(memory.credentials, queues=["q"])
+    worker.handler("shop.charge", reconcile=lambda ctx, order: None)(time_out)
+    memory.submit_task("k", SubmitTask("q", "shop.charge", 7))
+    memory.run_pending(worker)
+    return memory
+
+
+@pytest.mark.parametrize("mistyped", [["--handler", "charge"], ["--incident", "0" * 32, "--dry-run"]])
+def test_a_filter_that_matches_nothing_is_reported(undecided, capsys, mistyped):
+    assert run([*FAIL_ALL, *mistyped]) == 1
+    out, err = capsys.readouterr()
+    assert not out and "nothing matched the filters. Handlers with UNKNOWN tasks: shop.charge (1)." in err
+    assert run(["--json", *FAIL_ALL, *mistyped]) == 1
+    assert not any(json.loads(capsys.readouterr().out).values())
+
+
+def test_a_task_that_resolves_itself_is_decided_only_on_request(undecided, capsys):
+    assert run([*FAIL_ALL, "--all"]) == 1
+    assert "pass --include-automatic" in capsys.readouterr().out
+    (task,) = undecided.list_unknown_tasks()
+
+    assert run([*FAIL_ALL, "--all", "--include-automatic"]) == 0
+    assert undecided.get_task(task.task_id).state == "FAILED"
+    assert run([*FAIL_ALL, "--all"]) == 0

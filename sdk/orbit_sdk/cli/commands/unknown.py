@@ -1,7 +1,7 @@
 """`orbit task unknown` and `orbit task reconcile-all`: list UNKNOWN tasks by incident, and resolve many of them."""
 
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Annotated
 
@@ -51,6 +51,13 @@ def reconcile_all(
     if not (yes or dry_run or sys.stdin.isatty()):
         raise BadParameter("pass --yes to resolve without confirmation, or --dry-run to see the selection")
     tasks, left_out = _select(_matching(incident, handler, queue), task_ids or (), automatic=automatic)
+    if not (tasks or left_out) and (incident, handler, queue) != (None, None, None):
+        _explain_no_match()
+        if session.json and dry_run:
+            _show_groups(())
+        elif session.json:
+            _show_result((), ())
+        raise Exit(ExitCode.REFUSED)
     if open_steps := sum(task.has_open_step for task in tasks):
         effects = {Decision.SUCCEEDED: "they are skipped", Decision.RETRY: "that step runs again"}
         session.warn(f"tasks with an open step: {open_steps}; {effects.get(decision, 'a replay runs that step again')}")
@@ -73,6 +80,13 @@ def _matching(incident: str | None, handler: str | None, queue: str | None) -> l
     return list(
         client.list_unknown_tasks(incident_id=incident_id, handler=handler, queue=queue, page_size=PAGE_LIMIT_MAX)
     )
+
+
+def _explain_no_match() -> None:
+    counts = Counter(task.handler for task in _matching(None, None, None))
+    handlers = ", ".join(f"{handler} ({count})" for handler, count in sorted(counts.items()))
+    others = f"Handlers with UNKNOWN tasks: {handlers}. `orbit task unknown` lists their incidents."
+    session.warn(f"nothing matched the filters. {others if counts else 'There are no UNKNOWN tasks.'}")
 
 
 def _select(

@@ -60,6 +60,7 @@ def test_an_invalid_option_is_named_without_its_secret(settings, node, message):
     found = check(settings, node)
 
     assert message in found["E020"]
+    assert "W001" not in found
     assert "s3cret" not in str(found)
 
 

@@ -182,6 +182,11 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     def check_connection(self) -> Iterable[checks.CheckMessage]:
         """Missing credentials are only a warning: a web process that just enqueues needs none."""
         try:
+            node_options(self.options)
+        except ConfigError:
+            if apps.is_installed(building.APP):  # Its check reports this as E020.
+                return
+        try:
             self.client  # noqa: B018 (created on first use)
         except ConfigError as error:
             yield checks.Warning(f"TASKS[{self.alias!r}]: {error}", id="orbit_sdk.W001")

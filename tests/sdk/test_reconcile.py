@@ -63,6 +63,24 @@ def test_an_unusable_answer_decides_nothing(orbit, worker, found):
     assert [(task.task_id, task.needs_operator) for task in orbit.list_unknown_tasks()] == [(task_id, False)]
 
 
+def is_charged(*args):
+    return True
+
+
+@pytest.mark.parametrize(
+    "function", [time_out, lambda ctx, order: ctx.step("s", time_out, once=True, reconcile=is_charged)]
+)
+def test_a_wrong_answer_is_logged_in_one_line(orbit, worker, caplog, function):
+    worker.handler("charge", steps=True, reconcile=is_charged)(function)
+    orbit.submit_task("k", SubmitTask("q", "charge", 7))
+
+    orbit.run_pending(worker)
+
+    (record,) = [record for record in caplog.records if "not bool" in record.getMessage()]
+    assert "charge stays UNKNOWN: the reconcile function is_charged must return Done" in record.getMessage()
+    assert not record.exc_info
+
+
 def test_the_function_of_a_task_does_not_decide_its_open_step(orbit, worker):
     register = worker.handler("h", steps=True, reconcile=lambda ctx, order: Done())
     register(lambda ctx, order: ctx.step("s", time_out, once=True))

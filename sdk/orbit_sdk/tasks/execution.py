@@ -17,7 +17,7 @@ from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.handling.reconciling import Done
+from orbit_sdk.worker.handling.reconciling import Done, checked_answer
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Suspended, Unknown
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 
@@ -212,7 +212,7 @@ def reconciler(
                 except Fail as failure:
                     own_failure = failure
                     raise
-            return Done(convert(answer.result)) if isinstance(answer, Done) else answer
+            return Done(convert(answer.result)) if isinstance(answer, Done) else checked_answer(answer, function)
         except Fail as failure:
             if failure is own_failure:
                 raise

@@ -147,10 +147,19 @@ class TaskOptions:
             raise ConfigError("atomic cannot be used with an async function")
         if self.atomic and self.reconcile is not None:
             raise ConfigError("atomic cannot be combined with reconcile: the database decides the task's outcome")
+        self._check_reconcile_is_asked()
         if self.reconcile_after is not None and self.reconcile is None:
             raise ConfigError("reconcile_after needs reconcile")
         if callable(self.reconcile):  # A path may name a function that is not defined yet.
             self.load_reconcile(function, takes_context=takes_context)
+
+    def _check_reconcile_is_asked(self) -> None:
+        """A task that is safe to repeat does not become UNKNOWN when its worker is lost."""
+        if self.reconcile is not None and (policy := self.retry_policy) is not None and policy.mode == RetryMode.SAFE:
+            raise ConfigError(
+                f"reconcile cannot be combined with {'steps' if self.steps else 'retry'}: after a crash, the task "
+                "would run again without asking. To have both, pass reconcile to a step with once=True"
+            )
 
     def load_reconcile(self, function: Callable[..., Any], *, takes_context: bool) -> Callable[..., object] | None:
         """The reconcile function for the task's `function`, if it has one. Raises ConfigError."""
@@ -168,6 +177,7 @@ class TaskOptions:
 
     def apply(self, submission: SubmitTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> SubmitTask:
         """Return `submission` with the options that Orbit enforces. Raises ConfigError."""
+        self._check_reconcile_is_asked()
         if self.debounce is not None and (submission.available_at is not None or submission.delay_ms is not None):
             raise ConfigError("debounce sets the task's start time, so it cannot be combined with delay or run_after")
         if self.expires_in is not None:
@@ -323,8 +333,12 @@ def _boolean(value: object, name: str) -> bool:
     return bool(value)
 
 
+def _is_task(value: object) -> bool:
+    return hasattr(value, "enqueue") or hasattr(value, "apply_async")
+
+
 def _task_or_name(value: object, name: str) -> object:
-    if not (isinstance(value, str) or hasattr(value, "enqueue") or hasattr(value, "apply_async")):
+    if not (isinstance(value, str) or _is_task(value)):
         raise ConfigError(f"{name} must be a task or the name of a task, not {value!r}")
     return value
 
@@ -334,6 +348,8 @@ def _function_or_path(value: object, name: str) -> object:
 
 
 def _plain_function(value: object, name: str) -> Callable[..., object]:
+    if _is_task(type(value)):
+        raise ConfigError(f"{name} must be a plain function, not a task: remove the task decorator from that function")
     if not callable(value) or inspect.isclass(value):
         raise ConfigError(f"{name} must be a function or its dotted path, not {value!r}")
     return value

@@ -259,6 +259,8 @@ def test_a_record_of_another_namespace_stays(orbit_server):
         (write, {"atomic": True, "steps": True}, "atomic cannot be combined with steps"),
         (asynchronous, {"atomic": True}, "atomic cannot be used with an async function"),
         (charge, {"atomic": True, "reconcile": find_charge}, "atomic cannot be combined with reconcile"),
+        (charge, {"reconcile": find_charge, "retry": 3}, "reconcile cannot be combined with retry"),
+        (charge, {"reconcile": find_charge, "steps": True}, "reconcile cannot be combined with steps"),
         (charge, {"reconcile": True}, "reconcile must be a function"),
         (charge, {"reconcile": lambda order: None}, "reconcile must accept the task's arguments"),
         (charge, {"reconcile": lambda order, cents: None}, "reconcile must accept the task's arguments"),
@@ -353,3 +355,27 @@ def test_only_the_reconcile_function_itself_can_fail_the_task(orbit, reconcile, 
     orbit.run_pending()
 
     assert orbit.get_task(result.id).state == state
+
+
+def test_a_task_is_not_a_reconcile_function():
+    for finder in (task(find_charge), App().task(find_charge)):
+        with pytest.raises(compat.InvalidTaskError, match=r"reconcile must be a plain function, not a task: [a-z ]+$"):
+            task(reconcile=finder)(charge)
+
+
+def test_one_call_cannot_add_retries_to_a_reconciled_task(orbit):
+    with pytest.raises(compat.InvalidTaskError, match="cannot be combined with retry"):
+        task(reconcile=find_charge)(charge).using(retry=3).enqueue(7)
+    with pytest.raises(ConfigError, match="cannot be combined with retry"):
+        App().task(reconcile=find_charge)(charge).apply_async([7], retry=3)
+
+
+def test_a_wrong_answer_names_the_function_and_not_its_wrapper(orbit, caplog):
+    def is_charged(order, cents=0):
+        return True
+
+    task(reconcile=is_charged)(charge).enqueue(7)
+
+    orbit.run_pending()
+
+    assert f"{__name__}.charge stays UNKNOWN: the reconcile function {is_charged.__qualname__} must" in caplog.text

@@ -4,6 +4,7 @@ import enum
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.signatures import signature_of
@@ -23,6 +24,21 @@ class Done:
 @dataclass(frozen=True, slots=True)
 class NotDone:
     """The interrupted work did not take effect. It runs again if that is still the answer after `reconcile_after`."""
+
+
+class InvalidAnswer(TypeError):
+    """A reconcile function returned something other than an answer."""
+
+
+def checked_answer(found: object, function: Callable[..., object]) -> Done | NotDone | None:
+    """Return what `function` found. Raises InvalidAnswer."""
+    if found is None or isinstance(found, Done | NotDone):
+        return found
+    while isinstance(function, partial):
+        function = function.func
+    name = getattr(function, "__qualname__", type(function).__qualname__)
+    given = f"the class {found.__name__}" if isinstance(found, type) else type(found).__name__
+    raise InvalidAnswer(f"the reconcile function {name} must return Done(result), NotDone() or None, not {given}")
 
 
 class Finding(enum.StrEnum):

@@ -8,7 +8,7 @@ from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler
-from orbit_sdk.worker.handling.reconciling import Answer, Done, Finding, NotDone
+from orbit_sdk.worker.handling.reconciling import Answer, Done, Finding, InvalidAnswer, NotDone, checked_answer
 from orbit_sdk.worker.handling.step_reconciling import recorded_call
 from orbit_sdk.worker.outcomes import Fail, report_of_exception, report_of_result
 from orbit_sdk.worker.running.django_connections import is_in_a_django_project
@@ -23,15 +23,19 @@ def find_answer(inquiry: Inquiry, handler: Handler | None, wait: Wait, *, with_t
     task = OfferedTask(inquiry.task)
     context = Context(attempt_id=inquiry.attempt_id, fencing_token=inquiry.fencing_token, task=task)
     try:
-        found = _bound_function(inquiry, handler, context)()
+        function = _bound_function(inquiry, handler, context)
+        found = function()
         if inspect.isawaitable(found):
             found = wait(found, task)
-        return _answer_of(found, is_step=inquiry.call is not None)
+        return _answer_of(checked_answer(found, function), is_step=inquiry.call is not None)
+    except InvalidAnswer as error:  # Its traceback has none of the user's code.
+        context.log.warning("%s stays UNKNOWN: %s", task.handler, error)
+        return Answer(Finding.UNDECIDED, error=report_of_exception(error, asked_to_stop=False, with_traceback=False))
     except BaseException as error:
         report = report_of_exception(error, asked_to_stop=False, with_traceback=with_traceback)
         if isinstance(error, Fail):
             return Answer(Finding.FAILED, error=report)
-        context.log.warning("reconciling the task raised %s", type(error).__name__, exc_info=error)
+        context.log.warning("reconciling %s raised %s", task.handler, type(error).__name__, exc_info=error)
         return Answer(Finding.UNDECIDED, error=report)
 
 
@@ -57,13 +61,11 @@ def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context)
     return partial(reconciler.function, context, payload)
 
 
-def _answer_of(found: object, *, is_step: bool) -> Answer:
+def _answer_of(found: Done | NotDone | None, *, is_step: bool) -> Answer:
     if found is None:
         return Answer(Finding.UNDECIDED)
     if isinstance(found, NotDone):
         return Answer(Finding.NOT_DONE)
-    if not isinstance(found, Done):
-        raise TypeError(f"a reconcile function must return Done(result), NotDone() or None, not {type(found).__name__}")
     report = report_of_result(marked(found.result) if is_step else found.result)
     if report.outcome != "SUCCEEDED":  # The work is done, so the task must not fail.
         return Answer(Finding.UNDECIDED, error=report)

@@ -64,6 +64,17 @@ def test_the_incident_links_to_its_worker_and_back(world: World, viewer):
         assert page.count("A worker was lost") == 1 and detail(worker) in page
 
 
+def test_the_pager_reaches_every_incident(world: World, viewer, monkeypatch):
+    world.unknown()
+    f.finish(world.started(), Report.UNKNOWN)
+    first, second = groups(viewer)
+    monkeypatch.setattr(unknown_outcomes, "INCIDENTS_PER_PAGE", 1)
+    assert [groups(viewer, page=page) for page in ("1", "2", "3", "x")] == [[first], [second], [second], [first]]
+    pages = [text(viewer.get(url("unknown"), {"page": page})) for page in (1, 2)]
+    links = [re.findall(r'href="([^"]*)" rel="(prev|next)"', page) for page in pages]
+    assert links == [[("?page=2", "next")], [("?page=1", "prev")]]
+
+
 def test_only_ticked_tasks_are_resolved(world: World, operator):
     ticked, other = world.unknown(), world.unknown()
     response = operator.post(TASKS, {"action": "resolve_selected", "_selected_action": [ticked.pk, world.ready().pk]})

@@ -4,6 +4,7 @@ import pytest
 
 from orbit_sdk import App, Config, ConfigError, Credentials, OrbitClient, Worker
 from orbit_sdk.contrib.django import OrbitBackend
+from orbit_sdk.contrib.django.worker.serving import ProjectService
 from orbit_sdk.contrib.django.worker.task_worker import task_worker
 from tests.sdk.fake_node import QUEUE, running_node
 from tests.support.sdk.backend import BACKEND
@@ -22,13 +23,16 @@ def test_workers_of_an_app_and_of_a_backend_announce_it(is_on, settings, monkeyp
             settings.TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"CLIENT": client, "LATE_RESULTS": is_on}}}
             app = App(Config(late_results=is_on), client=client)
             app.task(charge)
-            for worker in (app.worker(), task_worker()):
+            service = ProjectService("default", warn=lambda message: None)
+            with service.client:
+                of_command = service.create_worker([])
+            for worker in (app.worker(), task_worker(), of_command):
                 worker.background.clear()  # The scripted node has no HTTP API.
                 worker.handler("charge")(charge)
                 with worker:
                     node.wait(lambda worker=worker: worker.connected)
 
-    assert [hello.late_results for hello in node.hellos] == [is_on, is_on]
+    assert [hello.late_results for hello in node.hellos] == [is_on] * 3
 
 
 def test_text_is_not_taken_for_true():

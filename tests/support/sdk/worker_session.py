@@ -38,13 +38,13 @@ class Session:
     def log_event(self, event: str, **fields: Any) -> None:
         self.events.append((event, fields))
 
-    def connect(self, *, start_next: bool = True) -> None:
+    def connect(self, *, start_next: bool = True, **features: bool) -> None:
         self.protocol.disconnected()
         self.protocol.connected(self.now)
         message = json.loads(welcome(namespace_policy=self.policy))
         if not start_next:
             del message["start_next"]
-        self.receive(message)
+        self.receive(message | features)
 
     def receive(self, message: Message) -> None:
         self.protocol.receive(json.dumps(message), self.now)

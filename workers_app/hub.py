@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from django.conf import settings
 
 from tasks_app import ids
+from tasks_app.domain.tasks.inquiries import undeclared
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind
@@ -26,6 +27,7 @@ from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.connection import Transport, WorkerConnection
+from workers_app.connections.inquiry_messages import undeclared_subjects
 from workers_app.connections.session import Session
 from workers_app.database_clock import DatabaseClock
 from workers_app.event_tail import EventTail
@@ -90,6 +92,7 @@ class WorkersHub:
         self._timers: list[asyncio.Task[None]] = []
         self._background = Background()
         self._watches = 0
+        self._closes_inquiries = False
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
             telemetry.register_pool(pool)
 
@@ -271,7 +274,7 @@ class WorkersHub:
         queues = {attempt.queue_id for one in self._sessions() for attempt in one.held if not attempt.is_running}
         self._watches += 1
         mark_seen = self._watches % sessions.SEEN_EVERY_SECONDS == 0
-        inquiries = any(session.inquiries.is_enabled for session in self._sessions())
+        inquiries = mark_seen or self._closes_inquiries or any(one.inquiries.is_enabled for one in self._sessions())
         report = await self.watch_pool.run(
             lambda: sessions.watch(connected, held_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
         )
@@ -288,6 +291,10 @@ class WorkersHub:
                 connection.session.drains.for_operator()
             elif report.paused_queues:
                 await connection.session.offers.revoke_paused(report.paused_queues)
+        subjects = undeclared_subjects(report.due_inquiries, [one.inquiries for one in self._sessions()])
+        self._closes_inquiries = bool(subjects)
+        if subjects:
+            await self.watch_pool.run(lambda: undeclared.close_some(subjects))
 
 
 def _sessions_of(connections: Iterable[WorkerConnection]) -> list[Session]:

@@ -17,6 +17,7 @@ from django.conf import settings
 from lifecycle_app.limits import RETIRE_AFTER_SECONDS
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.tasks.inquiries.status import start_waiting_for_workers
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.models import Node, NodeState
 from tasks_app.release import VERSION
@@ -57,6 +58,7 @@ def beat(
             if node is not None and not take_name:
                 return False
             columns |= {"incarnation": owner.incarnation, "started_at": tx.now_us}
+            start_waiting_for_workers(tx)
         if node is None:
             Node.objects.create(node_id=owner.node_id, **columns)
         else:

@@ -300,7 +300,7 @@ def test_a_restored_task_without_attempts_is_asked_about(tenant: Tenant, declare
         ledger.flush()
 
     run_transaction(restore)
-    assert Worker(tenant, UNDECLARED).take() is None and is_left_to_operator(task)
+    assert Worker(tenant, UNDECLARED).take() is None and not is_left_to_operator(task)
     Worker(tenant, declared).answer(Finding.NOT_DONE)
     assert f.state(task) is state and not is_left_to_operator(task)
 

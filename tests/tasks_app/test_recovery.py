@@ -7,22 +7,28 @@ from dataclasses import replace
 import pytest
 from django.core.management import CommandError, call_command
 
+from lifecycle_app.domain.ownership import Owner, beat
 from orbit_project.management.commands.orbit_recover import Command
 from tasks_app import ids
+from tasks_app.databases.transactions import run_transaction
+from tasks_app.domain.alerts.problems import incidents_needing_person
 from tasks_app.domain.plans import firing
 from tasks_app.domain.recovery import recovery
+from tasks_app.domain.recovery.detection import has_lost
 from tasks_app.domain.tasks import event_feed, replays
+from tasks_app.domain.tasks.inquiries import answering, asking, undeclared
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import outbox_requests, submission
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.instants import format_rfc3339
-from tasks_app.models import DatabaseIdentity, Namespace, Queue, Task
-from tasks_app.rules.attempt_items import Answer, StepEvent
+from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Queue, Task
+from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
 from tasks_app.rules.endings import Report
+from tasks_app.rules.inquiries import Reply, Respondent
 from tasks_app.runtime.readiness import DatabaseHeld
 from tasks_app.shared.fingerprints import Fingerprint
 from tasks_app.shared.outbox.exports import ExportedEntry, write_export
-from tasks_app.states import UNFINISHED
+from tasks_app.states import UNFINISHED, Finding
 from tasks_app.states import TaskState as S
 from tests.support.domain import plans
 from tests.support.domain.consistency import assert_sound
@@ -150,6 +156,58 @@ def test_the_unsafe_descendants_of_a_repeated_task_are_in_doubt_when_they_are_du
     assert_sound()
 
 
+def answer_as_atomic(tenant, task, finding: Finding) -> None:
+    handlers = {f.row(task).handler_ref: Declaration(is_atomic=True)}
+    worker = Respondent(tenant.credential_id, "worker", (f.row(task).queue_id,), handlers)
+    answering.answer(worker, Reply(f.id_of(task), asking.take(worker).call, finding))
+
+
+@pytest.mark.parametrize("ending", [S.CANCELED, S.EXPIRED])
+@pytest.mark.parametrize("finding", [Finding.DONE, Finding.NOT_DONE, None])
+def test_a_task_that_ends_before_its_rerun_succeeds_if_it_had_committed(tenant, ending, finding):
+    task = f.submit(tenant, retry=SAFE)
+    recover()
+    if ending is S.CANCELED:
+        f.cancel(tenant, task)
+    else:
+        f.expire(task)
+    recover("--again")
+    assert f.state(task) is S.UNKNOWN and not incidents_needing_person(tenant.namespace_id)
+    if finding is None:
+        undeclared.close_some(run_transaction(asking.due_subjects))
+    else:
+        answer_as_atomic(tenant, task, finding)
+    assert f.state(task) is (S.SUCCEEDED if finding is Finding.DONE else ending)
+    assert_sound()
+
+
+def test_a_debounced_task_that_had_committed_is_not_superseded(tenant, outbox):
+    older, newer = (entry(key, retry=RETRY, debounce={"key": "k", "wait_ms": 1000}) for key in ("older", "newer"))
+    recover(outbox(older, newer))
+    answer_as_atomic(tenant, older.task_id, Finding.DONE)
+    assert (f.state(older.task_id), f.row(older.task_id).superseded_by) == (S.SUCCEEDED, None)
+
+
+def test_alerts_wait_for_workers_from_the_first_start_of_a_node(tenant):
+    f.submit(tenant)
+    recover()
+    long_ago = f.now() - HOUR
+    Inquiry.objects.update(opened_at=long_ago, due_at=long_ago)
+    beat(Owner("first"), roles="workers")
+    assert not incidents_needing_person(tenant.namespace_id)
+    Inquiry.objects.update(due_at=long_ago + SECOND)
+    beat(Owner("second"), roles="workers")
+    assert incidents_needing_person(tenant.namespace_id)
+
+
+@pytest.mark.parametrize("use", [recover, lambda: beat(Owner("node"), roles="workers")])
+def test_only_a_missing_task_that_is_newer_than_the_database_shows_a_restore(tenant, use):
+    lost, pruned = entry("lost").task_id, entry("pruned", ago=31 * 24 * HOUR).task_id
+    assert [has_lost(task_id) for task_id in (lost, pruned, f.submit(tenant))] == [True, False, False]
+    use()
+    assert not has_lost(lost)
+
+
 def test_a_dead_letter_may_have_been_replayed(tenant):
     dead = f.in_state(tenant, S.FAILED)
     recover_and_resume()
@@ -193,6 +251,7 @@ def test_lost_tasks_keep_their_ids_and_times_beyond_a_quota(tenant, outbox):
     burst = [entry(key, retry=RETRY, debounce={"key": "k", "wait_ms": 600_000}) for key in ("older", "newer")]
     recover(outbox(unsafe, safe, later, expired, pruned, *burst))
     f.sweep()
+    undeclared.close_some(run_transaction(asking.due_subjects))
     assert is_in_doubt(unsafe.task_id)
     states = [f.state(one.task_id) for one in (safe, later, expired, *burst)]
     assert states == [S.READY, S.SCHEDULED, S.EXPIRED, S.CANCELED, S.SCHEDULED]
@@ -278,6 +337,8 @@ def test_bad_input_is_refused_before_any_change(tenant, outbox, tmp_path):
         "--outbox=file": "APPLICATION/NAMESPACE=FILE",
         "--stopped-at=noon": "--stopped-at",
         "--stopped-at=2020-01-01T00:00:00Z": "too early",
+        "--stopped-at=2100-01-01T00:00:00Z": "must not be in the future",
+        "--resume": "run orbit_recover without --resume first",
         f"--database-id={'0' * 32}": "not the project's Orbit database",
         f"--project-copy-id={'0' * 32}": "orbit_confirm_database",
     }.items():

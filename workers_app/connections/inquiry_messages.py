@@ -1,12 +1,13 @@
 """Replies to a worker's `inquire` and `answer` messages."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from tasks_app.domain.tasks.inquiries import answering, asking
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.rules.attempt_items import UNDECLARED
 from tasks_app.rules.inquiries import Respondent, Subject
 from tasks_app.runtime.threads import BoundedPool
+from tasks_app.states import InquiryKind
 from workers_app.protocol import server_messages
 from workers_app.protocol.client_messages import Answer, Hello, Inquire
 from workers_app.sessions import OpenedSession
@@ -20,11 +21,15 @@ class InquiryMessages:
         self._capabilities = opened.capabilities if hello.inquiries else {}
         self.declarations = {ref: hello.declarations.get(one, UNDECLARED) for ref, one in self._capabilities.items()}
         self._respondent = Respondent(principal.credential_id, hello.worker_name, hello.queue_ids, self.declarations)
+        self._handler_refs = frozenset(opened.capabilities)
         self._principal = principal
         self._pool = pool
 
     def can_answer_any(self, due: Iterable[Subject]) -> bool:
         return any(map(self._respondent.can_answer, due))
+
+    def runs(self, subject: Subject) -> bool:
+        return subject.queue_id in self._respondent.queue_ids and subject.handler_ref in self._handler_refs
 
     async def reply_to(self, message: Inquire | Answer) -> str:
         return await self._pool.run(lambda: self._reply_to(message), key=self._principal.application_id)
@@ -38,3 +43,14 @@ class InquiryMessages:
         capability = self._capabilities[question.about.task.handler_ref]
         inquiry = server_messages.inquiry(question, capability, self._principal.policy, self._principal.queue_scope)
         return server_messages.inquired(re=message.seq, inquiry=inquiry)
+
+
+def undeclared_subjects(due: Iterable[Subject], workers: Collection[InquiryMessages]) -> list[Subject]:
+    """The subjects of restored tasks that some of the workers run, but that none of them can check."""
+    return [
+        subject
+        for subject in due
+        if subject.kind == InquiryKind.RESTORED
+        and any(worker.runs(subject) for worker in workers)
+        and not any(worker.can_answer_any([subject]) for worker in workers)
+    ]

@@ -9,12 +9,14 @@ the parent sends one line of JSON:
     bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
     reports     whether the parent understands the lines `alive` and `database`
     old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
+    last_sent   the id of the newest task in the outbox, if the parent understands the line `restored`
 
 The node sends these lines. It stops when the socket is shut down or the parent dies.
 
     alive         every second; once the node serves, only if its event loop responds
     database ID   after migrating; the node does nothing more until the parent answers with an empty line
     copy ID       in its place, if the database is a copy; the answer confirms it
+    restored ID   in its place, if the database has lost the task `last_sent`
     ready         when it accepts requests
 """
 
@@ -43,6 +45,7 @@ from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.roles import ROLES, compose
 from tasks_app.databases.pool import pooling
 from tasks_app.domain import audit
+from tasks_app.domain.recovery.detection import has_lost
 from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.domain.upkeep.identity import database_id
@@ -100,6 +103,8 @@ def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
             )
         parent.wait_for_admission(f"copy {own_id}")
         guard.confirm(own_id)
+    elif setup.get("last_sent") and has_lost(setup["last_sent"]):
+        parent.wait_for_admission(f"restored {own_id}")
     elif setup.get("reports"):
         parent.wait_for_admission(f"database {own_id}")
     with as_command_errors():

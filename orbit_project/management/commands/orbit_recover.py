@@ -13,6 +13,7 @@ from django.db.migrations.executor import MigrationExecutor
 
 from orbit_project.serving.outboxes.relay import Outbox
 from tasks_app import ids
+from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.lost_tasks import Entry
 from tasks_app.domain.recovery.period import Fate
@@ -72,7 +73,8 @@ class Command(BaseCommand):
             if options["resume"]:
                 self.stdout.write(f"Queues resumed: {recovery.resume()}")
                 return
-            _require_no_later_start(stopped_at)
+            if stopped_at is not None:
+                _require_possible_stop(stopped_at)
             outboxes = [(config.namespace, Outbox(config).export()) for config in settings.ORBIT.outboxes]
             outboxes += [(namespace, _read_file(path)) for namespace, path in options["outbox"]]
             lost = [entry for outbox in outboxes for entry in lost_tasks.missing(_entries(*outbox))]
@@ -123,9 +125,11 @@ def _require_database_of_project(database_id: str | None, project_copy_id: str |
         )
 
 
-def _require_no_later_start(stopped_at: int | None) -> None:
+def _require_possible_stop(stopped_at: int) -> None:
+    if stopped_at > (now_us := database_now_us()):
+        raise CommandError(f"--stopped-at must not be in the future: it is {format_rfc3339(now_us)}", returncode=2)
     last = Attempt.objects.order_by("pk").last()
-    if stopped_at is not None and last is not None and from_datetime(last.started_at) > stopped_at:
+    if last is not None and from_datetime(last.started_at) > stopped_at:
         message = f"--stopped-at is too early: a task started at {format_rfc3339(last.started_at)}"
         raise CommandError(message, returncode=2)
 

@@ -108,7 +108,7 @@ class TaskHandle(Controls, Generic[R]):
         task = self._reader().wait(self.task_id, timeout)
         if task.state is TaskState.SUCCEEDED:
             return cast(R, task.result if self._restore is None else self._restore(task.result))
-        if task.superseded_by is not None:
+        if task.state is TaskState.CANCELED and task.superseded_by is not None:
             raise TaskSuperseded(task)
         if task.state is TaskState.CANCELED:
             raise TaskCanceled(task, "was cancelled")

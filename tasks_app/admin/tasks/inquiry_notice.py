@@ -20,7 +20,7 @@ class InquiryNotice(NamedTuple):
 
 def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
     """Return None if no worker is, or was, to be asked about the current doubt."""
-    current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(kind=InquiryKind.RESTORED)
+    current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:
         return None

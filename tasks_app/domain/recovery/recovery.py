@@ -78,6 +78,11 @@ def resume() -> int:
     if DatabaseIdentity.objects.filter(recovering_since__isnull=False).exists():
         raise FailedPrecondition("the recovery is unfinished; run orbit_recover without --resume first")
     paused = list(held_queues())
+    if not paused or CopyGuard().is_copy():
+        raise FailedPrecondition(
+            "there is no recovery to resume. If you have restored a backup and not yet recovered it, "
+            "do not start Orbit: run orbit_recover without --resume first"
+        )
     for queue in paused:
         queues.resume(operator_of(queue.namespace_id), queue.queue_id, actor=ACTOR)
     return len(paused)

@@ -21,7 +21,7 @@ from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.limits import INQUIRY_OVERDUE_SECONDS
 from tasks_app.models import Task
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT
-from tasks_app.states import AttemptState, InquiryKind, Steps
+from tasks_app.states import AttemptState, Steps
 
 PAGE_PATH: Final = "/admin/tasks_app/task/unknown/"  # Sent alerts link to it.
 READ_TASKS: Final = 2000
@@ -104,7 +104,7 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[Unkn
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
-    columns += ["needs_person", "inquiry__kind", "inquiry__due_at", "inquiry__asked_at"]
+    columns += ["needs_person", "inquiry__due_at", "inquiry__asked_at"]
     annotated = unknown.annotate(last=last_attempt, needs_person=needs_person(database_now_us()))
     rows = using_index(annotated, "task_needing_attention").values(*columns)
     while after is not None:
@@ -113,7 +113,7 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[Unkn
             cause = _cause(row["error_code"], row["last__state"])
             has_attempt = cause is not Cause.RESTORED  # The attempts since the backup are not recorded.
             since = from_datetime((has_attempt and row["last__finished_at"]) or row["updated_at"])
-            left_at = _left_to_person_at(row["inquiry__kind"], row["inquiry__due_at"], row["inquiry__asked_at"])
+            left_at = _left_to_person_at(row["inquiry__due_at"], row["inquiry__asked_at"])
             yield UnknownTask(
                 task_id=row["task_id"],
                 revision=row["revision"],
@@ -131,9 +131,9 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[Unkn
         after = page[-1]["task_id"] if len(page) == READ_TASKS else None
 
 
-def _left_to_person_at(kind: str | None, due_at: datetime | None, asked_at: datetime | None) -> int:
+def _left_to_person_at(due_at: datetime | None, asked_at: datetime | None) -> int:
     """When a task's inquiry became overdue or was given up. 0 if it never kept the task from a person."""
-    if due_at is not None and kind != InquiryKind.RESTORED:
+    if due_at is not None:
         return from_datetime(due_at) + INQUIRY_OVERDUE_SECONDS * US_PER_SECOND
     return 0 if asked_at is None else from_datetime(asked_at)
 

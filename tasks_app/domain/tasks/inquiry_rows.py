@@ -8,6 +8,7 @@ from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import Attempt, Inquiry, Step
 from tasks_app.rules.attempt_items import UNDECLARED, AttemptRef, Declaration
+from tasks_app.rules.restores import may_have_run
 from tasks_app.states import AttemptState, InquiryKind, Steps, StepState, TaskState
 
 
@@ -56,7 +57,20 @@ def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:
             open_inquiry(tx, row, InquiryKind.STEP, after_ms=step.reconcile_after_ms, step=step.name)
 
 
-def may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
+def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | None:
+    """The inquiry that must precede an unsuccessful ending, if the task's atomic work may have committed."""
+    if _may_have_committed(row, is_being_lost=is_being_lost):
+        return InquiryKind.ATOMIC
+    if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:
+        return None
+    # A restore may have erased attempts. Only a later one, or else a worker, shows whether the handler is atomic.
+    last = Attempt.objects.filter(task_id=row.task_id, number=row.attempts).first()
+    if last is not None and last.is_atomic:
+        return InquiryKind.ATOMIC
+    return None if last is not None and may_have_run(last.fencing_token) else InquiryKind.RESTORED
+
+
+def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
     """Whether an atomic attempt ended without a certain outcome. With `is_being_lost`, the running attempt counts."""
     # A wait resets `losses`, but a task that was lost and then waited has had two attempts.
     if not (is_being_lost or row.losses or row.attempts > 1):

@@ -6,6 +6,8 @@ task run, and asks about each of them when the task reaches it.
 
 from typing import Final
 
+from django.db.models import Q
+
 from tasks_app.domain.tasks import inquiry_rows
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
@@ -20,7 +22,8 @@ _MESSAGE: Final = "the database was restored from a backup, and this {} may have
 
 def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = None) -> None:
     """`row` is a locked, unfinished task. `step_details` describes its open step, if it has one."""
-    lookup = Inquiry.objects.filter(pk=row.task_id, kind=InquiryKind.ATOMIC, due_at__isnull=False)
+    seeks_record = Q(kind=InquiryKind.ATOMIC) | Q(kind=InquiryKind.RESTORED, ending__isnull=False)
+    lookup = Inquiry.objects.filter(seeks_record, pk=row.task_id, due_at__isnull=False)
     if row.state is TaskState.UNKNOWN and lookup.exists():
         return  # Its completion record also answers for the time after the backup.
     error = error_json(RESTORED, _MESSAGE.format("task" if step_details is None else "step"), step_details)

@@ -102,11 +102,13 @@ class Ledger:
             raise IllegalMove(f"{before} -> {to}")
         if before is TaskState.UNKNOWN:
             self.also(*inquiry_rows.close_statement(task.task_id))
-        elif to in states.REPLAYABLE and inquiry_rows.may_have_committed(task, is_being_lost=is_lost):
-            inquiry_rows.open_inquiry(self.tx, task, states.InquiryKind.ATOMIC, ending=to)
+        elif to in states.REPLAYABLE and (kind := inquiry_rows.kind_before_ending(task, is_being_lost=is_lost)):
+            inquiry_rows.open_inquiry(self.tx, task, kind, ending=to)
             data = {**(data or {}), "ending": to.value}
             to, event = TaskState.UNKNOWN, EventType.UNKNOWN
         columns: dict[str, Any] = {"state": to.value, **(changes or {})}
+        if before is TaskState.UNKNOWN and to is not TaskState.CANCELED:
+            columns["superseded_by"] = None  # A deferred cancellation has not taken place.
         if before in LEASED and to not in LEASED:
             columns |= _NO_HOLDER
         if to is TaskState.READY:

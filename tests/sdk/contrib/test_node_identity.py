@@ -68,6 +68,15 @@ def test_a_confirmation_covers_one_copy_of_orbits_database():
         guard.admit(FIRST, is_copy=True)
 
 
+def test_a_database_that_was_restored_in_place_needs_a_recovery_or_a_confirmation():
+    guard = DatabaseGuard("default", "django/production", Mock())
+    with pytest.raises(ConfigError, match=r"does not know a task.*orbit_recover"):
+        guard.admit(FIRST, is_restored=True)
+
+    confirm_database("django/production", FIRST)
+    guard.admit(FIRST, is_restored=True)
+
+
 def test_copied_node_addresses_are_used_neither_before_nor_after_the_confirmation():
     node = node_options({"NODE": {}})
     ProjectGuard().require_original()

@@ -15,7 +15,7 @@ from tasks_app.limits import INQUIRY_RETRIES_MAX
 from tasks_app.models import ActorKind, Inquiry, Task
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.inquiries import Call, Reply, Respondent, Subject, backoff
-from tasks_app.states import Action, Finding, TaskState
+from tasks_app.states import Action, Finding, InquiryKind, TaskState
 
 
 class Answered(NamedTuple):
@@ -45,6 +45,7 @@ def answer(respondent: Respondent, reply: Reply) -> Answered:
 def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Call) -> bool:
     return (
         inquiry.asked_at is not None
+        and inquiry.kind != InquiryKind.RESTORED  # A lease changes that kind.
         and call.revision == row.revision
         and from_datetime(inquiry.opened_at) <= call.began_at <= from_datetime(inquiry.asked_at)
         and respondent.can_answer(Subject(inquiry.queue_id, inquiry.handler_ref, inquiry.kind))

@@ -49,7 +49,7 @@ def take(respondent: Respondent) -> Question | None:
             if row is None:
                 if not Task.objects.filter(pk=task_id).exists():
                     still_due.delete()  # A node of a release without inquiries has pruned the task.
-            elif (inquiry := still_due.first()) is not None and not _close_if_decided(tx, inquiry):
+            elif (inquiry := still_due.first()) is not None and not close_if_decided(tx, inquiry):
                 _lease(inquiry, respondent, to_datetime(tx.now_us))
                 return _question(inquiry, row, Call(row.revision, tx.now_us))
         return None
@@ -65,7 +65,7 @@ def _due(tx: Tx) -> QuerySet[Inquiry]:
     return using_index(Inquiry.objects.filter(due_at__lte=tx.now_us), "inquiry_to_ask")
 
 
-def _close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
+def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
     """A node of a release without inquiries leaves one open when it reconciles the task."""
     unchanged = Task.objects.filter(pk=inquiry.pk, state=TaskState.UNKNOWN, updated_at__lte=inquiry.opened_at)
     if is_decided := not unchanged.exists():

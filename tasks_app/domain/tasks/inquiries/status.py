@@ -1,8 +1,8 @@
 """Tells UNKNOWN tasks that workers are resolving from those that need an operator."""
 
-from django.db.models import Exists, OuterRef, Q
+from django.db.models import Exists, F, OuterRef, Q
 
-from tasks_app.databases.transactions import database_now_us
+from tasks_app.databases.transactions import Tx, database_now_us
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import INQUIRY_OVERDUE_SECONDS
 from tasks_app.models import Inquiry, Task
@@ -12,8 +12,14 @@ from tasks_app.states import InquiryKind
 def needs_person(now_us: int) -> Q:
     """A filter for UNKNOWN tasks: there is no inquiry, Orbit has given up, or no worker takes it."""
     active = Inquiry.objects.filter(pk=OuterRef("pk"), due_at__gt=now_us - INQUIRY_OVERDUE_SECONDS * US_PER_SECOND)
-    return Q(~Exists(active.exclude(kind=InquiryKind.RESTORED)))
+    return Q(~Exists(active))
 
 
 def is_being_checked(task_id: str) -> bool:
     return Task.objects.filter(~needs_person(database_now_us()), pk=task_id).exists()
+
+
+def start_waiting_for_workers(tx: Tx) -> None:
+    """Call this when a node starts. Until the first one after a recovery, no worker could take its inquiries."""
+    waiting = Inquiry.objects.filter(kind=InquiryKind.RESTORED, due_at__lte=tx.now_us, due_at=F("opened_at"))
+    waiting.update(due_at=tx.now_us)

@@ -11,6 +11,8 @@ from django.db import Error as DatabaseError
 from django.db import connections, router
 from django.db.models import QuerySet
 
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase
@@ -18,6 +20,11 @@ from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
 
 _log = logging.getLogger("orbit_sdk.node")
+RECENT_ENTRIES = 100  # Entries are not sent strictly in order.
+_RESTORED = (
+    "Orbit's database does not know a task that the outbox has sent to it, so it seems to be a restored backup. "
+    "To use it as it is, and repeat the work done since the backup"
+)
 
 
 class DatabaseGuard:
@@ -31,17 +38,30 @@ class DatabaseGuard:
         self._admitted_id = ""
         self._lock = threading.Lock()
 
-    def admit(self, database_id: str, is_copy: bool = False) -> None:
+    def last_sent(self) -> str | None:
+        """The id of a recent task that the project's Orbit database must know, if any. Raises ConfigError."""
+        entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
+        sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias)).order_by("-pk")
+        try:
+            if not _databases().filter(namespace=self._namespace).exists():
+                return None  # The entries went to a server that the project used before.
+            return max(filter(is_id, sent.values_list("task_id", flat=True)[:RECENT_ENTRIES]), default=None)
+        except DatabaseError as error:
+            raise _not_ready(error) from None
+        finally:
+            release_connections()
+
+    def admit(self, database_id: str, is_copy: bool = False, is_restored: bool = False) -> None:
         """Raises ConfigError unless a starting node may serve this database. A project adopts its first one."""
         if database_id == self._admitted_id and not is_copy:
             return  # The node was restarted, which must also work while the project's database is down.
-        objection = self._record(database_id, is_copy)
+        objection = self._record(database_id, is_copy, is_restored)
         if not objection:
             self._admitted_id = database_id
             return
         backend = "" if self._alias == "default" else f" --backend {self._alias}"
         refusal = f"{objection}, run `manage.py orbit_confirm_database{backend} {database_id}`"
-        if is_copy:
+        if is_copy or objection == _RESTORED:
             refusal += f". If you have restored a backup, run `manage.py orbit_recover{backend}` instead"
         if self._admitted_id:
             self._refuse(refusal)
@@ -68,11 +88,11 @@ class DatabaseGuard:
         finally:
             release_connections()
 
-    def _record(self, database_id: str, is_copy: bool) -> str:
+    def _record(self, database_id: str, is_copy: bool, is_restored: bool) -> str:
         """Record the database as adopted or as refused, and return the reason for a refusal."""
         try:
             row, _ = _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
-            if objection := _objection(row, database_id, is_copy):
+            if objection := _objection(row, database_id, is_copy, is_restored):
                 _databases().filter(pk=row.pk).update(refused_id=database_id)
             else:
                 ProjectGuard().require_original()
@@ -90,7 +110,7 @@ class DatabaseGuard:
                 self._stop()
 
 
-def _objection(row: NodeDatabase, database_id: str, is_copy: bool) -> str:
+def _objection(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: bool) -> str:
     if ProjectGuard().is_copy():
         return (
             "the project's database is a copy, and may repeat the work of the original. Check that NODE does not lead "
@@ -107,7 +127,7 @@ def _objection(row: NodeDatabase, database_id: str, is_copy: bool) -> str:
             "Orbit's database is a copy, and may repeat the work of the original. "
             "To run the copied tasks, schedules and webhooks here"
         )
-    return ""
+    return _RESTORED if is_restored and not row.accepts_copy else ""
 
 
 def confirm_database(namespace: str | None, database_id: str, using: str | None = None) -> None:

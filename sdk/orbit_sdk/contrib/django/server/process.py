@@ -46,8 +46,8 @@ class NodeProcess:
     """A supervised node. Entering the `with` block waits until it is ready, and raises NodeDidNotStart.
 
     `server` is the command that runs the server. The node writes to `log`, by default this process's standard error.
-    Before a node serves, `admit` gets the id of its database and whether that is a copy. It runs in another thread,
-    and raises ConfigError to refuse it.
+    Before a node serves, `admit` gets the id of its database, whether that is a copy, and whether it was restored in
+    place. It runs in another thread, and raises ConfigError to refuse it.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class NodeProcess:
         setup: Mapping[str, Any],
         log: IO[bytes] | None = None,
         *,
-        admit: Callable[[str, bool], None] = lambda database_id, is_copy: None,
+        admit: Callable[[str, bool, bool], None] = lambda database_id, is_copy, is_restored: None,
     ) -> None:
         self._command = [*server, "orbit_embedded"]
         self._environ = environ
@@ -141,8 +141,8 @@ class NodeProcess:
             channel.sendall(json.dumps(self._setup).encode() + b"\n")
             for report in self._reports(child, channel):
                 match report.split():
-                    case ["database" | "copy" as kind, database_id]:
-                        self._admit(database_id, kind == "copy")
+                    case ["database" | "copy" | "restored" as kind, database_id]:
+                        self._admit(database_id, kind == "copy", kind == "restored")
                         channel.sendall(b"\n")
                     case ["ready"]:
                         self._has_been_ready = True

@@ -42,7 +42,11 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         port = listener.getsockname()[1]
         environ = installed.server_environment(node, port)
         tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
-        setup = {"tenant": {**tenant, "tokens": node.tokens}, "old_keys": node.old_server_secret_keys}
+        setup = {
+            "tenant": {**tenant, "tokens": node.tokens},
+            "old_keys": node.old_server_secret_keys,
+            "last_sent": guard.last_sent(),
+        }
         process = stack.enter_context(NodeProcess(installed.SERVER, environ, listener, setup, admit=guard.admit))
         guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)

@@ -1,0 +1,22 @@
+"""Notices a database that was restored in place, which no fingerprint can tell from the original."""
+
+from django.conf import settings
+
+from tasks_app import ids
+from tasks_app.domain.upkeep.retention import cutoff_of
+from tasks_app.models import Task
+from tasks_app.models.nodes import DatabaseIdentity, Node
+
+
+def has_lost(task_id: str) -> bool:
+    """Whether Orbit accepted this task after the last moment that the database records.
+
+    An older task proves nothing: it may have been pruned, or sent to the database that the project used before.
+    """
+    accepted_at = ids.time_of(task_id)
+    return not (
+        Task.objects.filter(pk=task_id).exists()
+        or accepted_at <= cutoff_of(settings.ORBIT.retain_tasks_days)
+        or Node.objects.filter(heartbeat_at__gte=accepted_at).exists()
+        or DatabaseIdentity.objects.filter(recovered_at__gte=accepted_at).exists()
+    )

@@ -64,6 +64,8 @@ class SubmitTask:
 
     `fairness_key` names the customer or other group for which the task runs; the keys of a queue share its slots. With
     `debounce`, only the last task of a burst runs. It cannot be combined with `available_at` or `delay_ms`.
+
+    While a task with the same queue, handler and `unique_key` is unfinished, Orbit returns that task and creates none.
     """
 
     queue: str
@@ -82,6 +84,7 @@ class SubmitTask:
     parent_fencing_token: str | None = None
     fairness_key: str | None = None
     debounce: Annotated[Debounce, ReadBy(read_debounce)] | None = None
+    unique_key: str | None = None
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """The fields that were given, as JSON. Raises InvalidRequest."""
@@ -104,6 +107,8 @@ class SubmitTask:
             raise InvalidRequest(f"{place}.debounce", f"must be a Debounce(key, wait), not {debounce!r}")
         if self.available_at is not None or self.delay_ms is not None:
             raise InvalidRequest(f"{place}.debounce", "cannot be combined with available_at or delay_ms")
+        if self.unique_key is not None:
+            raise InvalidRequest(f"{place}.debounce", "cannot be combined with unique_key")
         return debounce.as_json(place=f"{place}.debounce")
 
     def as_json(self, credentials: Credentials, *, place: str = "task") -> dict[str, Any]:
@@ -217,6 +222,7 @@ class TaskSummary(RawModel):
     # Keyword-only, so that the fields of `Task` keep their positions.
     fairness_key: str | None = field(default=None, kw_only=True)
     superseded_by: Id | None = field(default=None, kw_only=True)  # the debounced task that replaced this one
+    unique_key: str | None = field(default=None, kw_only=True)
 
     @property
     def ended(self) -> bool:
@@ -252,5 +258,5 @@ class Accepted:
 
     @property
     def deduplicated(self) -> bool:
-        """Whether this key had been accepted before."""
+        """Whether no task was created: the key had been accepted before, or another task held the `unique_key`."""
         return self.receipt.deduplicated

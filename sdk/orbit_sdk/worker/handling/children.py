@@ -35,6 +35,7 @@ class ChildOptions(TypedDict, total=False):
     resource_key: str | None
     fairness_key: str | None
     debounce: Debounce | None
+    unique_key: str | None
 
 
 def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:
@@ -95,5 +96,8 @@ def adopt(parent: Context, children: Iterable[SubmitTask]) -> list[SubmitTask]:
         if child.debounce is not None:
             reason = "cannot be used in gather(), because a child that is replaced has no result"
             raise InvalidRequest(f"children[{number}].debounce", reason)
+        if child.unique_key is not None:
+            reason = "cannot be used in gather(), because the task that holds the key may not be a child of this one"
+            raise InvalidRequest(f"children[{number}].unique_key", reason)
         adopted.append(replace(child, parent_task_id=task_id, parent_fencing_token=parent.fencing_token))
     return adopted

@@ -378,9 +378,10 @@ class Context:
     def child(self, handler: str | TaskDefinition, payload: Any = None, **options: Unpack[ChildOptions]) -> SubmitTask:
         """Describe a child task for `gather` without submitting it. Takes the arguments of `publish`, except `key`.
 
-        The `debounce` of a task's definition does not apply, because the parent needs this child's result.
+        The `debounce` and `unique` of a task's definition do not apply, because the parent needs this child's result.
         """
-        return replace(build_child(self, handler, payload, options), debounce=options.get("debounce"))
+        child = build_child(self, handler, payload, options)
+        return replace(child, debounce=options.get("debounce"), unique_key=options.get("unique_key"))
 
     def gather(
         self,

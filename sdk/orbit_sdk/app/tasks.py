@@ -95,8 +95,8 @@ class AppTask(Generic[P, R]):
     def delay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
         """Submit the task with these arguments.
 
-        Each call creates a new task, unless the task has a `key`. If the calling code can run again, for example
-        after a crash, use `apply_async` with a stable `key`.
+        Each call creates a new task, unless the task has a `key` or is `unique`. If the calling code can run again,
+        for example after a crash, use `apply_async` with a stable `key`.
         """
         return self.apply_async(args, kwargs, priority=priority)
 
@@ -127,8 +127,8 @@ class AppTask(Generic[P, R]):
 
         `delay` (seconds or a timedelta) or `run_after` (a datetime with a time zone) postpones the start.
 
-        `retry`, `timeout`, `expires_in`, `key`, `resource_key`, `fairness_key` and `debounce` replace the task's own
-        options for this call.
+        `retry`, `timeout`, `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce` and `unique` replace the
+        task's own options for this call.
 
         `key` is the idempotency key: submitting the same key and content again returns the same task. A submission with
         an unknown outcome is retried for up to `Config.submit_seconds`.
@@ -199,7 +199,7 @@ class AppTask(Generic[P, R]):
             priority=self._default_priority(queue) if priority is None else priority,
         )
         submission = with_start_time(submission, delay, run_after)
-        return self._options_for_call(options).apply(submission, args, kwargs or {})
+        return self._options_for_call(options).apply(submission, args, kwargs or {}, self._signature)
 
     def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
         return TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue")).over(self.options)

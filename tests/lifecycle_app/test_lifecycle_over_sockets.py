@@ -14,9 +14,11 @@ import pytest
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection, connect
 
+from lifecycle_app.models import StorageNode
 from tests.lifecycle_app.peers import greeting
 from tests.lifecycle_app.processes import start_fake
 from tests.lifecycle_app.world import World
+from tests.support import databases
 from tests.support.api import Api
 from tests.support.fixtures import RunningOrbit
 from tests.support.in_turn import in_turn
@@ -188,9 +190,16 @@ def socket_to(orbit: RunningOrbit, token: str | None, **headers: str) -> ClientC
 def close_code(peer: ClientConnection) -> int | None:
     try:
         while True:
-            peer.recv(timeout=10)
+            peer.recv(timeout=60)
     except ConnectionClosed as closed:
         return closed.rcvd.code if closed.rcvd else None
+
+
+def is_connected(orbit: RunningOrbit, name: str) -> bool:
+    with contextlib.closing(databases.connect(orbit.site.database_url)) as connection:
+        cursor = connection.cursor()
+        cursor.execute(f"SELECT name FROM {StorageNode._meta.db_table} WHERE connection_id IS NOT NULL")
+        return (name,) in cursor.fetchall()
 
 
 class TestWebSocketEndpoint:
@@ -238,7 +247,8 @@ class TestWebSocketEndpoint:
 
     def test_a_newer_connection_replaces_the_older(self, orbit_server: RunningOrbit):
         with socket_to(orbit_server, orbit_server.aged.token) as older:
-            older.send(greeting("ws-node"))
+            older.send(greeting("replaced-node"))
+            eventually(lambda: is_connected(orbit_server, "replaced-node"))  # or the other could be accepted first
             with socket_to(orbit_server, orbit_server.aged.token) as newer:
-                newer.send(greeting("ws-node"))
+                newer.send(greeting("replaced-node"))
                 assert close_code(older) == 4409

@@ -12,7 +12,7 @@ import pytest
 
 from orbit_sdk import OrbitClient
 from tests.releases.deployment import Programs, deployed
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.project_environments import python_of
 from tests.support.waiting import eventually
 

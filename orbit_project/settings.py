@@ -62,6 +62,7 @@ if IS_CHECKOUT and (BASE_DIR / "tools").is_dir() and BASE_DIR in [Path(entry).re
 
 MIDDLEWARE = [
     "tasks_app.api.middleware.RequestContextMiddleware",
+    "orbit_project.operators_site.prefix.PrefixMiddleware",
     "orbit_project.operators_site.headers.PageHeadersMiddleware",
     "django.middleware.security.SecurityMiddleware",
     "whitenoise.middleware.WhiteNoiseMiddleware",
@@ -180,7 +181,7 @@ WHITENOISE_AUTOREFRESH = False
 STORAGES = {
     "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
     "staticfiles": {
-        "BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage",
+        "BACKEND": "orbit_project.operators_site.prefix.PrefixedStaticStorage",
         "OPTIONS": {"location": DATA_DIR / "var" / "static"},
     },
 }

@@ -10,8 +10,8 @@ from orbit_project.protocol_documents import node_asyncapi_document, worker_asyn
 from tasks_app.api import urls as tasks_api
 
 urlpatterns = [
-    path("", RedirectView.as_view(url="/admin/")),  # for a user who opens the node's address in a browser
-    path("admin", RedirectView.as_view(url="/admin/")),  # APPEND_SLASH is off, because of the API
+    path("", RedirectView.as_view(pattern_name="admin:index")),  # for a user who opens the node's address
+    path("admin", RedirectView.as_view(pattern_name="admin:index")),  # APPEND_SLASH is off, because of the API
     path("admin/one-time-login", one_time_login, name="one-time-login"),
     path("admin/i18n/", include("django.conf.urls.i18n")),
     path("admin/", admin.site.urls),

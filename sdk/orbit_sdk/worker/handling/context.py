@@ -28,6 +28,7 @@ from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.step_options import StepFunction, take_atomic, take_reconcile
+from orbit_sdk.worker.handling.step_types import step_method
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
 
@@ -196,6 +197,7 @@ class Context:
 
     # -- Steps
 
+    @step_method
     def step(
         self,
         name: str,

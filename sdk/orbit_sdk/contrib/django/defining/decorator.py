@@ -1,16 +1,67 @@
 """Defines the `task` decorator, which accepts Orbit's options on every supported version of Django."""
 
-from collections.abc import Callable
-from typing import Any, Unpack
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.tasks.options import DefinitionOptions
 
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.task_types import ContextDecorator, ContextTask, Decorator, Task
+
+P = ParamSpec("P")
+R = TypeVar("R")
+C = TypeVar("C")
+
 _TEST_BACKEND_MODULES = frozenset(
     f"{package}.backends.{module}" for package in ("django.tasks", compat.BACKPORT) for module in ("immediate", "dummy")
 )
+
+
+class DecoratorOptions(DefinitionOptions, total=False):
+    """The keywords of `task`, except `takes_context`, which changes the task's type."""
+
+    priority: int
+    queue_name: str
+    backend: str
+
+
+@overload
+def task(
+    function: Callable[P, Coroutine[Any, Any, R]],
+    *,
+    takes_context: Literal[False] = False,
+    **options: Unpack[DecoratorOptions],
+) -> "Task[P, R]": ...
+@overload
+def task(
+    function: Callable[P, R], *, takes_context: Literal[False] = False, **options: Unpack[DecoratorOptions]
+) -> "Task[P, R]": ...
+@overload
+def task(
+    function: Callable[Concatenate[C, P], Coroutine[Any, Any, R]],
+    *,
+    takes_context: Literal[True],
+    **options: Unpack[DecoratorOptions],
+) -> "ContextTask[C, P, R]": ...
+@overload
+def task(
+    function: Callable[Concatenate[C, P], R], *, takes_context: Literal[True], **options: Unpack[DecoratorOptions]
+) -> "ContextTask[C, P, R]": ...
+@overload
+def task(
+    function: None = None, *, takes_context: Literal[False] = False, **options: Unpack[DecoratorOptions]
+) -> "Decorator": ...
+@overload
+def task(
+    function: None = None, *, takes_context: Literal[True], **options: Unpack[DecoratorOptions]
+) -> "ContextDecorator": ...
+@overload
+def task(
+    function: None = None, *, takes_context: bool, **options: Unpack[DecoratorOptions]
+) -> "Callable[[Callable[..., object]], Task[..., Any]]": ...
 
 
 def task(

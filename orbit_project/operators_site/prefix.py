@@ -1,7 +1,7 @@
 """Serves the site under a path prefix, such as `/orbit`.
 
 The prefix belongs to the request, because one node can serve direct visitors and several proxies at once. URLs must
-therefore come from `reverse()` or `static()` during the request, and must not be cached without their prefix.
+therefore come from `reverse()` or `static()` during the request, and may be kept only in Django's cache.
 """
 
 from collections.abc import Callable
@@ -13,6 +13,7 @@ from django.contrib.staticfiles.storage import StaticFilesStorage
 from django.http import HttpRequest, HttpResponse
 from django.urls import get_script_prefix, set_script_prefix
 from django.utils.cache import patch_vary_headers
+from django.views import i18n
 
 COOKIE_PREFIX: Final = "orbit_"
 
@@ -36,6 +37,7 @@ class PrefixMiddleware:
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         prefix = request.META.get("SCRIPT_NAME", "").rstrip("/")
+        request.META["orbit.api_root"] = f"{prefix}/"  # a project's login applies another prefix, which has no API
         try:
             return self._respond_under(prefix, request) if prefix else self._get_response(request)
         finally:
@@ -63,6 +65,19 @@ def _confined(cookies: SimpleCookie, prefix: str) -> SimpleCookie:
         cookie["path"] = quote(prefix) + cookie["path"]
         confined[cookie.key] = cookie
     return confined
+
+
+def set_language(request: HttpRequest) -> HttpResponse:
+    """Wraps Django's view, which redirects to the host's root if the browser sends no `Referer`."""
+    response = i18n.set_language(request)
+    if response.get("Location") == "/":
+        response["Location"] = quote(get_script_prefix())
+    return response
+
+
+def cache_key(key: str, key_prefix: str, version: int) -> str:
+    """Gives each prefix its own cache entries, because the theme's search caches links."""
+    return f"{key_prefix}:{version}:{quote(get_script_prefix())}:{key}"
 
 
 class PrefixedStaticStorage(StaticFilesStorage):

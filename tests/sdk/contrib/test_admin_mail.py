@@ -66,6 +66,7 @@ def orbit(tenant: Tenant, settings, monkeypatch):
         ({"URL": "https://tasks.example.com"}, {}, "https://tasks.example.com"),
         (PROXIED, {}, "https://orbit.example.com"),
         (PROXIED, {"ORBIT_SITE_URL": "https://ops.example.com"}, "https://ops.example.com"),
+        (None, {"ORBIT_SITE_URL": "https://example.com/orbit/admin/"}, "https://example.com/orbit"),
     ],
 )
 def test_the_link_has_the_address_that_a_browser_uses(orbit: OrbitClient, node, server, site: str):

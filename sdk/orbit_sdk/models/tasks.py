@@ -88,6 +88,7 @@ class SubmitTask:
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """The fields that were given, as JSON. Raises InvalidRequest."""
+        self._check_unique_key(place)
         moment = self.available_at
         available_at = None if moment is None else checked_instant(moment, place=f"{place}.available_at")
         retry: object = self.retry
@@ -99,6 +100,15 @@ class SubmitTask:
         given = without_none({**vars(self), **converted, "payload": None})
         return {**given, "payload": self.payload}
 
+    def _check_unique_key(self, place: str) -> None:
+        if self.unique_key is None:
+            return
+        if self.debounce is not None:
+            raise InvalidRequest(f"{place}.unique_key", "cannot be combined with debounce")
+        if self.parent_task_id is not None:
+            reason = "cannot be set for a child task: submit a unique task with enqueue() or delay()"
+            raise InvalidRequest(f"{place}.unique_key", reason)
+
     def _debounce_json(self, place: str) -> dict[str, Any] | None:
         debounce: object = self.debounce
         if debounce is None:
@@ -107,8 +117,6 @@ class SubmitTask:
             raise InvalidRequest(f"{place}.debounce", f"must be a Debounce(key, wait), not {debounce!r}")
         if self.available_at is not None or self.delay_ms is not None:
             raise InvalidRequest(f"{place}.debounce", "cannot be combined with available_at or delay_ms")
-        if self.unique_key is not None:
-            raise InvalidRequest(f"{place}.debounce", "cannot be combined with unique_key")
         return debounce.as_json(place=f"{place}.debounce")
 
     def as_json(self, credentials: Credentials, *, place: str = "task") -> dict[str, Any]:

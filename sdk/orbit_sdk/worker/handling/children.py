@@ -35,7 +35,6 @@ class ChildOptions(TypedDict, total=False):
     resource_key: str | None
     fairness_key: str | None
     debounce: Debounce | None
-    unique_key: str | None
 
 
 def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:

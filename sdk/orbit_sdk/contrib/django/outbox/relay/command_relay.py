@@ -124,7 +124,6 @@ class CommandRelay:
                 original,
                 available_at=None,
                 debounce=None,
-                unique_key=None,
                 delay_ms=PLACEHOLDER_DELAY_MS,
                 expires_in_ms=PLACEHOLDER_EXPIRES_IN_MS,
             )

@@ -1,12 +1,12 @@
 """Validates and merges the options of Django tasks and App tasks, and applies them to a submission."""
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any, Self, TypedDict
+from typing import Any, Protocol, Self, TypedDict
 from zoneinfo import ZoneInfo
 
 from orbit_sdk import limits
@@ -14,6 +14,7 @@ from orbit_sdk.encoding.names import checked_duration, checked_integer, checked_
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
+from orbit_sdk.models.key_functions import KeyFunction
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.shared import cron
 from orbit_sdk.signatures import signature_of
@@ -26,7 +27,7 @@ from orbit_sdk.worker.handling.atomic import checked_database
 from orbit_sdk.worker.handling.reconciling import AFTER_MS_MAX
 
 Duration = float | timedelta
-Key = str | Callable[..., str]
+Key = str | KeyFunction
 
 _MILLISECOND = timedelta(milliseconds=1)
 TIMEOUT_MIN, TIMEOUT_MAX = timedelta(milliseconds=100), timedelta(days=1)
@@ -35,6 +36,13 @@ MULTIPLIER_MAX = 10
 INTERVAL_MIN, INTERVAL_MAX = timedelta(seconds=1), timedelta(days=366)
 HORIZON = timedelta(milliseconds=limits.HORIZON_MS_MAX)
 _NO_PARAMETERS = inspect.Signature()
+
+
+class NamedTask(Protocol):
+    """A Django task or an App task."""
+
+    @property
+    def name(self) -> str: ...
 
 
 class CallOptions(TypedDict, total=False):
@@ -53,14 +61,14 @@ class CallOptions(TypedDict, total=False):
 class DefinitionOptions(CallOptions, total=False):
     """The options that a task's decorator can set."""
 
-    retry_on: type[BaseException] | Sequence[type[BaseException]] | None
+    retry_on: type[BaseException] | Collection[type[BaseException]] | None
     process: bool | None
     steps: bool | None
     atomic: bool | str | None
     reconcile: Callable[..., object] | str | None
     reconcile_after: Duration | None
-    on_settled: Any
-    aliases: Sequence[str] | None
+    on_settled: NamedTask | str | None
+    aliases: list[str] | tuple[str, ...] | None
     schedule: str | timedelta | None
     timezone: str | ZoneInfo | None
 

@@ -83,6 +83,8 @@ def test_periods_are_those_of_the_settings(settings: Any) -> None:
         "throughput": 14,
         "task logs": 7,
         "bursts": 0,
+        "unique keys": 0,
+        "joined calls": 30,
     }
     settings.ORBIT = dataclasses.replace(settings.ORBIT, retain_tasks_days=5, retain_audit_days=6)
     assert {kind.name: kind.days() for kind in retention.kinds()}["tasks"] == 5

@@ -19,7 +19,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.recovery.period import ACTOR, Fate, LostPeriod, fate_if_due
 from tasks_app.domain.tasks.submission.outbox_requests import read_request, submission_of
-from tasks_app.domain.tasks.submission.submission import Submission, accept_some
+from tasks_app.domain.tasks.submission.submission import IfHeld, Submission, accept_some
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.domain.upkeep.retention import cutoff_of
@@ -113,6 +113,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
         enqueued_at=entry.enqueued_at,
         recovered_id=entry.task_id or ids.new_id(now_us),
         fencing_token=0 if fate is Fate.NOT_DUE else period.token,
+        if_held=IfHeld.TAKE_OVER if entry.task_id else IfHeld.JOIN,
     )
 
 

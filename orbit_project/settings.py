@@ -72,6 +72,7 @@ MIDDLEWARE = [
     "tasks_app.admin.control_characters.EscapeControlsMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "orbit_project.operators_site.middleware.PageAuthenticationMiddleware",
+    "orbit_project.operators_site.project_login.ProjectLoginMiddleware",
     "orbit_project.operators_site.middleware.PageMessageMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
     "axes.middleware.AxesMiddleware",  # last, because it replaces the response to a locked-out login
@@ -96,6 +97,13 @@ TEMPLATES = [
         },
     }
 ]
+
+CACHES = {
+    "default": {
+        "BACKEND": "django.core.cache.backends.locmem.LocMemCache",
+        "KEY_FUNCTION": "orbit_project.operators_site.prefix.cache_key",
+    }
+}
 
 # -- Database
 DATABASES = {"default": database_settings(ORBIT.database_url, base=DATA_DIR)}

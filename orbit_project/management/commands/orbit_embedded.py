@@ -7,6 +7,7 @@ the parent sends one line of JSON:
     parent      the parent's process id
     tenant      in production: `application`, `namespace`, `policy` and `tokens`
     bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
+    login_keys  the keys with which the project signs its users' requests to the admin site
     reports     whether the parent understands the lines `alive` and `database`
     old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
     last_sent   the id of the newest task in the outbox, if the parent understands the line `restored`
@@ -31,6 +32,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +42,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connection
 
 from orbit_project.config.configuration import EMBEDDED_DATABASE_CONNECTIONS
+from orbit_project.config.login_keys import LoginKey
 from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.roles import ROLES, compose
@@ -50,6 +53,7 @@ from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
+from tasks_app.models import Application
 
 POLL_SECONDS = 0.2
 HEARTBEAT_SECONDS = 1.0
@@ -79,6 +83,7 @@ class Command(BaseCommand):
         guard = _admitted(parent, setup)
         with parent.uninterrupted:
             _set_up(setup)
+        _trust_project(setup)
         guard.install()
         connection.close()
         try:
@@ -119,6 +124,17 @@ def _set_up(setup: dict[str, Any]) -> None:
         renewal(setup["tenant"]["tokens"], actor=audit.command("orbit")).start()
     elif not Path(setup["bootstrap"]["credentials"]).exists():
         call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])
+
+
+def _trust_project(setup: dict[str, Any]) -> None:
+    """The keys are not in the environment, because an older server would refuse to start with an unknown setting."""
+    if "tenant" in setup:
+        names = [setup["tenant"]["application"]]
+    else:  # The application is named after the project's folder, which may have been renamed since.
+        credentials = json.loads(Path(setup["bootstrap"]["credentials"]).read_text())
+        names = list(Application.objects.filter(pk=credentials.get("application_id")).values_list("name", flat=True))
+    own = [LoginKey(name, key) for name in names for key in setup.get("login_keys", ())]
+    settings.ORBIT = replace(settings.ORBIT, login_keys=(*settings.ORBIT.login_keys, *own))
 
 
 class Parent:

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.server.connection import SECRET_KEY_FILE, development_credentials, development_folder
 from orbit_sdk.contrib.django.server.environment import inherited_environment
+from orbit_sdk.contrib.django.server.login_keys import development_keys
 from orbit_sdk.contrib.django.server.package_source import (
     SERVER_WHEEL,
     NoServerSource,
@@ -93,7 +94,10 @@ class DevelopmentNode:
             *("--environment", "development", "--worker-access", "--output", str(credentials)),
             *("--superuser", USER, "--superuser-password-file", str(self.folder / "password")),
         ]
-        setup = {"bootstrap": {"credentials": str(credentials), "arguments": arguments}}
+        setup = {
+            "bootstrap": {"credentials": str(credentials), "arguments": arguments},
+            "login_keys": development_keys(),
+        }
         log = self._stack.enter_context(self._log.open("ab"))
         try:
             self._stack.enter_context(NodeProcess(server, environ, listener, setup, log))

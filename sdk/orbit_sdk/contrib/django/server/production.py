@@ -10,6 +10,7 @@ from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server import discovery, installed
 from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
+from orbit_sdk.contrib.django.server.login_keys import node_keys
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
 from orbit_sdk.errors import ConfigError
@@ -44,6 +45,7 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
         setup = {
             "tenant": {**tenant, "tokens": node.tokens},
+            "login_keys": node_keys(node),
             "old_keys": node.old_server_secret_keys,
             "last_sent": guard.last_sent(),
         }

@@ -229,7 +229,7 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
     running.start()
     running.finish(result=None)
     start(child).finish("FAILED", error=ERROR)
-    lost = submit(orbit)
+    lost = submit(orbit, unique_key=TEXT)
     late = start(lost)
     expire_leases(site.database_url, orbit.credentials.queue_id("documents"))
     late.finish(result=[TEXT])
@@ -241,6 +241,18 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
 
     assert next(orbit.task_attempts(lost)).late_report.result == [TEXT]
     assert {field.name for field in fields(Task)}.difference(*documents) == {"raw", "waiting", "contents_hidden"}
+
+
+def test_a_call_that_joined_a_running_task_has_its_result_without_the_entry(orbit, tasks, start):
+    add = tasks.add.using(unique=True)
+    running = start(add.enqueue(1).id)
+    joined = add.enqueue(a=1)
+    Relay(orbit).run_once()
+    running.finish(result=TEXT)
+
+    assert joined.wait(0).return_value == TEXT
+    OutboxEntry.objects.all().delete()
+    assert add.get_result(joined.id).wait(0).return_value == TEXT
 
 
 def test_a_reference_means_the_newest_task(site, orbit):

@@ -383,7 +383,7 @@ class Context:
         The `debounce` and `unique` of a task's definition do not apply, because the parent needs this child's result.
         """
         child = build_child(self, handler, payload, options)
-        return replace(child, debounce=options.get("debounce"), unique_key=options.get("unique_key"))
+        return replace(child, debounce=options.get("debounce"), unique_key=None)
 
     def gather(
         self,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.server import discovery, installed
 from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
@@ -32,6 +33,7 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         return
     if sys.platform == "win32":
         raise ConfigError("a node does not run on Windows; use WSL 2 or a container")
+    server = installed.server_command(node)
     discovery.require_table()
     if node.is_derived:
         create_derived_database()
@@ -49,12 +51,14 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
             "old_keys": node.old_server_secret_keys,
             "last_sent": guard.last_sent(),
         }
-        process = stack.enter_context(NodeProcess(installed.SERVER, environ, listener, setup, admit=guard.admit))
+        process = stack.enter_context(NodeProcess(server, environ, listener, setup, admit=guard.admit, report=report))
         guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
-        report(f"node ready on {url}; admin site: {node.url or url}/admin/")
+        mounted = mounted_path(alias)
+        site = f"{mounted} in your project" if mounted else f"{node.url or url}/admin/"
+        report(f"node ready on {url}; admin site: {site}")
         yield
 
 

@@ -15,9 +15,12 @@ from typing import Any
 
 import httpx2
 import pytest
+from django.test import override_settings
 
 from orbit_sdk import ApplicationFull, OrbitClient, SubmitTask, Task
+from orbit_sdk.contrib.django.server.login_keys import login_keys
 from tests.support.fixtures import migrated_database
+from tests.support.sdk.logins import login_result
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
 
@@ -175,6 +178,8 @@ def test_the_development_node_gets_the_policy_and_works_with_clients_and_server_
             shop.manage("orbit_server", "orbit_application", "set", "shop", "--max-unfinished", "1")
             with pytest.raises(ApplicationFull):
                 orbit.submit_task("one-too-many", SubmitTask("default", "unserved", None))
+            with override_settings(BASE_DIR=shop.folder):
+                assert login_result(orbit.credentials.url, login_keys({"CREDENTIALS_FILE": credentials})) == "accepted"
         assert credentials.stat().st_mode & 0o777 == 0o600
         assert "POLICY" not in shop.said()
 

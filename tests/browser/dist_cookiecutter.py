@@ -62,7 +62,7 @@ def test_a_user_logs_in_once_and_replays_a_failed_task(project, browser, picture
         output = stack.enter_context(log.open("wb"))
         orbit = stack.enter_context(project.running("manage.py", "orbit", stdout=output, stderr=output))
         url = stack.enter_context(project.gunicorn())
-        eventually(lambda: " FAILED " in log.read_text() or orbit.poll() is not None, SECONDS, describe=log.read_text)
+        eventually(lambda: "FAILED" in log.read_text() or orbit.poll() is not None, SECONDS, describe=log.read_text)
         assert orbit.poll() is None, log.read_text()
         assert "migrating Orbit's database: 1 of" in log.read_text()
         page = stack.enter_context(browser.new_context(base_url=url, ignore_https_errors=True)).new_page()

@@ -23,6 +23,7 @@ from orbit_sdk.contrib.django.outbox.entries import reference_of
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.server.derived import derived_database
 from orbit_sdk.contrib.django.server.models import NodeAddress, NodeDatabase
+from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import Task
 from tests.support import engine
@@ -340,3 +341,12 @@ def test_results_are_read_before_orbits_tables_exist(tasks):
 
         assert (tasks.add.get_result(result.id).status, result.progress) == ("READY", None)
         assert not Path(derived_database().name).is_file()
+
+
+def test_the_outbox_admin_gets_the_states_of_a_pages_tasks(tasks, orbit):
+    tasks.add.enqueue(1, 2)
+    Relay(orbit).run_once()
+    entry, pruned = OutboxEntry.objects.latest("pk"), OutboxEntry.objects.latest("pk")
+    pruned.task_id = UNKNOWN_ID
+
+    assert list(task_statuses("", [entry, pruned])) == [TaskStatus(entry.task_id, "READY", 0), TaskStatus(UNKNOWN_ID)]

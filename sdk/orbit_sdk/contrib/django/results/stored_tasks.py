@@ -35,6 +35,7 @@ _TASK = """
 """
 _TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
 _JOINED = "SELECT task_id FROM {orbit}orbit_joined_call WHERE reference = %s"
+_STATE = "SELECT t.task_id, t.state, t.attempts FROM {orbit}orbit_task t"
 _PROGRESS = """
     SELECT progress_percent AS percent, progress_message AS message FROM {orbit}orbit_attempt
     WHERE task_id = %s AND progress_percent IS NOT NULL ORDER BY number DESC LIMIT 1
@@ -69,6 +70,11 @@ class StoredTasks:
             return None
         rows = self._tables.rows(_ATTEMPTS, task["task_id"])
         return [read(Attempt, _attempt_document(row), "attempt") for row in rows]
+
+    def states(self, task_ids: list[str]) -> list[Row]:
+        """The ID, state and number of attempts of those tasks that exist."""
+        marks = ", ".join(["%s"] * len(task_ids))
+        return self._tables.rows(f"{_STATE} WHERE t.task_id IN ({marks}) AND {_IN_NAMESPACE}", *task_ids, *self._names)
 
     def database_id(self) -> str | None:
         rows = self._tables.rows("SELECT database_id FROM {orbit}orbit_database_identity")

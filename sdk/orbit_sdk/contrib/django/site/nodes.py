@@ -84,13 +84,16 @@ def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadl
     except httpx2.InvalidURL as error:
         raise BadRequest(str(error)) from None
     address = f"{url.scheme}://{url.netloc.decode()}"  # without user and password
+    proxy = proxy_for(node.url) if node.use_proxy else None
+    if proxy:
+        address += " (through the environment's proxy; see NO_PROXY)"
     timeout = httpx2.Timeout(max(deadline - time.monotonic(), CONNECT_SECONDS), connect=CONNECT_SECONDS)
     outgoing = httpx2.Request(
         request.method, url, headers=headers, content=request.body, extensions={"timeout": timeout.as_dict()}
     )
     # The connection closes with its response. A kept one could be shared with a fork, or be closed during a POST.
     transport = httpx2.HTTPTransport(
-        proxy=proxy_for(node.url) if node.use_proxy else None,
+        proxy=proxy,
         verify=_tls_context(url.scheme),
         limits=httpx2.Limits(max_keepalive_connections=0),
     )

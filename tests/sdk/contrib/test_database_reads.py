@@ -343,7 +343,8 @@ def test_results_are_read_before_orbits_tables_exist(tasks):
         assert not Path(derived_database().name).is_file()
 
 
-def test_the_outbox_admin_gets_the_states_of_a_pages_tasks(tasks, orbit):
+def test_the_outbox_admin_gets_the_states_of_a_pages_tasks(tasks, orbit, monkeypatch):
+    monkeypatch.setattr("orbit_sdk.contrib.django.site.task_states.READ_SECONDS", 60)
     tasks.add.enqueue(1, 2)
     Relay(orbit).run_once()
     entry, pruned = OutboxEntry.objects.latest("pk"), OutboxEntry.objects.latest("pk")

@@ -1,11 +1,13 @@
 """The states of tasks in the project's list of outbox entries."""
 
+from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
 
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.site import task_states
 from tests.support.sdk.backend import settings_of
 from tests.support.sdk.outbox_entries import write
 from tests.support.server import free_port
@@ -15,7 +17,9 @@ ENTRIES = "/admin/orbit_outbox/outboxentry/"
 
 
 @pytest.fixture
-def entries(orbit, settings):
+def entries(orbit, settings, monkeypatch):
+    monkeypatch.setattr(task_states, "READ_SECONDS", 60)
+    monkeypatch.setattr(task_states, "CLOCK_SKEW", timedelta(minutes=1))
     settings.TASKS = settings_of(CLIENT=orbit)
     write("first", "second")
     Relay(orbit).run_once()

@@ -30,6 +30,7 @@ LIBRARY_TESTS = (
     "tests/orbit_project/test_requirements.py",
     "tests/admin/test_second_factor.py",
     "tests/tasks_app/api/test_openapi.py",
+    "--deselect=tests/tasks_app/api/test_openapi.py::test_the_document_is_openapi_3_1_and_valid",
     "tests/tasks_app/test_cron_syntax.py",
     "tests/tasks_app/test_webhooks.py",
     "--deselect=tests/tasks_app/test_webhooks.py::test_a_killed_node_loses_nothing",

@@ -64,8 +64,10 @@ def test_the_pins_for_each_django_version_are_within_the_ranges(django):
 def test_the_pins_for_the_oldest_django_are_the_lower_bounds():
     oldest = pins(f"django/{django_versions()[0]}")
     bounds = {name: Version(bound.version) for name in RANGES for bound in RANGES[name] if bound.operator == ">="}
+    # The server's tests need a newer client. Only the SDK uses this library, and `make ranges` tests its bound.
+    names = RANGES.keys() - {"websockets"}
 
-    assert {name: Version(oldest[name]) for name in RANGES} == bounds
+    assert {name: Version(oldest[name]) for name in names} == {name: bounds[name] for name in names}
 
 
 def test_the_servers_extras_repeat_the_ranges_of_the_sdk():

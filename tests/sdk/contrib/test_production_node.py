@@ -14,6 +14,7 @@ import pytest
 
 from orbit_sdk.contrib.django.server.login_keys import login_keys
 from tests.support.databases import private_database
+from tests.support.deadlines import end_current_leases
 from tests.support.fixtures import copy_schema
 from tests.support.sdk.logins import login_result
 from tests.support.sdk.node_project import (
@@ -57,6 +58,7 @@ def test_two_copies_form_one_installation_and_lose_nothing_when_their_processes_
     (orphan,) = killed.nodes()
     killed.process.kill()
     eventually(lambda: not command_of(orphan), SECONDS)
+    end_current_leases(project.database_url)
     (project.folder / "a").touch()
     assert web(f"value_of(held, {interrupted!r})") == "a"
 

@@ -38,7 +38,8 @@ print_invoice.enqueue("R-77")
 def project(request, tmp_path):
     """The wheels share the project's environment. From git, the server gets its own."""
     with private_postgres() as postgres:
-        project = CookiecutterProject(tmp_path, postgres.create_database("shop"))
+        postgres.run("psql", "-c", "CREATE USER shop", "-c", "CREATE DATABASE shop OWNER shop", postgres.url)
+        project = CookiecutterProject(tmp_path, f"postgresql://shop@127.0.0.1:{postgres.port}/shop")
         project.generate()
         if request.param == "wheels":
             [server], [sdk] = DIST.glob("orbit_server-*.whl"), DIST.glob("orbit_sdk-*.whl")
@@ -62,7 +63,7 @@ def test_a_user_logs_in_once_and_replays_a_failed_task(project, browser, picture
         output = stack.enter_context(log.open("wb"))
         orbit = stack.enter_context(project.running("manage.py", "orbit", stdout=output, stderr=output))
         url = stack.enter_context(project.gunicorn())
-        eventually(lambda: "FAILED" in log.read_text() or orbit.poll() is not None, SECONDS, describe=log.read_text)
+        eventually(lambda: "now FAILED" in log.read_text() or orbit.poll() is not None, SECONDS, describe=log.read_text)
         assert orbit.poll() is None, log.read_text()
         assert "migrating Orbit's database: 1 of" in log.read_text()
         page = stack.enter_context(browser.new_context(base_url=url, ignore_https_errors=True)).new_page()
@@ -76,22 +77,25 @@ def test_a_user_logs_in_once_and_replays_a_failed_task(project, browser, picture
         page.fill("input[name=password]", PASSWORD)
         page.get_by_role("button", name="Sign In", exact=True).click()
         page.wait_for_selector("#orbit-needs")
-        page.get_by_role("link", name="Tasks").first.click()
+        picture(page, "cookiecutter-dashboard")
+        page.click(".orbit-tile:has-text('Dead letters')")
+        page.click("td[data-label=Tasks] a")
         page.locator("#result_list tbody tr", has_text="print_invoice").get_by_role("link").first.click()
-        page.wait_for_selector("text=FileNotFoundError")
+        page.wait_for_selector("#orbit-history")
+        assert "FileNotFoundError" in page.inner_text("body")
         picture(page, "cookiecutter-task")
         (project.folder / "printer").mkdir()
         page.get_by_role("link", name="Replay", exact=True).click()
         page.fill("textarea[name=reason]", "The printer is back")
         page.get_by_role("button", name="Replay").click()
         page.wait_for_selector("text=The task was replayed")
+        assert page.url.startswith(f"{url}/orbit/admin/")
 
         eventually(lambda: " SUCCEEDED " in log.read_text(), SECONDS, describe=log.read_text)
         assert (project.folder / "printer/invoice.txt").read_text() == "R-77"
-        page.get_by_role("link", name="Audit log").first.click()
+        page.goto("/orbit/admin/tasks_app/auditentry/")
         assert EMAIL in page.locator("#result_list tbody tr", has_text="The printer is back").inner_text()
         picture(page, "cookiecutter-audit")
-        assert page.url.startswith(f"{url}/orbit/admin/")
         assert faults == []
     assert orbit.returncode == 0, log.read_text()
     project.manage("orbit_server", "migrate", "--check")

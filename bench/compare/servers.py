@@ -18,8 +18,7 @@ import MySQLdb
 
 from bench.compare.processes import running
 from tests.support import postgres as postgres_support
-from tests.support.mariadb import find_program, start_private_mariadb
-from tests.support.ports import free_port
+from tests.support.mariadb import find_program, free_port, start_private_mariadb
 
 DELAY_MS = 1.0
 

@@ -6,12 +6,13 @@ never allowed.
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
+from csp.constants import NONE, SELF, UNSAFE_EVAL, UNSAFE_INLINE
+from csp.utils import build_policy
 from django.http import HttpRequest, HttpResponse
 
-NONE, SELF, UNSAFE_EVAL, UNSAFE_INLINE = "'none'", "'self'", "'unsafe-eval'", "'unsafe-inline'"
-_PAGES: Final = {
+_PAGES: Final[dict[str, Any]] = {
     "default-src": [SELF],
     "img-src": [SELF, "data:"],
     "object-src": [NONE],
@@ -19,7 +20,7 @@ _PAGES: Final = {
     "form-action": [SELF],
     "frame-ancestors": [NONE],
 }
-POLICIES: Final = {
+POLICIES: Final[dict[str, dict[str, Any]]] = {
     "/v1/": {"default-src": [NONE], "frame-ancestors": [NONE]},
     "/admin/": {**_PAGES, "script-src": [SELF, UNSAFE_EVAL], "style-src": [SELF, UNSAFE_INLINE]},
     "/": _PAGES,
@@ -32,10 +33,7 @@ class PageHeadersMiddleware:
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
-        self._policies = [
-            (prefix, "; ".join(" ".join((directive, *sources)) for directive, sources in policy.items()))
-            for prefix, policy in POLICIES.items()
-        ]
+        self._policies = [(prefix, str(build_policy(config=policy))) for prefix, policy in POLICIES.items()]
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         response = self._get_response(request)

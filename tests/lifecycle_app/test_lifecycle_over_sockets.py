@@ -190,7 +190,7 @@ def socket_to(orbit: RunningOrbit, token: str | None, **headers: str) -> ClientC
 def close_code(peer: ClientConnection) -> int | None:
     try:
         while True:
-            peer.recv(timeout=60)
+            peer.recv(timeout=10)
     except ConnectionClosed as closed:
         return closed.rcvd.code if closed.rcvd else None
 

@@ -62,6 +62,7 @@ if IS_CHECKOUT and (BASE_DIR / "tools").is_dir() and BASE_DIR in [Path(entry).re
 
 MIDDLEWARE = [
     "tasks_app.api.middleware.RequestContextMiddleware",
+    "orbit_project.operators_site.prefix.PrefixMiddleware",
     "orbit_project.operators_site.headers.PageHeadersMiddleware",
     "django.middleware.security.SecurityMiddleware",
     "whitenoise.middleware.WhiteNoiseMiddleware",
@@ -71,6 +72,7 @@ MIDDLEWARE = [
     "tasks_app.admin.control_characters.EscapeControlsMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "orbit_project.operators_site.middleware.PageAuthenticationMiddleware",
+    "orbit_project.operators_site.project_login.ProjectLoginMiddleware",
     "orbit_project.operators_site.middleware.PageMessageMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
     "axes.middleware.AxesMiddleware",  # last, because it replaces the response to a locked-out login
@@ -95,6 +97,13 @@ TEMPLATES = [
         },
     }
 ]
+
+CACHES = {
+    "default": {
+        "BACKEND": "django.core.cache.backends.locmem.LocMemCache",
+        "KEY_FUNCTION": "orbit_project.operators_site.prefix.cache_key",
+    }
+}
 
 # -- Database
 DATABASES = {"default": database_settings(ORBIT.database_url, base=DATA_DIR)}
@@ -180,7 +189,7 @@ WHITENOISE_AUTOREFRESH = False
 STORAGES = {
     "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
     "staticfiles": {
-        "BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage",
+        "BACKEND": "orbit_project.operators_site.prefix.PrefixedStaticStorage",
         "OPTIONS": {"location": DATA_DIR / "var" / "static"},
     },
 }

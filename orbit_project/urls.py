@@ -1,19 +1,20 @@
 """The HTTP URLs of a node, collected from the apps."""
 
 from django.contrib import admin
-from django.urls import include, path
+from django.urls import path
 from django.views.generic import RedirectView
 
 from lifecycle_app.api import urls as lifecycle_api
 from orbit_project.operators_site.one_time_login import one_time_login
+from orbit_project.operators_site.prefix import set_language
 from orbit_project.protocol_documents import node_asyncapi_document, worker_asyncapi_document, worker_json_schema
 from tasks_app.api import urls as tasks_api
 
 urlpatterns = [
-    path("", RedirectView.as_view(url="/admin/")),  # for a user who opens the node's address in a browser
-    path("admin", RedirectView.as_view(url="/admin/")),  # APPEND_SLASH is off, because of the API
+    path("", RedirectView.as_view(pattern_name="admin:index")),  # for a user who opens the node's address
+    path("admin", RedirectView.as_view(pattern_name="admin:index")),  # APPEND_SLASH is off, because of the API
     path("admin/one-time-login", one_time_login, name="one-time-login"),
-    path("admin/i18n/", include("django.conf.urls.i18n")),
+    path("admin/i18n/setlang/", set_language, name="set_language"),
     path("admin/", admin.site.urls),
     *tasks_api.urlpatterns,
     *lifecycle_api.urlpatterns,

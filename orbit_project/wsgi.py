@@ -32,6 +32,7 @@ def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> 
     headers = {
         "x-forwarded-for": environ.get("HTTP_X_FORWARDED_FOR", ""),
         "x-forwarded-proto": environ.get("HTTP_X_FORWARDED_PROTO", ""),
+        "x-forwarded-prefix": environ.get("HTTP_X_FORWARDED_PREFIX", ""),
     }
     found = caller(
         environ.get("REMOTE_ADDR", ""),
@@ -39,4 +40,9 @@ def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> 
         scheme=environ.get("wsgi.url_scheme", "http"),
         trusted_proxies=settings.ORBIT.trusted_proxies,
     )
-    return _django({**environ, "REMOTE_ADDR": found.address, "wsgi.url_scheme": found.scheme}, start_response)
+    forwarded = {
+        "REMOTE_ADDR": found.address,
+        "wsgi.url_scheme": found.scheme,
+        "SCRIPT_NAME": environ.get("SCRIPT_NAME") or found.prefix,
+    }
+    return _django({**environ, **forwarded}, start_response)

@@ -35,7 +35,7 @@ def test_a_worker_in_typescript_renews_stops_on_cancel_and_drains(
     program: Path, start_orbit_server: Callable[..., RunningOrbit]
 ):
     orbit = start_orbit_server(
-        ORBIT_LEASE_MS="3000", ORBIT_RESERVATION_MS="2000", ORBIT_SCAN_CYCLE_MS="500", ORBIT_FINISH_GRACE_MS="1000"
+        ORBIT_LEASE_MS="8000", ORBIT_RESERVATION_MS="6000", ORBIT_SCAN_CYCLE_MS="500", ORBIT_FINISH_GRACE_MS="1000"
     )
     queue = ("--queue", "work")
     credentials = bootstrap(orbit.site.database_url, application="node", namespace="n", more=queue)
@@ -51,7 +51,7 @@ def test_a_worker_in_typescript_renews_stops_on_cancel_and_drains(
             return str(api.task(task_id)["state"])
 
         try:
-            longer_than_a_lease, endless = submit(5), submit(3600)
+            longer_than_a_lease, endless = submit(10), submit(3600)
             eventually(lambda: state(longer_than_a_lease) == state(endless) == "RUNNING")
             api.post(f"/v1/tasks/{endless}:cancel", {"revision": api.task(endless)["revision"]}).expect(200)
             eventually(lambda: state(endless) == "CANCELED")

@@ -3,7 +3,7 @@
 import sys
 from dataclasses import dataclass, field
 
-from tools.environment import PYTHON, VENV, clean_environ
+from tools.environment import PYTHON, VENV, clean_environ, ensure_step
 from tools.node import CHECKOUT, Command
 from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, explain, run_main, run_program
 from tools.suite import prepare
@@ -36,6 +36,7 @@ CHECKS = (
     Check("engines", (PYTHON, "-m", "tools.engine_branches"), "see docs/internals/decisions/engines.md"),
     Check("types", (MYPY,), "fix the type errors in the log"),
     Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "fix the type errors in the log", folder="sdk"),
+    Check("typed tasks", (PYTHON, "-m", "tools.typed_programs"), "fix the SDK's types or tests/typed_programs"),
     Check(
         "django",
         (*CHECKOUT, "check", "--deploy", "--fail-level", "ERROR"),
@@ -54,7 +55,8 @@ CHECKS = (
 
 def main() -> int:
     prepare()
-    steps = Steps("Orbit checks", len(CHECKS))
+    steps = Steps("Orbit checks", len(CHECKS) + 1)
+    ensure_step(steps, ["pyright"])
     failures = []
     for check in CHECKS:
         try:

@@ -3,6 +3,7 @@
 Each test runs in a temporary directory, with an environment reduced to what pip needs to reach its index. It installs
 the SDK, lets `manage.py orbit` install the server and run a task, then runs two examples against a node of that server.
 Dependencies get the newest versions that their ranges allow. Wheels are built from the source archives, to test both.
+Finally, a browser uses the packages in a project that is generated from cookiecutter-django.
 """
 
 import argparse
@@ -18,7 +19,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tools import environment
+from tests.support import postgres
+from tools import environment, suite
 from tools.demo import EXAMPLE_SECONDS_MAX, EXPECTED_PRIORITY
 from tools.environment import PYTHON, clean_environ
 from tools.node import Node, bootstrap_command, debug_environ, manage
@@ -28,11 +30,14 @@ DIST = ROOT / "dist"
 LOG = LOGS / "dist.txt"
 SHOP_LOG = LOGS / "dist-shop.txt"
 WAYS = ("wheels", "git")
+TEMPLATE_VARIABLE = "ORBIT_TEST_COOKIECUTTER"  # the absolute path of a clone, to use in place of GitHub
+BROWSER_TEST = "tests/browser/dist_cookiecutter.py::test_a_user_logs_in_once_and_replays_a_failed_task"
 FIRST_TASK_SECONDS_MAX = 1200  # includes installing the server
 KEPT_VARIABLES = {
     *("HOME", "LANG", "LC_ALL", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "NETRC"),
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "PIP_CERT", "PIP_CLIENT_CERT", "PIP_TRUSTED_HOST"),
     *("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_PROXY", "PIP_TIMEOUT", "PIP_DEFAULT_TIMEOUT", "PIP_CONFIG_FILE"),
+    *("UV_DEFAULT_INDEX", "UV_CACHE_DIR", TEMPLATE_VARIABLE),
 }
 BUILD = "import sys; from setuptools import build_meta; getattr(build_meta, 'build_' + sys.argv[1])(sys.argv[2])"
 LOAD_COMMANDS = """
@@ -57,7 +62,7 @@ def main() -> None:
     parser.add_argument("way", nargs="?", choices=WAYS, help="test only this way of installing")
     chosen = parser.parse_args().way
     ways = [chosen] if chosen else WAYS
-    steps = Steps("Orbit packages", 2 + 4 * len(ways))
+    steps = Steps("Orbit packages", 2 + 5 * len(ways))
     with steps.step("tools") as step:
         environment.ensure(["build"])
         emptied(LOG)
@@ -74,6 +79,8 @@ def main() -> None:
             folder = Path(name).resolve()
             source = git_source(folder) if way == "git" else wheel_source(folder, server_wheel, sdk_wheel)
             try_installation(steps, source, folder)
+        with steps.step("cookiecutter") as step:
+            step.result = try_in_browser(way)
     print(f" Done in {steps.seconds():.1f} s. The packages are in dist/; nothing was published.")
 
 
@@ -132,6 +139,15 @@ def try_installation(steps: Steps, source: Source, folder: Path) -> None:
         step.result = f"{source.server_url}\n{len(commands)} commands load"
     with steps.step("main job") as step:
         step.result = "\n".join(main_job(server, python, examples))
+
+
+def try_in_browser(way: str) -> str:
+    """Somebody who only wants the wheels need not install a browser and a database server."""
+    if suite.chromium() is None or postgres.find_programs() is None:
+        return "SKIPPED: it needs Chromium and PostgreSQL"
+    environment.ensure([*environment.TEST_GROUPS, environment.BROWSER_GROUP])
+    _run([PYTHON, "-m", "pytest", f"{BROWSER_TEST}[{way}]"])
+    return "logged in once and replayed a task under /orbit/"
 
 
 def first_task(python: Path, shop: Path) -> str:

@@ -13,17 +13,39 @@ from tests.support import project_environments
 from tools import suite
 from tools.steps import ROOT, StepFailed, Steps, run_main
 
-SERVER_VERSIONS = ("6.0", "6.1")  # `make test` covers Django 5.2.
 # The tests that depend most on Django's ORM, schema editor and database backends.
 DATABASE_TESTS = tuple(
     f"tests/tasks_app/test_{name}.py" for name in ("schema", "constraints", "json_fields", "transactions")
 )
-PAGE_TESTS = ("tests/admin/test_pages.py", "tests/orbit_project/test_page_headers.py")
+PAGE_TESTS = (
+    "tests/admin/test_pages.py::TestEveryPage::test_every_list_and_every_row_opens",
+    "tests/admin/test_pages.py::TestEveryPage::test_nothing_is_loaded_from_outside_and_no_script_is_inline",
+    "tests/orbit_project/test_page_headers.py",
+)
+# Together, these use each of the server's other libraries.
+LIBRARY_TESTS = (
+    *(f"tests/orbit_project/serving/test_{name}.py" for name in ("http_doors", "websockets", "proxies")),
+    "tests/orbit_project/serving/test_orbit_serve.py"
+    "::test_pages_have_their_scripts_and_styles_without_a_command_that_collects_them",
+    "tests/orbit_project/test_requirements.py",
+    "tests/admin/test_second_factor.py",
+    "tests/tasks_app/api/test_openapi.py",
+    "--deselect=tests/tasks_app/api/test_openapi.py::test_the_document_is_openapi_3_1_and_valid",
+    "tests/tasks_app/test_cron_syntax.py",
+    "tests/tasks_app/test_webhooks.py",
+    "--deselect=tests/tasks_app/test_webhooks.py::test_a_killed_node_loses_nothing",
+    "tests/test_metrics.py",
+    "tests/test_traces.py::test_submit_claim_and_run_are_one_trace",
+)
+# 5.2 has the oldest version of every library, and 6.1 the newest. Parallel processes would cost more than they save.
 SERVER_PARTS = [
-    suite.Part(f"server on Django {django}", "not slow and not processes", engine, processes, paths, django=django)
-    for django in SERVER_VERSIONS
-    # On SQLite, starting parallel processes would take longer than the tests.
-    for engine, processes, paths in (("sqlite", 0, DATABASE_TESTS), ("mysql", 2, (*DATABASE_TESTS, *PAGE_TESTS)))
+    suite.Part(f"server on Django {django}", "", engine, 0, paths, django=django)
+    for django, engine, paths in (
+        ("5.2", "mysql", (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)),
+        ("6.0", "sqlite", (*DATABASE_TESTS, *PAGE_TESTS)),
+        ("6.1", "sqlite", (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)),
+        ("6.1", "mysql", DATABASE_TESTS),
+    )
 ]
 SDK_PART = suite.Part(
     f"SDK on Python {project_environments.NEWEST_PYTHON}", "not slow and not processes", "sqlite", 2, ("tests/sdk",)
@@ -52,7 +74,7 @@ def build_environments() -> None:
         builds = {
             name: for_projects.submit(project_environments.python_of, name) for name in project_environments.names()
         }
-        for django in SERVER_VERSIONS:
+        for django in project_environments.django_versions():
             builds[f"server-{django}"] = for_server.submit(project_environments.server_python, django)
         builds["newest Python"] = for_server.submit(project_environments.newest_python)
         steps = Steps("Orbit · preparing environments for the Django versions", len(builds))

@@ -18,7 +18,8 @@ import MySQLdb
 
 from bench.compare.processes import running
 from tests.support import postgres as postgres_support
-from tests.support.mariadb import find_program, free_port, start_private_mariadb
+from tests.support.mariadb import find_program, start_private_mariadb
+from tests.support.ports import free_port
 
 DELAY_MS = 1.0
 

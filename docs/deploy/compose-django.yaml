@@ -1,5 +1,6 @@
 # A Django project with Orbit on one PostgreSQL database. Copy this file next to your project's Dockerfile.
 # The project's settings must have "NODE": {} (docs/production/django.md), and read DATABASE_URL and SECRET_KEY.
+# For the admin site at /orbit/, add "BIND": "0.0.0.0:8470" to NODE, so that the web container can reach the node.
 # Set SECRET_KEY and POSTGRES_PASSWORD in the environment. `openssl rand -hex 32` generates a good value for each.
 
 x-project: &project

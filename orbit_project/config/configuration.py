@@ -19,6 +19,7 @@ from typing import Any, Final
 from orbit_project.config import alert_values
 from orbit_project.config import setting_values as values
 from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.config.login_keys import LOGIN_KEY_LIST, LoginKey
 from orbit_project.config.platforms import instance_name, service_links
 from orbit_project.config.setting_text import HIDDEN, InvalidValue, trimmed
 from orbit_project.config.setting_values import Address, Kind, Network, OutboxConfig
@@ -141,7 +142,13 @@ class Configuration:
         default_note="127.0.0.1, localhost and [::1] if ORBIT_HTTP_ADDR is loopback; otherwise you must set it",
     )
     trusted_proxies: tuple[Network, ...] = _setting(
-        values.NETWORK_LIST, None, "Proxies whose X-Forwarded-For and X-Forwarded-Proto headers are trusted"
+        values.NETWORK_LIST, None, "Proxies whose X-Forwarded-For, -Proto and -Prefix headers are trusted"
+    )
+    login_keys: tuple[LoginKey, ...] = _setting(
+        LOGIN_KEY_LIST,
+        None,
+        "The keys of the Django projects whose users may use the admin site, each for one application",
+        secret=True,
     )
     ws_origins: tuple[str, ...] = _setting(
         values.ORIGIN_LIST, None, "Origins from which a browser may connect as a worker or storage node"

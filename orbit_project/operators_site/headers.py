@@ -6,13 +6,12 @@ never allowed.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from csp.constants import NONE, SELF, UNSAFE_EVAL, UNSAFE_INLINE
-from csp.utils import build_policy
 from django.http import HttpRequest, HttpResponse
 
-_PAGES: Final[dict[str, Any]] = {
+NONE, SELF, UNSAFE_EVAL, UNSAFE_INLINE = "'none'", "'self'", "'unsafe-eval'", "'unsafe-inline'"
+_PAGES: Final = {
     "default-src": [SELF],
     "img-src": [SELF, "data:"],
     "object-src": [NONE],
@@ -20,7 +19,7 @@ _PAGES: Final[dict[str, Any]] = {
     "form-action": [SELF],
     "frame-ancestors": [NONE],
 }
-POLICIES: Final[dict[str, dict[str, Any]]] = {
+POLICIES: Final = {
     "/v1/": {"default-src": [NONE], "frame-ancestors": [NONE]},
     "/admin/": {**_PAGES, "script-src": [SELF, UNSAFE_EVAL], "style-src": [SELF, UNSAFE_INLINE]},
     "/": _PAGES,
@@ -33,7 +32,10 @@ class PageHeadersMiddleware:
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
-        self._policies = [(prefix, str(build_policy(config=policy))) for prefix, policy in POLICIES.items()]
+        self._policies = [
+            (prefix, "; ".join(" ".join((directive, *sources)) for directive, sources in policy.items()))
+            for prefix, policy in POLICIES.items()
+        ]
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         response = self._get_response(request)

@@ -7,7 +7,7 @@ Each action has its own page: GET shows the form and changes nothing, and POST p
 
 import uuid
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any, ClassVar
 
@@ -18,6 +18,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext
 
 from tasks_app.admin import error_messages, fields
+from tasks_app.admin.project_user import ProjectUser
 from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import OrbitError
@@ -30,6 +31,8 @@ def operator_of_request(request: HttpRequest) -> Operator:
     """Returns the user of a request, with their current permissions."""
     request_id = structlog.contextvars.get_contextvars().get("request_id")
     user: Any = request.user
+    if isinstance(user, ProjectUser):
+        return replace(user.operator, request_id=request_id)
     rights = frozenset(user.get_all_permissions())
     return Operator(user.get_username(), rights, request_id, application_ids(request))
 

@@ -52,7 +52,8 @@ Route = tuple[str, Callable[..., Any], str]  # path, view, URL name
 
 def _as_download(request: HttpRequest, document: Mapping[str, Any]) -> str:
     """Returns a credentials file as a data URL, so that saving it needs no second request for the secret."""
-    text = json.dumps({"url": request.build_absolute_uri("/").rstrip("/"), **document}, ensure_ascii=False, indent=2)
+    url = request.build_absolute_uri(request.META["orbit.api_root"]).rstrip("/")
+    text = json.dumps({"url": url, **document}, ensure_ascii=False, indent=2)
     return f"data:application/json;base64,{base64.b64encode(text.encode()).decode()}"
 
 

@@ -36,6 +36,7 @@ MESSAGES: Final = (
     gettext_noop("the task was already replayed"),
     gettext_noop("the task ended during this request: replay it again"),
     gettext_noop("the task is a replay that was undone: replay the original task instead"),
+    gettext_noop("an unfinished task has the same unique key"),
     gettext_noop("an application with this name already exists"),
     gettext_noop("a namespace with this name already exists"),
     gettext_noop("a queue with this name already exists"),

@@ -47,6 +47,14 @@ class FairnessKey(Name):
         super().__init__(label=_("Fairness key"), required=False, empty_value=None, help_text=help_text)
 
 
+class UniqueKey(Name):
+    """A task's optional unique key. The cleaned value of an empty field is None."""
+
+    def __init__(self) -> None:
+        help_text = _("No task is created while one with the same queue, handler and key is unfinished.")
+        super().__init__(label=_("Unique key"), required=False, empty_value=None, help_text=help_text)
+
+
 class Integer(forms.IntegerField):
     """Accepts `10,000`, as the site displays it. Refuses `10.000`, which Django's field reads as 10."""
 

@@ -7,6 +7,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from unfold.contrib.filters.admin import RelatedDropdownFilter
 
+from tasks_app.admin.project_user import ProjectUser
 from tasks_app.domain.operators import rights
 from tasks_app.domain.reports.attention import filter_by_tenants
 from tasks_app.models import Namespace
@@ -17,8 +18,11 @@ _CACHE_ATTRIBUTE: Final = "_orbit_application_ids"
 
 def application_ids(request: HttpRequest) -> frozenset[str] | None:
     """Returns the applications that the user is restricted to, or None for all. Cached on the request."""
+    user: object = request.user
+    if isinstance(user, ProjectUser):
+        return user.operator.application_ids
     if not hasattr(request, _CACHE_ATTRIBUTE):
-        user_id = getattr(request.user, "pk", None)
+        user_id = getattr(user, "pk", None)
         setattr(request, _CACHE_ATTRIBUTE, None if user_id is None else rights.application_ids_of(user_id))
     found: frozenset[str] | None = getattr(request, _CACHE_ATTRIBUTE)
     return found

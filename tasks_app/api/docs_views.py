@@ -8,6 +8,7 @@ from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
+from django.urls import get_script_prefix
 from django.utils.http import parse_etags
 from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.views import SpectacularSwaggerSplitView
@@ -76,13 +77,20 @@ def openapi_document() -> bytes:
 
 @functools.cache
 def _generate_document() -> bytes:
-    document = SchemaGenerator().get_schema(request=None, public=True)
+    return _encode(SchemaGenerator().get_schema(request=None, public=True))
+
+
+def _encode(document: object) -> bytes:
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 @safe_only
 def openapi(request: HttpRequest) -> HttpResponse:
     body = openapi_document()
+    if prefix := get_script_prefix().rstrip("/"):
+        document = json.loads(body)
+        document["servers"][0]["url"] = prefix
+        body = _encode(document)
     etag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
     if etag in parse_etags(request.headers.get("If-None-Match", "")):
         return HttpResponse(status=304, headers={"ETag": etag})
@@ -92,7 +100,7 @@ def openapi(request: HttpRequest) -> HttpResponse:
 class SwaggerPage(SpectacularSwaggerSplitView):
     """Loads its scripts and styles from this server's static files; none is inline."""
 
-    url = "/v1/openapi.json"
+    url_name = "openapi"
     template_name = "tasks_app/docs/swagger.html"
 
 

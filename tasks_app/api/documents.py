@@ -253,6 +253,7 @@ def _task(task: TaskView, policy: Policy, *, payload: Any, error: Any, waiting: 
         "attempt_timeout_ms": task.attempt_timeout_ms,
         "resource_key": task.resource_key,
         "fairness_key": task.fairness_key,
+        "unique_key": task.unique_key,
         "created_at": format_rfc3339(task.created_at),
         "updated_at": format_rfc3339(task.updated_at),
         "finished_at": _instant(task.finished_at),

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from django.http import HttpRequest, HttpResponse
+from django.urls import get_script_prefix
 from django.utils.http import parse_etags
 from rest_framework.request import Request
 from rest_framework.views import APIView
@@ -107,7 +108,10 @@ class Endpoint(APIView):
     def respond(
         self, data: Mapping[str, Any], *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> HttpResponse:
-        return self._build_response(self._dump(data), status, {"Cache-Control": "no-store", **(headers or {})})
+        sent = {"Cache-Control": "no-store", **(headers or {})}
+        if "Location" in sent:
+            sent["Location"] = get_script_prefix().rstrip("/") + sent["Location"]
+        return self._build_response(self._dump(data), status, sent)
 
     def respond_with_page(
         self,

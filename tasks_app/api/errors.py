@@ -93,7 +93,7 @@ def _translated(exception: Exception) -> errors.OrbitError:
 
 
 def is_api(request: HttpRequest) -> bool:
-    return request.path == "/v1" or request.path.startswith("/v1/")
+    return request.path_info == "/v1" or request.path_info.startswith("/v1/")
 
 
 def safe_only(view: View) -> View:

@@ -146,7 +146,8 @@ class PlanFirings(Endpoint):
         action=Action.PLANS_READ,
         summary="List the firings of a plan, newest first",
         description=(
-            "Includes firings that were REFUSED (see `error`), SKIPPED (a task of the plan was unfinished) or MISSED."
+            "Includes firings that were REFUSED (see `error`), SKIPPED (a task of the plan, or one with its unique "
+            "key, was unfinished) or MISSED."
         ),
         parameters=[LIMIT, CURSOR],
         responses={200: Returns(page(ref("Firing")), "A page of firings.")},

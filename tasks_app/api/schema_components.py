@@ -108,6 +108,13 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
             "Not allowed together with `available_at` or `delay_ms`."
         ),
     ),
+    "unique_key": described(
+        ref("Name"),
+        (
+            "While a task with the same queue, handler and unique key is unfinished, returns that task and creates "
+            "none. Not allowed together with `debounce` or `parent_task_id`."
+        ),
+    ),
     "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
     "parent_fencing_token": STRING,
 }
@@ -134,6 +141,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "attempt_timeout_ms": INTEGER,
     "resource_key": ref("Name"),
     "fairness_key": ref("Name"),
+    "unique_key": ref("Name"),
     "created_at": ref("Instant"),
     "updated_at": ref("Instant"),
     "finished_at": ref("Instant"),
@@ -158,7 +166,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
 }
 _OPTIONAL_OF_TASK: Final = (
     "priority losses deadline_at attempt_timeout_ms resource_key fairness_key finished_at result error cancel_requested"
-    " replayed_from replayed_as superseded_by plan_id parent_task_id yields waiting progress contents_hidden"
+    " replayed_from replayed_as superseded_by plan_id parent_task_id yields waiting progress contents_hidden unique_key"
 ).split()
 _NOT_IN_SUMMARY: Final = ("payload", "waiting", "progress", "contents_hidden")
 _PAYLOAD_HIDDEN: Final = described(BOOLEAN, "If the credential lacks `plans:read`, `definition.task.payload` is null.")

@@ -42,7 +42,11 @@ _TASK: Final = response_object(task=ref("Task"))
 _INSTANT: Final = {"type": "string", "format": "date-time"}
 ACCEPTED_RESPONSES: Final = {
     201: Returns(ref("Accepted"), "The task was accepted.", {"Location": "The task."}),
-    200: Returns(ref("Accepted"), "The task was already accepted with this key. `task` is null if it has been pruned."),
+    200: Returns(
+        ref("Accepted"),
+        "The task was already accepted with this idempotency key, or holds the unique key. "
+        "`task` is null if it has been pruned.",
+    ),
 }
 
 

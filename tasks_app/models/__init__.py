@@ -22,4 +22,5 @@ from tasks_app.models.tenancy import (
     ResourceKey,
 )
 from tasks_app.models.throughput import RunTally, Throughput
+from tasks_app.models.unique_keys import JoinedCall, UniqueKey
 from tasks_app.models.webhooks import Webhook

@@ -41,6 +41,8 @@ class BulkOperation(models.Model):
     decision = AsciiField(max_length=9, null=True, db_comment="RESOLVE: SUCCEEDED, FAILED or RETRY")
     run_at = InstantField(null=True, db_comment="when a node may take the next step; NULL: stopped or completed")
     run_by = ExactTextField(max_length=150, null=True, db_comment="user who started or resumed it, whose rights apply")
+    run_role = AsciiField(max_length=8, null=True, db_comment="role of run_by, if they are a project's user")
+    run_application_id = IdField(null=True, db_comment="application of run_by, if they are a project's user")
     is_denied = models.BooleanField(
         db_default=False, db_comment="it stopped because that user lost the right to run it"
     )

@@ -88,6 +88,7 @@ class Task(models.Model):
     fairness_key = ExactTextField(max_length=128, null=True, db_comment="tasks with one key share a part of the slots")
     superseded_by = IdField(null=True, db_comment="the later task of a debounced burst that replaced this one")
     origin = AsciiField(max_length=64, null=True, db_comment="identifies the work across replays and restores")
+    unique_key = ExactTextField(max_length=128, null=True, db_comment="submits with this key join the unfinished task")
 
     class Meta:
         db_table = "orbit_task"

@@ -37,6 +37,7 @@ OPTIONAL: Final = (
     "parent_fencing_token",
     "fairness_key",
     "debounce",
+    "unique_key",
 )
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
 _KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
@@ -68,6 +69,7 @@ class SubmitRequest:
     parent_fencing_token: str | None = None
     fairness_key: str | None = None
     debounce: Debounce | None = None
+    unique_key: str | None = None
     path: str = field(default="", compare=False)
     payload_digest: bytes = field(default=b"", compare=False, repr=False)
 
@@ -93,6 +95,7 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
         parent_fencing_token=fields.string("parent_fencing_token"),
         fairness_key=fields.string("fairness_key"),
         debounce=read_debounce(fields),
+        unique_key=fields.string("unique_key"),
         path=node.path,
         payload_digest=hashlib.sha256(canonical(payload)).digest(),
     )
@@ -138,7 +141,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
         )
         return PayloadTooLarge.about(field_path, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
     faults = Faults(request.path)
-    for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key"):
+    for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key", "unique_key"):
         value: str | None = getattr(request, name)
         if value is not None and (reason := printable_fault(value, length_max=limits.NAME_LENGTH_MAX)):
             faults.add(name, reason)
@@ -153,6 +156,10 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
         check_debounce(request.debounce, faults.inside("debounce"))
         if request.available_at is not None or request.delay_ms is not None:
             faults.add("debounce", "must not be given together with available_at or delay_ms")
+    if request.unique_key is not None and request.debounce is not None:
+        faults.add("unique_key", "must not be given together with debounce")
+    if request.unique_key is not None and request.parent_task_id is not None:
+        faults.add("unique_key", "must not be given together with parent_task_id")
     if (request.parent_task_id is None) != (request.parent_fencing_token is None):
         missing = "parent_task_id" if request.parent_task_id is None else "parent_fencing_token"
         faults.add(missing, "parent_task_id and parent_fencing_token must be sent together")
@@ -209,6 +216,8 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
         normalized["fairness_key"] = request.fairness_key
     if request.debounce is not None:
         normalized["debounce"] = [request.debounce.key, request.debounce.wait_ms, request.debounce.max_wait_ms]
+    if request.unique_key is not None:
+        normalized["unique_key"] = request.unique_key
     return hashlib.sha256(_DIGEST_FORM + json.dumps(normalized, sort_keys=True).encode("ascii")).digest()
 
 

@@ -8,7 +8,7 @@ from tasks_app.states import TaskState
 from tests.support.alerts import link_in, mailing
 from tests.tasks_app import factories as f
 
-SITE = "https://orbit.example.com"
+SITE = "https://example.com/orbit"
 
 
 def test_each_link_opens_the_page_of_its_problem(administrator: Client):

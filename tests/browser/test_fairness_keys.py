@@ -25,6 +25,7 @@ def test_a_key_is_opened_by_name_and_paused_on_a_phone(world: World, log_in, pic
     page.fill("textarea[name=reason]", "The import floods the queue")
     page.get_by_role("button", name="Pause").click()
     page.wait_for_selector("text=The key was paused")
+    page.wait_for_load_state()
     picture(page, "fairness-key")
 
     assert list(FairnessKey.objects.values_list("fairness_key", "weight", "paused")) == [(LONG_KEY, 3, True)]

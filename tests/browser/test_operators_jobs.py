@@ -43,6 +43,7 @@ def test_somebody_who_found_the_payment_says_that_it_happened(world: World, log_
     page.click("button:has-text('Resolve')")
     page.wait_for_selector("text=Resolved. The task is")
     assert task(seen.task_id).state == "READY"
+    page.wait_for_load_state()
     assert "p-7" in page.inner_text("#content")
 
 
@@ -92,6 +93,7 @@ def test_the_keyboard_alone_reaches_an_action(world: World, log_in):
     page.focus("a.orbit-button:has-text('Dismiss')")
     page.keyboard.press("Enter")
     page.wait_for_selector("textarea[name=reason]")
+    page.wait_for_load_state()
     page.focus("textarea[name=reason]")
     page.keyboard.type("known and harmless")
     page.keyboard.press("Tab")

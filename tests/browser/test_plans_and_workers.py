@@ -11,6 +11,8 @@ from tests.browser.conftest import overflow
 def test_a_plan_is_added_and_edited_with_a_preview(world: World, log_in, picture):
     page = log_in("admin", "/admin/tasks_app/plan/")
     page.get_by_role("link", name="Add plan").click()
+    page.wait_for_selector("#id_cron")
+    page.wait_for_load_state()
     preview = page.locator("[data-orbit-preview]")
     page.fill("#id_name", "nightly-report")
     page.fill("#id_handler", "reports.build")
@@ -25,6 +27,8 @@ def test_a_plan_is_added_and_edited_with_a_preview(world: World, log_in, picture
     page.get_by_role("button", name="Add plan").click()
 
     page.get_by_role("link", name="Edit plan").click()
+    page.wait_for_selector("#id_cron")
+    page.wait_for_load_state()
     page.get_by_label("Fixed interval").check()
     page.fill("#id_interval_ms", "15m")
     preview.get_by_text("Every 15 minutes").wait_for()

@@ -39,6 +39,7 @@ def test_the_dashboard_leads_from_an_empty_installation_to_a_finished_task(log_i
     download.value.save_as(tmp_path / download.value.suggested_filename)
     page.click("a:text-is('Continue')")
     page.wait_for_selector(NEXT_STEP)
+    page.wait_for_load_state()
     program, commands = page.locator(f"{NEXT_STEP} pre").all_text_contents()
     assignment, _python, script = commands.splitlines()[-1].split()
     variable, value = assignment.split("=")
@@ -73,6 +74,7 @@ def test_a_queue_gets_a_start_rate_and_an_ambiguous_limit_is_rejected(world: Wor
     page.get_by_label("Unit").first.select_option(label="minutes")
     page.click(SUBMIT)
     page.wait_for_selector("[data-orbit-field=max_unfinished] :text('without separators')")
+    page.wait_for_load_state()
     assert overflow(page) <= 0
     assert world.queue().max_unfinished is None
 

@@ -35,6 +35,7 @@ def test_an_operator_finds_dead_letters_by_prefix_and_payload_and_exports_them(
     page.goto(TASKS + "?q=order-")
     page.click(".orbit-tabs a:text-is('Dead letters')")
     page.wait_for_selector(".orbit-chips")
+    page.wait_for_load_state()
     assert page.locator(ROWS).count() == 4
     assert page.inner_text(".orbit-search-modes [aria-current]") == "Key prefix"
 
@@ -43,6 +44,7 @@ def test_an_operator_finds_dead_letters_by_prefix_and_payload_and_exports_them(
     picture(page, "task-list-filters")
     page.click("#filter-form button[type=submit]")
     page.wait_for_selector(".orbit-notice:has-text('last 24 hours')")
+    page.wait_for_load_state()
     assert page.locator(ROWS).count() == 2
     picture(page, "task-list-payload")
 

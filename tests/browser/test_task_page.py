@@ -39,6 +39,7 @@ def test_large_tasks_can_be_read_to_the_end(world: World, log_in):
     page.goto(detail(long))
     page.click("a:has-text('Last page')")
     page.wait_for_selector("text=251–270 of 270")
+    page.wait_for_load_state()
     assert "part 210" in page.inner_text(".orbit-timeline")
 
     chain = workflows.add_children(long, 80, as_chain=True)

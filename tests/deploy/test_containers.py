@@ -13,7 +13,7 @@ import yaml
 from tests.deploy.guide import DEPLOY, shell_blocks
 from tests.deploy.nodes import request, running_node
 from tests.support.fixtures import Site
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.python import MANAGE, run_python
 from tests.support.server import ROOT, manage
 

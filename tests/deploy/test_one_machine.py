@@ -20,7 +20,7 @@ from tests.deploy.guide import DEPLOY, shell_blocks
 from tests.deploy.nodes import request, running_node
 from tests.support.fixtures import migrated_database
 from tests.support.in_turn import in_turn
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.server import ROOT
 
 STEPS = dict(enumerate(shell_blocks("One machine, step by step"), 1))

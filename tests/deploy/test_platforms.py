@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 
 from orbit_project import command
 from tests.support.fixtures import Site
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.server import ROOT, ServerProcess
 from tests.support.waiting import eventually
 

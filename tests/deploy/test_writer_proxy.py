@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from tests.deploy.guide import DEPLOY
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
 HAPROXY = shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")

@@ -11,7 +11,7 @@ from pathlib import Path
 import psycopg
 
 from tests.faults.auditor import Database
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.postgres import PostgresUnavailable, as_owner_of, find_programs, server_directory
 from tests.support.waiting import eventually
 

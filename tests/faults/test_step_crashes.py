@@ -17,6 +17,7 @@ from tests.faults.auditor import Database, audit
 from tests.support.api import Answer, Api
 from tests.support.fixtures import Site, make_site
 from tests.support.serving.crashing_node import RETRY, Mortal
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.each_engine, pytest.mark.processes, pytest.mark.slow]
 
@@ -66,13 +67,15 @@ def test_a_kill_at_a_commit_charges_nobody_twice_and_leaves_nobody_waiting(
             ctx.step("charge", charged.append, payload, once=True)
             # A node may take longer to come back than a lease lives.
             retry = RetryPolicy.safe(20, initial_backoff_ms=0)
-            # Children that had ended already would leave nothing to wait for.
-            delay_ms = 1500 if point.startswith("children") else None
-            children = [ctx.child("child", number, retry=retry, delay_ms=delay_ms) for number in range(2)]
+            children = [ctx.child("child", number, retry=retry) for number in range(2)]
             return [*ctx.gather(children), ctx.wait_for("approved", timeout=timedelta(hours=1))]
 
         @worker.handler("child")
         def child(ctx: Context, payload: Any) -> Any:
+            if point.startswith("children"):  # Children that had ended already would leave nothing to wait for.
+                waits = f"SELECT 1 FROM orbit_attempt WHERE task_id = '{ctx.task.parent_task_id}' AND state = 'WAITING'"
+                with Database(site.database_url) as database:
+                    eventually(lambda: database.rows(waits))
             return payload
 
         body = {"queue_id": queue_id, "handler": "order", "handler_version": "v1", "payload_version": "v1",

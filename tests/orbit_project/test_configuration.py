@@ -17,6 +17,7 @@ DEFAULTS = {
     "ORBIT_HTTP_ADDR": "127.0.0.1:8080",
     "ORBIT_ALLOWED_HOSTS": None,
     "ORBIT_TRUSTED_PROXIES": None,
+    "ORBIT_LOGIN_KEYS": None,
     "ORBIT_WS_ORIGINS": None,
     "ORBIT_NODE_ID": None,
     "ORBIT_NODE_ADDR": None,

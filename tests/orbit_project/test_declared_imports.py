@@ -1,6 +1,7 @@
 """The packaged code imports only itself, the standard library and the dependencies that its package declares."""
 
 import ast
+import re
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -64,10 +65,10 @@ def test_every_import_is_declared(project, packages, extras):
 
 
 @pytest.mark.parametrize("name", ["daphne", "twisted", "autobahn"])
-def test_packages_whose_private_members_are_used_are_capped_at_the_tested_series(name):
-    major, minor = map(int, metadata.version(name).split(".")[:2])
+def test_packages_whose_private_members_are_used_are_capped_at_the_tested_major_version(name):
+    [major] = re.findall(rf"^{name}==(\d+)", (ROOT / "requirements" / "server.txt").read_text(), re.MULTILINE)
 
-    assert f"{major}.{minor + 1}" not in declared(ROOT, ())[name].specifier
+    assert f"{int(major) + 1}.0" not in declared(ROOT, ())[name].specifier
 
 
 @pytest.mark.parametrize("project", [ROOT, ROOT / "sdk"], ids=["server", "sdk"])

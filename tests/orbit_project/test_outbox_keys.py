@@ -267,6 +267,19 @@ def test_an_entry_that_is_canceled_during_its_request_does_not_replace_a_newer_o
     assert (pending(), relays.waiting()) == (0, ["new"])
 
 
+def test_entries_with_one_unique_key_share_a_task_that_an_unsent_call_does_not_cancel(relays: Relays) -> None:
+    for name in ("first", "second"):
+        outbox.add(name, SubmitTask("work", "h", name, unique_key="k"))
+    relays.send()
+    outbox.add("canceled", SubmitTask("work", "h", "canceled", unique_key="k"))
+    OutboxControl(outbox.reference_of("canceled"), InMemoryOrbit).cancel(None)
+
+    relays.send(2)
+
+    assert (pending(), OutboxCommand.objects.count(), relays.waiting()) == (0, 0, ["first"])
+    assert entry("first").task_id == entry("second").task_id != entry("canceled").task_id
+
+
 def test_a_refused_cancel_does_not_hold_up_its_burst(relays: Relays) -> None:
     debounced("old")
     relays.before.append(down)

@@ -15,7 +15,11 @@ from tests.support.server import ROOT
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 SDK = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
 GROUPS = {"server": PROJECT["dependencies"], **PROJECT["optional-dependencies"]}
-SERVER_RANGES = [*GROUPS["server"], *GROUPS["mysql"]]
+RANGES = {
+    canonicalize_name(requirement.name): requirement.specifier
+    for group in ("server", "mysql", "postgresql", "otel", "sdk", "cli")
+    for requirement in map(Requirement, GROUPS[group])
+}
 
 
 def pins(group: str) -> dict[str, str]:
@@ -51,20 +55,27 @@ def test_the_environment_of_the_tests_is_the_pinned_one(group):
 
 @pytest.mark.parametrize("django", django_versions())
 def test_the_pins_for_each_django_version_are_within_the_ranges(django):
-    ranges = {canonicalize_name(found.name): found.specifier for found in map(Requirement, SERVER_RANGES)}
     pinned = pins(f"django/{django}")
 
-    assert pinned["django"].startswith(f"{django}.")
-    assert {name: version for name, version in pinned.items() if version not in ranges[name]} == {}
+    assert Version(pinned["django"]).release[:2] == Version(django).release
+    assert {name for name in pinned.keys() & RANGES.keys() if pinned[name] not in RANGES[name]} == set()
 
 
 def test_the_pins_for_the_oldest_django_are_the_lower_bounds():
     oldest = pins(f"django/{django_versions()[0]}")
+    bounds = {name: Version(bound.version) for name in RANGES for bound in RANGES[name] if bound.operator == ">="}
+    # The server's tests need a newer client. Only the SDK uses this library, and `make ranges` tests its bound.
+    names = RANGES.keys() - {"websockets"}
 
-    assert {f"{name}>={version}" for name, version in oldest.items()} <= {line.split(",")[0] for line in SERVER_RANGES}
+    assert {name: Version(oldest[name]) for name in names} == {name: bounds[name] for name in names}
 
 
-def test_floors_that_close_known_holes():
+def test_the_servers_extras_repeat_the_ranges_of_the_sdk():
+    assert GROUPS["sdk"] == SDK["dependencies"]
+    assert GROUPS["cli"] == SDK["optional-dependencies"]["cli"]
+
+
+def test_the_usual_pins_close_known_holes():
     server = pins("server")
     assert Version(server["daphne"]) >= Version("4.2.3")
     assert Version(server["djangorestframework"]) >= Version("3.17.2")

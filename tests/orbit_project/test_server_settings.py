@@ -17,7 +17,8 @@ from tasks_app.models import Namespace, Task
 from tests.support.api import Api, task_request
 from tests.support.databases import connect
 from tests.support.fixtures import migrated_database
-from tests.support.mariadb import PrivateMariaDB, free_port, start_private_mariadb
+from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
+from tests.support.ports import free_port
 from tests.support.server import ServerProcess, bootstrap, manage
 from tests.tasks_app.factories import Tenant
 

@@ -12,6 +12,7 @@ PLAIN = {variable.name: variable.default for variable in VARIABLES if variable.d
     "ORBIT_ALLOWED_HOSTS": "a.example,b.example",
     "ORBIT_TRUSTED_PROXIES": "10.0.0.0/8,::1",
     "ORBIT_WS_ORIGINS": "https://a.example,https://b.example",
+    "ORBIT_LOGIN_KEYS": f"shop={'k' * 32},blog={'b' * 43}=",
     "ORBIT_NODE_ID": "node 1",
     "ORBIT_NODE_ADDR": "127.0.0.1:9000",
     "ORBIT_UPSTREAM_URL": "https://upstream.example/v1",

@@ -10,13 +10,14 @@ from orbit_project import wsgi
 
 
 @pytest.mark.parametrize(
-    ("peer", "seen"), [("10.0.0.9", ["203.0.113.7", "https"]), ("192.0.2.1", ["192.0.2.1", "http"])]
+    ("peer", "seen"), [("10.0.0.9", ["203.0.113.7", "https", "/orbit"]), ("192.0.2.1", ["192.0.2.1", "http", ""])]
 )
 def test_only_a_trusted_proxy_can_say_who_calls(monkeypatch, settings, peer, seen):
     settings.ORBIT = dataclasses.replace(settings.ORBIT, trusted_proxies=(ipaddress.ip_network("10.0.0.0/8"),))
-    monkeypatch.setattr(wsgi, "_django", lambda environ, _: [environ["REMOTE_ADDR"], environ["wsgi.url_scheme"]])
+    names = ("REMOTE_ADDR", "wsgi.url_scheme", "SCRIPT_NAME")
+    monkeypatch.setattr(wsgi, "_django", lambda environ, _: [environ[name] for name in names])
     monkeypatch.setattr(wsgi, "_store_counts", lambda: None)
-    forwarded = {"X-Forwarded-For": "203.0.113.7", "X-Forwarded-Proto": "https"}
+    forwarded = {"X-Forwarded-For": "203.0.113.7", "X-Forwarded-Proto": "https", "X-Forwarded-Prefix": "/orbit"}
     request = RequestFactory().get("/", REMOTE_ADDR=peer, headers=forwarded)
 
     assert wsgi.application(request.environ, lambda *answer: None) == seen

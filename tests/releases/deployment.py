@@ -14,8 +14,6 @@ from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
 
 SECONDS_MAX = 240.0
-# A short lease, so that the tasks of a killed worker are noticed soon.
-NODE_SETTINGS = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "4000"}
 
 
 def features(release: str) -> list[str]:
@@ -73,7 +71,7 @@ class Deployment:
         self.release = release
         self.database_url = database_url
         self.credentials = folder / "credentials.json"
-        self.node = ServerProcess(database_url, **NODE_SETTINGS)
+        self.node = ServerProcess(database_url)
         self.node.checkout = checkout_of(release)
         self.programs = Programs(self.node.checkout, folder, self.node.url, self.credentials)
 

@@ -12,7 +12,8 @@ import pytest
 
 from orbit_sdk import OrbitClient
 from tests.releases.deployment import Programs, deployed
-from tests.support.mariadb import free_port
+from tests.support.deadlines import end_current_leases
+from tests.support.ports import free_port
 from tests.support.project_environments import python_of
 from tests.support.waiting import eventually
 
@@ -108,6 +109,7 @@ def test_wagtail_loses_no_task_in_an_upgrade_or_with_a_killed_worker(environment
                 eventually((tmp_path / "stalled").exists)
                 worker.kill()
 
+            end_current_leases(deployment.database_url)
             (tmp_path / "stall").unlink()
             site.create("afterwards")
             with programs.running(*WORKER):

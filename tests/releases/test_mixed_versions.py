@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from orbit_sdk import OrbitClient, SubmitTask, errors
 from tests.releases.archive import RELEASES, ROOT
 from tests.releases.deployment import Programs, checkout_of, deployed, features
 from tests.support.fixtures import RunningOrbit
@@ -29,3 +30,8 @@ def test_a_released_sdk_works_with_the_current_node(release: str, orbit_server: 
 def test_the_current_sdk_works_with_a_released_node(release: str, tmp_path: Path) -> None:
     with deployed(release, tmp_path) as deployment:
         run_everyday_program(Programs(ROOT, tmp_path, deployment.node.url, deployment.credentials), release)
+        if release == "5c42f5a":  # It has no unique keys, and must not ignore one.
+            with OrbitClient.from_credentials_file(deployment.credentials, url=deployment.node.url) as orbit:
+                queue = next(iter(orbit.credentials.queues))
+                with pytest.raises(errors.InvalidArgument, match="unique_key"):
+                    orbit.submit_task("unique", SubmitTask(queue, "sync", None, unique_key="k"))

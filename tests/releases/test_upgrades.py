@@ -10,6 +10,7 @@ from orbit_project.config.database_urls import parse_database_url
 from tests.releases.archive import RELEASES
 from tests.releases.deployment import deployed, features
 from tests.support.databases import private_database
+from tests.support.deadlines import end_current_leases
 from tests.support.server import manage
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
@@ -49,6 +50,7 @@ def test_work_stored_by_a_release_is_finished_after_an_upgrade(
         programs.run("-m", "stored_tasks", "before", *features(release))
 
         deployment.upgrade()
+        end_current_leases(deployment.database_url)
         programs.run("-m", "django", "migrate")
 
         programs.run("-m", "stored_tasks", "after", *features(release))

@@ -25,6 +25,18 @@ def age_leases(database_url: str, queue_id: str, seconds: int) -> int:
         return len(leased)
 
 
+def end_current_leases(database_url: str) -> None:
+    """Ends every lease and reservation in a private database. Tasks that another worker then takes keep theirs."""
+    value = "?" if database_url.startswith("sqlite") else "%s"
+    with closing(connect(database_url)) as connection:
+        cursor = connection.cursor()
+        cursor.execute("SELECT task_id, attempt_id FROM orbit_task WHERE lease_until IS NOT NULL")
+        for held in cursor.fetchall():
+            cursor.execute(
+                f"UPDATE orbit_task SET lease_until = created_at WHERE task_id = {value} AND attempt_id = {value}", held
+            )
+
+
 def age_task(database_url: str, task_id: str, seconds: int) -> None:
     """Brings the task's delay, deadline and attempt timeout forward, but not its lease.
 

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
+from tests.support.ports import free_port
 from tests.support.scratch import PID_FILE, scratch_directory
 
 DATABASE = "orbit"
@@ -45,13 +46,6 @@ def server_version() -> str | None:
     text = subprocess.run([program, "--no-defaults", "--version"], capture_output=True, text=True, check=False).stdout
     words = text.split()
     return words[words.index("Ver") + 1].split("-")[0] if "Ver" in words else "?"
-
-
-def free_port() -> int:
-    """A loopback port that nobody listens on at the moment."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 @dataclass

@@ -7,7 +7,8 @@ import subprocess
 from collections.abc import Iterator
 from urllib.parse import unquote, urlsplit
 
-from tests.support.mariadb import find_program, free_port
+from tests.support.mariadb import find_program
+from tests.support.ports import free_port
 from tests.support.postgres import PostgresUnavailable, as_owner_of, server_directory
 from tests.support.waiting import eventually
 

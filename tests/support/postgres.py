@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.scratch import PID_FILE, scratch_directory
 
 USER = "orbit"

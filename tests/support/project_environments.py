@@ -65,7 +65,7 @@ def server_python(django_version: str) -> Path:
 def newest_python() -> Path:
     """Return a Python of the version NEWEST_PYTHON that runs the SDK's tests. Raises EnvironmentUnavailable."""
     groups = [ROOT / "requirements" / f"{group}.txt" for group in TEST_GROUPS]
-    python = environment(FOLDER / f"sdk-{NEWEST_PYTHON}", groups, _base_python(NEWEST_PYTHON))
+    python = environment(FOLDER / f"sdk-{NEWEST_PYTHON}", groups, base_python(NEWEST_PYTHON))
     (_site_packages(python) / "sdk.pth").write_text(f"{SDK}\n")
     return python
 
@@ -78,7 +78,7 @@ def environment(folder: Path, requirements: list[Path], base: Path | None = None
     python = folder / "bin" / "python"
     with _rebuilding(folder, [_pins(file) for file in requirements]) as is_outdated:
         if is_outdated:
-            _run(base or _base_python(DJANGO_6_PYTHON), "-m", "venv", folder)
+            _run(base or base_python(DJANGO_6_PYTHON), "-m", "venv", folder)
             _run(python, *_INSTALL, *(f"--requirement={file}" for file in requirements))
     return python
 
@@ -115,7 +115,7 @@ def _pins(requirements: Path) -> str:
     return "\n".join(_pins(requirements.parent / line[3:]) if line.startswith("-r ") else line for line in lines)
 
 
-def _base_python(version: str) -> Path:
+def base_python(version: str) -> Path:
     """Return a Python of that version or a newer one. If none is installed, get one from conda-forge."""
     prefix = FOLDER / f"python-{version}"
     probe = _IS_SUITABLE.format(*version.split("."))

@@ -15,7 +15,7 @@ from typing import Any, Self
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.databases import database_settings
 from tests.support import engine
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.python import PythonProcess, run_python
 from tests.support.waiting import eventually
 

@@ -13,7 +13,7 @@ from tasks_app import ids
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.alerts.problems import incidents_needing_person
 from tasks_app.domain.plans import firing
-from tasks_app.domain.recovery import recovery
+from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.detection import has_lost
 from tasks_app.domain.tasks import event_feed, replays
 from tasks_app.domain.tasks.inquiries import answering, asking, undeclared
@@ -186,6 +186,19 @@ def test_a_debounced_task_that_had_committed_is_not_superseded(tenant, outbox):
     recover(outbox(older, newer))
     answer_as_atomic(tenant, older.task_id, Finding.DONE)
     assert (f.state(older.task_id), f.row(older.task_id).superseded_by) == (S.SUCCEEDED, None)
+
+
+@pytest.mark.parametrize("batch_entries", [1, 100])
+def test_calls_that_shared_a_unique_task_share_it_again(tenant, outbox, monkeypatch, batch_entries):
+    monkeypatch.setattr(lost_tasks, "BATCH_ENTRIES", batch_entries)
+    first, later = entry("first", unique_key="k"), entry("later", unique_key="k")
+    joined = entry("joined", unique_key="k")._replace(task_id=first.task_id)
+    recover(outbox(first, later, joined, entry("pending", is_sent=False, unique_key="k")))
+    receipts = {row.idempotency_key: row.task_id for row in f.rows_of("orbit_idempotency_record")}
+    assert receipts["first"] == receipts["joined"] == first.task_id
+    assert receipts["later"] == receipts["pending"] == later.task_id
+    assert is_in_doubt(first.task_id) and is_in_doubt(later.task_id)
+    assert_sound()
 
 
 def test_alerts_wait_for_workers_from_the_first_start_of_a_node(tenant):

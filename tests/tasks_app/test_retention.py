@@ -83,9 +83,20 @@ def test_periods_are_those_of_the_settings(settings: Any) -> None:
         "throughput": 14,
         "task logs": 7,
         "bursts": 0,
+        "unique keys": 0,
+        "joined calls": 30,
     }
     settings.ORBIT = dataclasses.replace(settings.ORBIT, retain_tasks_days=5, retain_audit_days=6)
     assert {kind.name: kind.days() for kind in retention.kinds()}["tasks"] == 5
+
+
+def test_a_unique_key_stays_until_its_task_ends_and_a_joined_call_until_it_is_deleted(tenant: Tenant, in_days) -> None:
+    for key in ("ended", "ended", "held", "held"):
+        submit(tenant, unique_key=key, delay_ms=60_000_000 if key == "held" else None)
+    finish(run_one(tenant))
+    for days, kept in ((1, (1, 2)), (31, (1, 1))):
+        in_days(days, prune)
+        assert (count("orbit_unique_key"), count("orbit_joined_call")) == kept
 
 
 def test_each_sort_of_row_has_its_own_period(tenant: Tenant, in_days) -> None:

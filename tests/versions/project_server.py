@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.deployment import NODE_SETTINGS, Programs
+from tests.releases.deployment import Programs
 from tests.support import engine
 from tests.support.databases import connect, private_database
+from tests.support.deadlines import end_current_leases
 from tests.support.project_environments import server_python
 from tests.support.server import COMMAND_SECONDS_MAX, ROOT, ServerProcess, bootstrap, orbit_environ
 
@@ -97,11 +98,12 @@ def test_a_database_does_not_depend_on_the_django_version(
 
     url = databases[before]
     credentials = bootstrap(url, application="tests", namespace="aged", more=("--queue", "work"))
-    node = ServerProcess(url, **NODE_SETTINGS)
+    node = ServerProcess(url)
     programs = Programs(ROOT, tmp_path, node.url, credentials.path)
     with running(node, before):
         programs.run("-m", "stored_tasks", "before", "steps")
     with running(node, after):
+        end_current_leases(url)
         programs.run("-m", "stored_tasks", "after", "steps")
     manage_with(after, url, "orbit_check")
 

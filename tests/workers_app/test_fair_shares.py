@@ -1,16 +1,25 @@
 """Two applications on one node: what one of them locks, floods or fills does not slow the other down."""
 
 import time
+from collections.abc import Iterator
 
 import pytest
 
 from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
-from tests.workers_app.nodes import ANSWERED_BY, Node, Worker, item, task_id
+from tests.support.fixtures import RunningOrbit, Site
+from tests.workers_app.nodes import ANSWERED_BY, Node, Worker, item, serving, task_id
 
 pytestmark = pytest.mark.server_only("row locks: SQLite has one writer at a time")
 
 THREADS = 4  # for control work, by default
 DONE = {"start": "STARTED", "renew": "RENEWED", "finish": "COMMITTED", "release": "RELEASED"}
+
+
+@pytest.fixture(scope="module")
+def orbit_server(orbit_site: Site) -> Iterator[RunningOrbit]:
+    """The blocked workers renew nothing, however long their neighbour takes."""
+    with serving(orbit_site, ORBIT_RESERVATION_MS="400000", ORBIT_LEASE_MS="600000") as running:
+        yield running
 
 
 def work(worker: Worker) -> None:

@@ -83,7 +83,7 @@ def test_node_that_goes_down_offers_nothing_more_and_lets_its_workers_finish(
     assert worker.status("renew", running) == "RENEWED"
     assert worker.status("finish", running) == "COMMITTED"
     assert worker.closed() == 1012
-    assert leaving.server.stop() == 0
+    assert leaving.server.process.wait(60) == 0  # A second SIGTERM would kill a node that is already exiting.
 
 
 def test_time_out_ends_the_drain_with_status_0_and_the_lease_covers_what_runs(

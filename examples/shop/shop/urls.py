@@ -4,7 +4,7 @@ from django.contrib import admin
 from django.db import transaction
 from django.http import JsonResponse
 from django.shortcuts import get_object_or_404
-from django.urls import path
+from django.urls import include, path
 from django.views.decorators.http import require_POST
 
 from shop import tasks
@@ -42,6 +42,7 @@ def show_report(request, report_id):
 
 urlpatterns = [
     path("admin/", admin.site.urls),
+    path("orbit/", include("orbit_sdk.contrib.django.urls")),
     path("orders/", place_order),
     path("orders/<int:order_id>/", show_order),
     path("reports/", start_report),

@@ -7,13 +7,17 @@ the parent sends one line of JSON:
     parent      the parent's process id
     tenant      in production: `application`, `namespace`, `policy` and `tokens`
     bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
+    login_keys  the keys with which the project signs its users' requests to the admin site
     reports     whether the parent understands the lines `alive` and `database`
+    progress    whether the parent understands the lines `migrating` and `migrated`
     old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
     last_sent   the id of the newest task in the outbox, if the parent understands the line `restored`
 
 The node sends these lines. It stops when the socket is shut down or the parent dies.
 
     alive         every second; once the node serves, only if its event loop responds
+    migrating …   before each migration, with its number, the total and its name
+    migrated N    after the last of N migrations
     database ID   after migrating; the node does nothing more until the parent answers with an empty line
     copy ID       in its place, if the database is a copy; the answer confirms it
     restored ID   in its place, if the database has lost the task `last_sent`
@@ -30,7 +34,9 @@ import stat
 import sys
 import threading
 import time
+from collections.abc import Sized
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -38,8 +44,10 @@ from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connection
+from django.db.models.signals import pre_migrate
 
 from orbit_project.config.configuration import EMBEDDED_DATABASE_CONNECTIONS
+from orbit_project.config.login_keys import LoginKey
 from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.roles import ROLES, compose
@@ -50,6 +58,7 @@ from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
+from tasks_app.models import Application
 
 POLL_SECONDS = 0.2
 HEARTBEAT_SECONDS = 1.0
@@ -71,7 +80,7 @@ class Command(BaseCommand):
         if not line:
             return  # The parent has already stopped.
         setup = json.loads(line)
-        parent = Parent(setup["parent"])
+        parent = Parent(setup["parent"], shows_progress=setup.get("progress", False))
         threading.Thread(target=parent.watch, name="orbit-parent", daemon=True).start()
         if setup.get("reports"):
             threading.Thread(target=parent.send_heartbeats, name="orbit-heartbeat", daemon=True).start()
@@ -79,6 +88,7 @@ class Command(BaseCommand):
         guard = _admitted(parent, setup)
         with parent.uninterrupted:
             _set_up(setup)
+        _trust_project(setup)
         guard.install()
         connection.close()
         try:
@@ -121,13 +131,25 @@ def _set_up(setup: dict[str, Any]) -> None:
         call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])
 
 
+def _trust_project(setup: dict[str, Any]) -> None:
+    """The keys are not in the environment, because an older server would refuse to start with an unknown setting."""
+    if "tenant" in setup:
+        names = [setup["tenant"]["application"]]
+    else:  # The application is named after the project's folder, which may have been renamed since.
+        credentials = json.loads(Path(setup["bootstrap"]["credentials"]).read_text())
+        names = list(Application.objects.filter(pk=credentials.get("application_id")).values_list("name", flat=True))
+    own = [LoginKey(name, key) for name in names for key in setup.get("login_keys", ())]
+    settings.ORBIT = replace(settings.ORBIT, login_keys=(*settings.ORBIT.login_keys, *own))
+
+
 class Parent:
     """Reports to the parent. Ends this process when the parent asks or dies, but not while `uninterrupted` is held."""
 
-    def __init__(self, pid: int) -> None:
+    def __init__(self, pid: int, *, shows_progress: bool) -> None:
         self.uninterrupted = threading.Lock()
         self.has_disconnected = False
         self._pid = pid
+        self._shows_progress = shows_progress
         self._admitted = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None  # set once the node serves
         self._channel = socket.socket(fileno=os.dup(sys.stdin.fileno()))
@@ -135,6 +157,10 @@ class Parent:
     def wait_for_admission(self, report: str) -> None:
         self._send(report)
         self._admitted.wait()
+
+    def report_progress(self, line: str) -> None:
+        if self._shows_progress:
+            self._send(line)
 
     def report_ready(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -175,16 +201,33 @@ class Parent:
 
 
 class UninterruptedMigrate(Migrate):
-    """Stops only between migrations, because MySQL cannot roll one back."""
+    """Reports each migration. Stops only between migrations, because MySQL cannot roll one back."""
 
     def __init__(self, parent: Parent) -> None:
         super().__init__()
         self._parent = parent
+        self._applied = self._total = 0
+        self._is_applying = False
+        pre_migrate.connect(self._count)
+
+    def _count(self, plan: Sized, **kwargs: object) -> None:
+        self._total = self._applied + len(plan)  # The plan of a retry contains only what is left.
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
         if action == "apply_start":
+            self._allow_exit()  # A migration that could not lock its table starts again without having succeeded.
             if self._parent.has_disconnected:
                 raise SystemExit(0)
+            self._parent.report_progress(f"migrating {self._applied + 1} {self._total} {migration}")
             self._parent.uninterrupted.acquire()
+            self._is_applying = True
         elif action == "apply_success":
+            self._allow_exit()
+            self._applied += 1
+            if self._applied == self._total:
+                self._parent.report_progress(f"migrated {self._total}")
+
+    def _allow_exit(self) -> None:
+        if self._is_applying:
+            self._is_applying = False
             self._parent.uninterrupted.release()

@@ -130,7 +130,7 @@ def _environ(head: Head, body: bytes) -> dict[str, Any]:
     server_name, server_port = head.server
     environ: dict[str, Any] = {
         "REQUEST_METHOD": head.method,
-        "SCRIPT_NAME": "",
+        "SCRIPT_NAME": head.caller.prefix,
         "PATH_INFO": head.path.decode("latin-1"),
         "QUERY_STRING": head.query,
         "REMOTE_ADDR": head.caller.address,

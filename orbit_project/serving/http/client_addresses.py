@@ -10,6 +10,8 @@ from orbit_project.config.setting_values import Network
 
 UNKNOWN_ADDRESS: Final = "unknown"  # a trusted proxy named a client, but not by an IP address
 _WITH_PORT: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](?::[0-9]{1,5})?|(?P<ipv4>[0-9.]+):[0-9]{1,5}")
+_PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)+")
+_PREFIX_LENGTH_MAX: Final = 200
 
 IpAddress = IPv4Address | IPv6Address
 Headers = Iterable[tuple[str, str]]
@@ -17,10 +19,11 @@ Headers = Iterable[tuple[str, str]]
 
 @dataclass(frozen=True)
 class Caller:
-    """The address used for limits, logs and records, and the scheme that the client used."""
+    """The address used for limits, logs and records, and the scheme and path prefix that the client used."""
 
     address: str
     scheme: str
+    prefix: str = ""
 
 
 def caller(peer: str, headers: Headers, *, scheme: str, trusted_proxies: Sequence[Network]) -> Caller:
@@ -42,7 +45,7 @@ def caller(peer: str, headers: Headers, *, scheme: str, trusted_proxies: Sequenc
         if address is None or not _is_trusted(address, trusted_proxies):
             break
     client = UNKNOWN_ADDRESS if address is None else str(address)
-    return Caller(client, _forwarded_scheme(lines, proxy_count) or scheme)
+    return Caller(client, _forwarded_scheme(lines, proxy_count) or scheme, _forwarded_prefix(lines))
 
 
 def _forwarded_scheme(headers: Headers, proxy_count: int) -> str | None:
@@ -50,6 +53,17 @@ def _forwarded_scheme(headers: Headers, proxy_count: int) -> str | None:
     from_proxies = _entries(headers, "x-forwarded-proto")[-max(proxy_count, 1) :]
     scheme = from_proxies[0].lower() if from_proxies else None
     return scheme if scheme in ("http", "https") else None
+
+
+def _forwarded_prefix(headers: Headers) -> str:
+    """The path that the nearest proxy removed from the URL.
+
+    A proxy that does not set the header passes on the client's. So the prefix is never used to route or authorize,
+    and it must be a plain path, which cannot lead to another host or add to a page or a cookie.
+    """
+    entries = _entries(headers, "x-forwarded-prefix")
+    prefix = entries[-1].removesuffix("/") if entries else ""
+    return prefix if len(prefix) <= _PREFIX_LENGTH_MAX and _PREFIX.fullmatch(prefix) else ""
 
 
 def _entries(headers: Headers, name: str) -> list[str]:

@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from typing import IO, Any
 from urllib.parse import unquote_to_bytes
 
-from daphne.utils import INVALID_HEADER_VALUE_BYTES
-
 from orbit_project.config.setting_values import Network
 from orbit_project.serving.http.client_addresses import Caller, caller
 from tasks_app.errors import InvalidArgument
@@ -77,8 +75,6 @@ def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[N
     headers = []
     for name, values in request.requestHeaders.getAllRawHeaders():
         for value in values:
-            if INVALID_HEADER_VALUE_BYTES.intersection(value):
-                raise InvalidArgument("a header value contains control characters")
             # An underscore could pass for the dash of another header once names are upper-cased (CVE-2015-0219).
             if b"_" not in name:
                 headers.append((name.decode("latin-1").lower(), value.decode("latin-1")))

@@ -30,6 +30,7 @@ from orbit_project.serving.http import refusals
 from orbit_project.serving.processes.handover import Receiver
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from orbit_project.serving.sockets.http_channel import OrbitChannel, OrbitRequest
+from orbit_project.serving.sockets.library_hooks import require_hooks
 from orbit_project.serving.sockets.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory
 from tasks_app import limits
 
@@ -80,6 +81,7 @@ class OrbitServer(Server):
         websocket_application: AsgiApplication,
         message_bytes_max: Mapping[bytes, int],
     ) -> None:
+        require_hooks()
         super().__init__(websocket_application, endpoints=["unused"], signal_handlers=False, server_name="")
         self.silence_seconds = configuration.silence_timeout_ms / 1000
         self.trusted_proxies = configuration.trusted_proxies

@@ -7,6 +7,7 @@ the memory used by all bodies together.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from email.utils import formatdate
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
 BATCH_PATH = b"/v1/tasks:batch"
 NO_BODY_STATUSES = frozenset({204, 304})
+# NUL, and the bytes at which Autobahn or a proxy may start a new header. Older versions of Twisted accept all of them.
+CONTROL_BYTES = re.compile(rb"[\x00\n\x0b\x0c\r\x1c-\x1e\x85]")
 
 
 class OrbitRequest(http.Request):
@@ -231,6 +234,7 @@ class OrbitChannel(http.HTTPChannel):
 
     def connectionMade(self) -> None:
         super().connectionMade()
+        self.transport.setTcpNoDelay(True)  # Older versions of Twisted let small writes wait for an acknowledgment.
         self.factory.server.channels.add(self)
 
     def connectionLost(self, reason: Any) -> None:
@@ -274,6 +278,12 @@ class OrbitChannel(http.HTTPChannel):
 
     def lineLengthExceeded(self, line: bytes) -> None:
         self.refuse(refusals.bad_request("the request headers are too large"))
+
+    def headerReceived(self, line: bytes) -> bool:
+        if CONTROL_BYTES.search(line):
+            self.refuse(refusals.bad_request("a header value contains control characters"))
+            return False
+        return bool(super().headerReceived(line))
 
     def allHeadersReceived(self) -> None:
         self._seconds_allowed = server_limits.REQUEST_SECONDS

@@ -1,11 +1,14 @@
 """The App class: a set of tasks that share a configuration, a client and a worker."""
 
+# The first matching overload of `task` is the right one.
+# mypy: disable-error-code="overload-overlap"
+
 import os
 import secrets
 import sys
 import threading
-from collections.abc import Callable, Iterable
-from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Literal, Never, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from orbit_sdk import in_memory
 from orbit_sdk.app import sending
@@ -13,6 +16,7 @@ from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.schedules import app_schedules, app_source
 from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorator, ContextTask, Decorator, TakesCtx
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_queue, with_queue_lookup
@@ -29,6 +33,16 @@ from orbit_sdk.worker.worker import Worker
 
 P = ParamSpec("P")
 R = TypeVar("R")
+C = TypeVar("C")
+
+
+class DecoratorOptions(DefinitionOptions, total=False):
+    """The keywords of `App.task`, except `takes_context`, which changes the task's type."""
+
+    queue: str | None
+    priority: int | None
+    version: str
+    name: str | None
 
 
 class WorkerOptions(TypedDict, total=False):
@@ -109,21 +123,39 @@ class App:
             client.close()
 
     @overload
-    def task(self, function: Callable[P, R], /) -> AppTask[P, R]: ...
-
+    def task(
+        self, function: TakesCtx[C, P, Never], /, **options: Unpack[DecoratorOptions]
+    ) -> ContextTask[C, P, Any]: ...
     @overload
     def task(
-        self,
-        function: None = None,
-        /,
-        *,
-        queue: str | None = None,
-        priority: int | None = None,
-        version: str = "v1",
-        name: str | None = None,
-        takes_context: bool = False,
-        **options: Unpack[DefinitionOptions],
-    ) -> Callable[[Callable[P, R]], AppTask[P, R]]: ...
+        self, function: TakesCtx[C, P, Coroutine[Any, Any, R]], /, **options: Unpack[DecoratorOptions]
+    ) -> AsyncContextTask[C, P, R]: ...
+    @overload
+    def task(self, function: TakesCtx[C, P, R], /, **options: Unpack[DecoratorOptions]) -> ContextTask[C, P, R]: ...
+    @overload
+    def task(self, function: Callable[P, Never], /, **options: Unpack[DecoratorOptions]) -> AppTask[P, Any]: ...
+    @overload
+    def task(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[DecoratorOptions]
+    ) -> AsyncTask[P, R]: ...
+    @overload
+    def task(self, function: Callable[P, R], /, **options: Unpack[DecoratorOptions]) -> AppTask[P, R]: ...
+    @overload
+    def task(
+        self, function: None = None, /, *, takes_context: Literal[False] = False, **options: Unpack[DecoratorOptions]
+    ) -> Decorator: ...
+    @overload
+    def task(
+        self, function: None = None, /, *, takes_context: Literal[True], **options: Unpack[DecoratorOptions]
+    ) -> ContextDecorator: ...
+    @overload
+    def task(
+        self, function: None = None, /, *, takes_context: bool, **options: Unpack[DecoratorOptions]
+    ) -> Callable[[Callable[..., object]], AppTask[..., Any]]: ...
+    @overload
+    def task(
+        self, function: Callable[..., object], /, *, takes_context: bool, **options: Unpack[DecoratorOptions]
+    ) -> AppTask[..., Any]: ...
 
     def task(
         self,

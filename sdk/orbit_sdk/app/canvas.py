@@ -68,9 +68,9 @@ class Signature:
         return without_none(part)
 
     def _options(self, inherits_key: bool) -> TaskOptions:
-        """A part is not debounced, because its flow would fail if another task replaced it."""
+        """A part is neither debounced nor unique, because its flow needs the result of its own child."""
         options = self.task.options
-        return replace(options, debounce=None, fairness_key=None if inherits_key else options.fairness_key)
+        return replace(options, debounce=None, unique=None, fairness_key=None if inherits_key else options.fairness_key)
 
     def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
         """Raises TypeError unless the task takes its arguments, after the previous result if it `follows` a part."""

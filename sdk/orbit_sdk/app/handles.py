@@ -80,7 +80,7 @@ class TaskHandle(Controls, Generic[R]):
 
     @property
     def deduplicated(self) -> bool:
-        """Whether the idempotency key was already used, so this handle refers to the earlier task."""
+        """Whether the idempotency key or the unique key was in use, so this handle refers to the earlier task."""
         return self.accepted.deduplicated
 
     def task(self) -> Task:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -33,10 +33,20 @@ from orbit_sdk.worker.outcomes import Fail
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
+    from orbit_sdk.app.delay_types import DelayMethod
 
 P = ParamSpec("P")
 R = TypeVar("R")
 _NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+
+
+class SubmitOptions(CallOptions, total=False):
+    """The keywords of `apply_async`."""
+
+    priority: int | None
+    delay: float | timedelta | None
+    run_after: datetime | None
+    queue: str | None
 
 
 class AppTask(Generic[P, R]):
@@ -58,7 +68,7 @@ class AppTask(Generic[P, R]):
         takes_context: bool = False,
         **options: Unpack[DefinitionOptions],
     ) -> None:
-        self.function = function
+        self.function: Callable[..., Any] = function
         self.name = checked_name(name or default_name(function), "a task's name")
         self.version = checked_name(version, "a task's version")
         self.queue = checked_name(queue or app.config.default_queue, "a task's queue")
@@ -87,28 +97,34 @@ class AppTask(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function directly, in the current process."""
-        return self.function(*args, **kwargs)
+        result: R = self.function(*args, **kwargs)
+        return result
 
     def __repr__(self) -> str:
         return f"<AppTask {self.name}@{self.version}, queue {self.queue}>"
 
-    def delay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
-        """Submit the task with these arguments.
+    if TYPE_CHECKING:
+        delay: DelayMethod[Callable[P, object], TaskHandle[R]]
+        adelay: DelayMethod[Callable[P, object], Coroutine[Any, Any, TaskHandle[R]]]
+    else:
 
-        Each call creates a new task, unless the task has a `key`. If the calling code can run again, for example
-        after a crash, use `apply_async` with a stable `key`.
-        """
-        return self.apply_async(args, kwargs, priority=priority)
+        def delay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
+            """Submit the task with these arguments.
 
-    async def adelay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
-        """The async form of `delay`."""
-        return await self.aapply_async(args, kwargs, priority=priority)
+            Each call creates a new task, unless the task has a `key` or is `unique`. If the calling code can run again,
+            for example after a crash, use `apply_async` with a stable `key`.
+            """
+            return self.apply_async(args, kwargs, priority=priority)
+
+        async def adelay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
+            """The async form of `delay`."""
+            return await self.aapply_async(args, kwargs, priority=priority)
 
     def s(self, *args: Any, **kwargs: Any) -> Signature:
         """Return a signature for `chain`, `group` or `chord`. The previous result is passed as the first argument."""
         return Signature(self, args, kwargs)
 
-    def si(self, *args: Any, **kwargs: Any) -> Signature:
+    def si(self, *args: P.args, **kwargs: P.kwargs) -> Signature:
         """Like `s`, but the previous result is not passed."""
         return Signature(self, args, kwargs, immutable=True)
 
@@ -127,8 +143,8 @@ class AppTask(Generic[P, R]):
 
         `delay` (seconds or a timedelta) or `run_after` (a datetime with a time zone) postpones the start.
 
-        `retry`, `timeout`, `expires_in`, `key`, `resource_key`, `fairness_key` and `debounce` replace the task's own
-        options for this call.
+        `retry`, `timeout`, `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce` and `unique` replace the
+        task's own options for this call.
 
         `key` is the idempotency key: submitting the same key and content again returns the same task. A submission with
         an unknown outcome is retried for up to `Config.submit_seconds`.
@@ -146,7 +162,7 @@ class AppTask(Generic[P, R]):
         return handle
 
     async def aapply_async(
-        self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None, **options: Any
+        self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None, **options: Unpack[SubmitOptions]
     ) -> TaskHandle[R]:
         """The async form of `apply_async`."""
         return await in_thread(self.app, lambda: self.apply_async(args, kwargs, **options))
@@ -199,7 +215,7 @@ class AppTask(Generic[P, R]):
             priority=self._default_priority(queue) if priority is None else priority,
         )
         submission = with_start_time(submission, delay, run_after)
-        return self._options_for_call(options).apply(submission, args, kwargs or {})
+        return self._options_for_call(options).apply(submission, args, kwargs or {}, self._signature)
 
     def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
         return TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue")).over(self.options)

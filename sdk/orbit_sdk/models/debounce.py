@@ -10,6 +10,7 @@ from orbit_sdk.encoding.names import checked_duration, checked_name, string_or_f
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.models.key_functions import KeyFunction
 
 _MILLISECOND = timedelta(milliseconds=1)
 _WAIT_MAX = limits.DEBOUNCE_WAIT_MS_MAX * _MILLISECOND
@@ -29,7 +30,7 @@ class Debounce:
     max_wait: timedelta | None
 
     def __init__(
-        self, key: str | Callable[..., str], wait: float | timedelta, max_wait: float | timedelta | None = None
+        self, key: str | KeyFunction, wait: float | timedelta, max_wait: float | timedelta | None = None
     ) -> None:
         wait = checked_duration(_MILLISECOND, _WAIT_MAX, wait, "debounce.wait")
         if max_wait is not None:

@@ -64,6 +64,8 @@ class SubmitTask:
 
     `fairness_key` names the customer or other group for which the task runs; the keys of a queue share its slots. With
     `debounce`, only the last task of a burst runs. It cannot be combined with `available_at` or `delay_ms`.
+
+    While a task with the same queue, handler and `unique_key` is unfinished, Orbit returns that task and creates none.
     """
 
     queue: str
@@ -82,9 +84,11 @@ class SubmitTask:
     parent_fencing_token: str | None = None
     fairness_key: str | None = None
     debounce: Annotated[Debounce, ReadBy(read_debounce)] | None = None
+    unique_key: str | None = None
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """The fields that were given, as JSON. Raises InvalidRequest."""
+        self._check_unique_key(place)
         moment = self.available_at
         available_at = None if moment is None else checked_instant(moment, place=f"{place}.available_at")
         retry: object = self.retry
@@ -95,6 +99,15 @@ class SubmitTask:
         converted = {"available_at": available_at, "retry": policy, "debounce": self._debounce_json(place)}
         given = without_none({**vars(self), **converted, "payload": None})
         return {**given, "payload": self.payload}
+
+    def _check_unique_key(self, place: str) -> None:
+        if self.unique_key is None:
+            return
+        if self.debounce is not None:
+            raise InvalidRequest(f"{place}.unique_key", "cannot be combined with debounce")
+        if self.parent_task_id is not None:
+            reason = "cannot be set for a child task: submit a unique task with enqueue() or delay()"
+            raise InvalidRequest(f"{place}.unique_key", reason)
 
     def _debounce_json(self, place: str) -> dict[str, Any] | None:
         debounce: object = self.debounce
@@ -217,6 +230,7 @@ class TaskSummary(RawModel):
     # Keyword-only, so that the fields of `Task` keep their positions.
     fairness_key: str | None = field(default=None, kw_only=True)
     superseded_by: Id | None = field(default=None, kw_only=True)  # the debounced task that replaced this one
+    unique_key: str | None = field(default=None, kw_only=True)
 
     @property
     def ended(self) -> bool:
@@ -252,5 +266,5 @@ class Accepted:
 
     @property
     def deduplicated(self) -> bool:
-        """Whether this key had been accepted before."""
+        """Whether no task was created: the key had been accepted before, or another task held the `unique_key`."""
         return self.receipt.deduplicated

@@ -41,7 +41,16 @@ def check_cron(expression: str) -> None:
 
 def times_after(expression: str, moment: datetime) -> Iterator[datetime]:
     """The times after `moment` that match, in the time zone of `moment`."""
-    return iter(CronSim(standard_form(expression), moment))
+    fields = standard_form(expression)
+    try:
+        return iter(CronSim(fields, moment))
+    except CronSimError:
+        minute, hour, day, month, weekday = fields.split()
+        if weekday.startswith("*"):
+            raise
+        # cronsim before 2.8 refuses a day that the month lacks, although the weekday alone is enough for a match.
+        CronSim(f"{minute} {hour} {day} * *", moment)  # raises if the day itself is invalid
+        return iter(CronSim(f"{minute} {hour} * {month} {weekday}", moment))
 
 
 def is_time_zone(name: str) -> bool:

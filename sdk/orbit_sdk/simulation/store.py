@@ -112,6 +112,18 @@ def _burst_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
     return None if debounce is None else (document["queue_id"], document["handler"], debounce["key"])
 
 
+def _unique_scope(document: dict[str, Any]) -> tuple[str, str, str] | None:
+    if "unique_key" not in document or _is_placeholder(document):
+        return None
+    return document["queue_id"], document["handler"], document["unique_key"]
+
+
+def _is_placeholder(document: dict[str, Any]) -> bool:
+    """Whether a relay submitted it only to take the idempotency key of a canceled call."""
+    times = (int(document.get("delay_ms") or 0), int(document.get("expires_in_ms") or 0))
+    return times == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
+
+
 def _due_at(submission: dict[str, Any], now: datetime, burst_started_at: datetime) -> datetime:
     if (debounce := submission["debounce"]) is None:
         return submission["available_at"] or now + timedelta(milliseconds=submission["delay_ms"])
@@ -166,10 +178,15 @@ class Store:
             if digest != digest_of(submission):
                 raise Refused("IDEMPOTENCY_CONFLICT", _KEY_REUSED, field="Idempotency-Key", task_id=receipt["task_id"])
             return {**receipt, "deduplicated": True}
+        holder = self._holder(document)
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
         replaced = self._replaced_by(submission)
         task = self._new_task(queue, document, submission, replaced)
         is_canceled = enqueued_at is not None and any(covers(task, enqueued_at) for covers in self.standing_cancels)
+        if holder is not None and not is_canceled:
+            receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
+            self.records[operation, key] = digest_of(submission), receipt
+            return receipt
         is_full = queue.max_unfinished is not None and unfinished >= queue.max_unfinished
         if is_full and replaced is None and not is_canceled:
             message = "queue unfinished task limit reached; retry later using the original identity"
@@ -185,6 +202,14 @@ class Store:
             self.events[-1]["data"] = {"superseded_by": task.task_id}
         self.records[operation, key] = digest_of(submission), receipt
         return receipt
+
+    def _holder(self, document: dict[str, Any]) -> TaskRow | None:
+        """The unfinished task that has the submission's unique key."""
+        if (scope := _unique_scope(document)) is None:
+            return None
+        self.run_maintenance()
+        unfinished = (task for task in self.tasks.values() if task.state not in ENDS)
+        return next((task for task in unfinished if _unique_scope(task.document) == scope), None)
 
     def _replaced_by(self, submission: dict[str, Any]) -> TaskRow | None:
         """The task of the same debounce burst that has never started."""
@@ -431,10 +456,12 @@ class Store:
         with_steps = document.pop("steps", True)
         left_out = ("available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token")
         resubmission = {name: value for name, value in source.document.items() if name not in left_out}
-        times = (int(source.document.get("delay_ms") or 0), int(source.document.get("expires_in_ms") or 0))
-        if times == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS):  # That deadline is not the caller's.
+        if _is_placeholder(source.document):  # That deadline is not the caller's.
             del resubmission["expires_in_ms"]
         resubmission |= without_none({"fairness_key": source.fairness_key})
+        if ("task.replay", key) not in self.records and (holder := self._holder(resubmission)) is not None:
+            detail = {"field": "unique_key", "reason": "is held by an unfinished task", "task_id": holder.task_id}
+            raise Refused("FAILED_PRECONDITION", "an unfinished task has the same unique key", **detail)
         receipt = self.accept("task.replay", key, {**resubmission, "priority": source.priority, **document})
         if not receipt["deduplicated"]:
             task = self.tasks[receipt["task_id"]]

@@ -45,7 +45,7 @@ def invalid(field: str, reason: str) -> Refused:
 
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     """The normal form of a request that was decoded with literal numbers. Raises Refused where Orbit would."""
-    for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key"):
+    for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key", "unique_key"):
         check_name(document.get(name, "-"), name)
     if len(encode(document["payload"])) > limits.PAYLOAD_BYTES_MAX:
         raise Refused("PAYLOAD_TOO_LARGE", "payload: must be at most 256 KiB", field="payload")

@@ -1,12 +1,12 @@
 """Validates and merges the options of Django tasks and App tasks, and applies them to a submission."""
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any, Self, TypedDict
+from typing import Any, Protocol, Self, TypedDict
 from zoneinfo import ZoneInfo
 
 from orbit_sdk import limits
@@ -14,6 +14,7 @@ from orbit_sdk.encoding.names import checked_duration, checked_integer, checked_
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
+from orbit_sdk.models.key_functions import KeyFunction
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.shared import cron
 from orbit_sdk.signatures import signature_of
@@ -21,11 +22,12 @@ from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
 from orbit_sdk.tasks.settled import can_take_calls
 from orbit_sdk.tasks.settled import signature_of as task_signature
+from orbit_sdk.tasks.unique import key_of_arguments
 from orbit_sdk.worker.handling.atomic import checked_database
 from orbit_sdk.worker.handling.reconciling import AFTER_MS_MAX
 
 Duration = float | timedelta
-Key = str | Callable[..., str]
+Key = str | KeyFunction
 
 _MILLISECOND = timedelta(milliseconds=1)
 TIMEOUT_MIN, TIMEOUT_MAX = timedelta(milliseconds=100), timedelta(days=1)
@@ -33,6 +35,14 @@ BACKOFF_MS_MAX = timedelta(days=1) // _MILLISECOND
 MULTIPLIER_MAX = 10
 INTERVAL_MIN, INTERVAL_MAX = timedelta(seconds=1), timedelta(days=366)
 HORIZON = timedelta(milliseconds=limits.HORIZON_MS_MAX)
+_NO_PARAMETERS = inspect.Signature()
+
+
+class NamedTask(Protocol):
+    """A Django task or an App task."""
+
+    @property
+    def name(self) -> str: ...
 
 
 class CallOptions(TypedDict, total=False):
@@ -45,19 +55,20 @@ class CallOptions(TypedDict, total=False):
     resource_key: Key | None
     fairness_key: Key | None
     debounce: Debounce | None
+    unique: bool | Key | None
 
 
 class DefinitionOptions(CallOptions, total=False):
     """The options that a task's decorator can set."""
 
-    retry_on: type[BaseException] | Sequence[type[BaseException]] | None
+    retry_on: type[BaseException] | Collection[type[BaseException]] | None
     process: bool | None
     steps: bool | None
     atomic: bool | str | None
     reconcile: Callable[..., object] | str | None
     reconcile_after: Duration | None
-    on_settled: Any
-    aliases: Sequence[str] | None
+    on_settled: NamedTask | str | None
+    aliases: list[str] | tuple[str, ...] | None
     schedule: str | timedelta | None
     timezone: str | ZoneInfo | None
 
@@ -77,6 +88,7 @@ class TaskOptions:
     resource_key: Key | None = None
     fairness_key: Key | None = None
     debounce: Debounce | None = None
+    unique: bool | Key | None = None
     process: bool | None = None
     steps: bool | None = None
     on_settled: Any = None
@@ -129,6 +141,7 @@ class TaskOptions:
             raise ConfigError("timezone needs schedule")
         if self.debounce is not None:
             self._check_expiry(self.debounce.wait)
+        self._check_unique()
         if self.process and self.steps:
             raise ConfigError("process cannot be combined with steps")
         if self.process and inspect.iscoroutinefunction(function):
@@ -139,6 +152,10 @@ class TaskOptions:
                 signature_of(function).bind(*([None] if takes_context else []))
             except TypeError as error:
                 raise ConfigError(f"schedule needs a function that can be called without arguments: {error}") from None
+
+    def _check_unique(self) -> None:
+        if self.unique and self.debounce is not None:
+            raise ConfigError("unique cannot be combined with debounce: one keeps the first call, the other the last")
 
     def _check_outcome_options(self, function: Callable[..., Any], *, takes_context: bool) -> None:
         if self.atomic and self.steps:
@@ -175,8 +192,18 @@ class TaskOptions:
             raise ConfigError(f"reconcile must accept the task's arguments {passes}, but it takes {takes}")
         return reconcile
 
-    def apply(self, submission: SubmitTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> SubmitTask:
-        """Return `submission` with the options that Orbit enforces. Raises ConfigError."""
+    def apply(
+        self,
+        submission: SubmitTask,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        signature: inspect.Signature | None = None,
+    ) -> SubmitTask:
+        """Return `submission` with the options that Orbit enforces. Raises ConfigError or InvalidRequest.
+
+        `unique=True` needs the task's `signature`, without the context, to match positional and named arguments.
+        """
+        self._check_unique()
         self._check_reconcile_is_asked()
         if self.debounce is not None and (submission.available_at is not None or submission.delay_ms is not None):
             raise ConfigError("debounce sets the task's start time, so it cannot be combined with delay or run_after")
@@ -189,6 +216,7 @@ class TaskOptions:
             "resource_key": _evaluated(self.resource_key, "resource_key", checked_name, args, kwargs),
             "fairness_key": self.fairness_key_for(args, kwargs),
             "debounce": self.debounce_for(args, kwargs),
+            "unique_key": self._unique_key_for(args, kwargs, signature or _NO_PARAMETERS),
         }
         return replace(submission, **{name: value for name, value in members.items() if value is not None})
 
@@ -207,10 +235,17 @@ class TaskOptions:
         key = _result_of(self.debounce.key, "debounce.key", checked_name, args, kwargs)
         return replace(self.debounce, key=key)
 
+    def _unique_key_for(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], signature: inspect.Signature
+    ) -> str | None:
+        if isinstance(self.unique, bool):
+            return key_of_arguments(signature, args, kwargs) if self.unique else None
+        return _evaluated(self.unique, "unique", checked_name, args, kwargs)
+
     @property
     def depends_on_arguments(self) -> bool:
-        """Whether `apply` calls a function with the task's arguments."""
-        return bool(self._key_functions)
+        """Whether `apply` derives a key from the task's arguments."""
+        return self.unique is True or bool(self._key_functions)
 
     @property
     def keys_that_need_arguments(self) -> list[str]:
@@ -220,7 +255,12 @@ class TaskOptions:
     @property
     def _key_functions(self) -> dict[str, Callable[..., str]]:
         debounce_key = None if self.debounce is None else self.debounce.key
-        keys = {"resource_key": self.resource_key, "fairness_key": self.fairness_key, "debounce.key": debounce_key}
+        keys: dict[str, bool | Key | None] = {
+            "resource_key": self.resource_key,
+            "fairness_key": self.fairness_key,
+            "debounce.key": debounce_key,
+            "unique": self.unique,
+        }
         return {name: key for name, key in keys.items() if callable(key)}
 
     def _start_delay(self, submission: SubmitTask) -> timedelta:
@@ -327,6 +367,12 @@ def _debounce(value: object, name: str) -> Debounce:
     return value
 
 
+def _unique(value: object, name: str) -> object:
+    if not (isinstance(value, bool | str) or callable(value)):
+        raise ConfigError(f"{name} must be True, False, a string or a function that returns one, not {value!r}")
+    return value if isinstance(value, bool) else string_or_function(checked_name, value, name)
+
+
 def _boolean(value: object, name: str) -> bool:
     if value not in (True, False):
         raise ConfigError(f"{name} must be True or False, not {value!r}")
@@ -391,6 +437,7 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "resource_key": partial(string_or_function, checked_name),
     "fairness_key": partial(string_or_function, checked_name),
     "debounce": _debounce,
+    "unique": _unique,
     "process": _boolean,
     "steps": _boolean,
     "atomic": checked_database,

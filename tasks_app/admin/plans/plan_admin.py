@@ -93,6 +93,9 @@ def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
 def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     principal = allowed(operator, Right.OPERATE_PLAN, plan)
     accepted = trigger(principal, plan.plan_id, key=data["key"], actor=operator.actor)
+    if accepted.has_joined:
+        message = _("No task was created, because task %(task)s has the same unique key and is unfinished.")
+        return Outcome(message % {"task": accepted.receipt.task_id}, is_warning=True)
     return Outcome(_("Task %(task)s was submitted.") % {"task": accepted.receipt.task_id})
 
 
@@ -211,7 +214,8 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
     """What the plan submits and its rules, with the labels of the form."""
     values = plan_forms.values_of(definition)
     labels = {name: field.label for name, field in plan_forms.PlanForm.base_fields.items()}
-    options = [(labels[name], values[name]) for name in ("max_attempts", "priority", "resource_key", "fairness_key")]
+    names = ("max_attempts", "priority", "resource_key", "fairness_key", "unique_key")
+    options = [(labels[name], values[name]) for name in names]
     durations = [name for name in ("attempt_timeout_ms", "expires_in_ms", "delay_ms") if values[name] is not None]
     options += [(labels[name], short_duration(values[name])) for name in durations]
     return {

@@ -40,7 +40,7 @@ MISFIRE_LABELS: Final = {
 # Members of a plan's task that have a form field of the same name.
 _TASK_MEMBERS: Final = (
     *("handler", "handler_version", "payload_version", "priority", "resource_key", "fairness_key"),
-    *("delay_ms", "expires_in_ms", "attempt_timeout_ms"),
+    *("unique_key", "delay_ms", "expires_in_ms", "attempt_timeout_ms"),
 )
 # Changing the queue or the handler would send the payload elsewhere, so these need the right to read it.
 _PAYLOAD_FIELDS: Final = ("queue", "handler", "handler_version", "payload", "payload_version")
@@ -99,6 +99,7 @@ class PlanForm(ScheduleForm, ActionForm):
         help_text=_("Limits how many tasks with the same key run at the same time."),
     )
     fairness_key = fields.FairnessKey()
+    unique_key = fields.UniqueKey()
     attempt_timeout_ms = Duration(
         label=_("Attempt timeout"),
         lowest_ms=limits.ATTEMPT_TIMEOUT_MS_MIN,
@@ -157,7 +158,7 @@ class PlanForm(ScheduleForm, ActionForm):
 
     def optional_fields(self) -> list[forms.BoundField]:
         names = ("max_attempts", "priority", "attempt_timeout_ms", "expires_in_ms", "delay_ms", "resource_key")
-        return self._present(*names, "fairness_key", "payload_version")
+        return self._present(*names, "fairness_key", "unique_key", "payload_version")
 
     def _present(self, *names: str) -> list[forms.BoundField]:
         return [self[name] for name in names if name in self.fields]

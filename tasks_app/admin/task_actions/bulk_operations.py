@@ -5,7 +5,7 @@ from typing import Any, Final
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.utils.translation import gettext_lazy as _
@@ -59,7 +59,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
     hidden_fields = (
         *("form_key", "selection", "results", "selected", "done", "refused"),
         *("cancel_requested", "children_canceled", "children", "left_out", "updated_at"),
-        *("decision", "run_at", "run_by", "is_denied"),
+        *("decision", "run_at", "run_by", "run_role", "run_application_id", "is_denied"),
     )
     panel_template = "orbit/bulk_panel.html"
 
@@ -89,11 +89,13 @@ class BulkOperationAdmin(OrbitModelAdmin):
             operation.progress = bulk.Progress([operation]) if has_one_part else bulk.progress_of(operation.form_key)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[BulkOperation]:
-        """Lists each operation once. An operator who is restricted to applications sees only their own operations."""
+        """Lists each operation once. A restricted operator sees their own, and those of their projects' users."""
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
         rows = rows.exclude(form_key__contains=bulk.PART_SEPARATOR).defer("selection", "results")
-        is_restricted = application_ids(request) is not None
-        return rows.filter(actor=operator_of_request(request).name) if is_restricted else rows
+        own = application_ids(request)
+        if own is None:
+            return rows
+        return rows.filter(Q(actor=operator_of_request(request).name) | Q(run_application_id__in=sorted(own)))
 
     def panel(self, target: BulkOperation, operator: Operator) -> dict[str, Any]:
         verb = BulkVerb(target.verb)

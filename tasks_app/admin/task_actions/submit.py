@@ -53,7 +53,7 @@ class SubmitForm(CreateForm):
     )
     advanced = (
         *("max_attempts", "attempt_timeout", "handler_version", "payload_version", "resource_key", "expires_in"),
-        *("fairness_key", *_DEBOUNCE_FIELDS),
+        *("fairness_key", "unique_key", *_DEBOUNCE_FIELDS),
     )
     domain_fields: ClassVar[Mapping[str, str]] = {"queue_id": "queue", "Idempotency-Key": "idempotency_key"}
 
@@ -101,6 +101,7 @@ class SubmitForm(CreateForm):
         label=_("Expires after (seconds)"), required=False, min_value=1, max_value=_HORIZON_SECONDS_MAX
     )
     fairness_key = fields.FairnessKey()
+    unique_key = fields.UniqueKey()
     debounce_key = fields.Name(
         label=_("Debounce key"), required=False, help_text=_("Replaces the unstarted task with this handler and key.")
     )
@@ -151,6 +152,8 @@ class SubmitForm(CreateForm):
             self.add_error("debounce_max_wait", _("The maximum wait cannot be shorter than the wait."))
         elif data.get("delay") is not None:
             self.add_error("delay", _("A debounced task cannot also have a delay."))
+        elif data.get("unique_key"):
+            self.add_error("unique_key", _("A debounced task cannot also have a unique key."))
 
     def _choose_version(self, data: dict[str, Any]) -> None:
         versions = handler_versions(data["queue"], data["handler"]) or [DEFAULT_VERSION]
@@ -183,6 +186,7 @@ def _request(data: FormData) -> SubmitRequest:
         resource_key=data["resource_key"] or None,
         fairness_key=data["fairness_key"],
         debounce=debounce,
+        unique_key=data["unique_key"],
     )
 
 

@@ -61,6 +61,8 @@ def _members(task: Task) -> dict[str, Any]:
         members["resource_key"] = task.resource.resource_key
     if task.fairness_key is not None:
         members["fairness_key"] = task.fairness_key
+    if task.unique_key is not None:
+        members["unique_key"] = task.unique_key
     if task.retry_mode == RetryMode.SAFE:
         numbers = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
         members["retry"] = {"mode": RetryMode.SAFE.value, **{name: getattr(task, name) for name in numbers}}

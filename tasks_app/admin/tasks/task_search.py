@@ -17,7 +17,7 @@ from tasks_app.admin.tasks.task_filters import payload_search_range
 from tasks_app.admin.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.ids import is_id
-from tasks_app.models import Attempt, IdempotencyRecord, ResourceKey, Task
+from tasks_app.models import Attempt, IdempotencyRecord, JoinedCall, ResourceKey, Task
 from tasks_app.models.records import Operation
 
 ERROR_MODE: Final = "error"
@@ -55,7 +55,8 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     ]
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
-        conditions += [Q(pk__in=[term, *of_attempt]), Q(reference=term, namespace_id__in=namespaces)]
+        joined = JoinedCall.objects.filter(reference=term).values_list("task_id", flat=True)
+        conditions += [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
     return match_any(filter_by_tenant(request, Task.objects.all(), "namespace_id"), conditions)
 
 
@@ -126,7 +127,9 @@ def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
     for gap_ms in (_USUAL_GAP_MS, _LARGEST_GAP_MS):
         if not missing:
             break
-        records = IdempotencyRecord.objects.filter(_near(missing, gap_ms), task_id__in=sorted(missing))
+        near = _near(missing, gap_ms)
+        joined = JoinedCall.objects.filter(near).values("pk")  # A joined call has the ID of its record.
+        records = IdempotencyRecord.objects.filter(near, task_id__in=sorted(missing)).exclude(pk__in=joined)
         for task_id, operation, key in records.values_list("task_id", "operation", "idempotency_key"):
             if task_id is not None and operation != Operation.TASK_SIGNAL:
                 missing.discard(task_id)
@@ -143,7 +146,7 @@ def _near(task_ids: Iterable[str], gap_ms: int) -> Q:
             ranges[-1][1] = at_ms + gap_ms
         else:
             ranges.append([at_ms - gap_ms, at_ms + gap_ms])
-    bounds: list[Any] = [("record_id__range", (_id_prefix(low), _id_prefix(high + 1))) for low, high in ranges]
+    bounds: list[Any] = [("pk__range", (_id_prefix(low), _id_prefix(high + 1))) for low, high in ranges]
     return Q(*bounds, _connector=Q.OR)
 
 

@@ -21,6 +21,8 @@ _RETAINED: Final = {
     "receipts": _("Idempotency keys"),
     "firings": _("Plan runs"),
     "bursts": _("Debounce keys"),
+    "unique keys": _("Unique keys"),
+    "joined calls": _("Result IDs of joined calls"),
     "audit": _("Audit log"),
     "bulk": _("Bulk operations"),
     "throughput": _("Chart data"),

@@ -152,13 +152,19 @@ def confirm(
         if not items:
             raise InvalidArgument.field("selection", "none of the tasks exists any more")
         bulk_id = _create_parts(tx, key, items, left_out=left_out, **asked)
-        BulkOperation.objects.filter(pk=bulk_id).update(run_at=tx.now_us, run_by=operator.name)
+        BulkOperation.objects.filter(pk=bulk_id).update(run_at=tx.now_us, **_run_by(operator))
         data = {"selected": len(items), **options, "left_out": left_out}
         audit.write(tx, operator.actor, f"tasks.bulk_{verb.lower()}", "bulk", bulk_id, reason=reason, data=data)
         return bulk_id
 
     # The same form may be sent twice at once.
     return run_insert_transaction(run, unique="bulk_form_key_unique", on_unknown=lambda: run_transaction(run))
+
+
+def _run_by(operator: Operator) -> dict[str, str | None]:
+    """The columns from which a node works out the operator's permissions."""
+    application_id = min(operator.application_ids) if operator.project_role and operator.application_ids else None
+    return {"run_by": operator.name, "run_role": operator.project_role, "run_application_id": application_id}
 
 
 def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> str:
@@ -196,7 +202,7 @@ def resume(operator: Operator, bulk_id: str) -> None:
 
     def run(tx: Tx) -> None:
         stopped = BulkOperation.objects.filter(pk=bulk_id, run_at__isnull=True)
-        if stopped.update(run_at=tx.now_us, run_by=operator.name, is_denied=False):
+        if stopped.update(run_at=tx.now_us, is_denied=False, **_run_by(operator)):
             audit.write(tx, operator.actor, "bulk.resume", "bulk", bulk_id)
 
     if get(operator, bulk_id).remaining:

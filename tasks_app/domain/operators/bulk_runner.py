@@ -12,6 +12,7 @@ from django.db.models import QuerySet
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.operators import bulk
+from tasks_app.domain.operators.project_users import project_operator
 from tasks_app.domain.operators.rights import current_operator
 from tasks_app.errors import NotFound, PermissionDenied
 from tasks_app.instants import US_PER_SECOND, to_datetime
@@ -24,14 +25,15 @@ LEASE_SECONDS: Final = 30
 def step() -> bool:
     """Works on the operation that has waited longest. Returns whether there may be more to do at once."""
     running = BulkOperation.objects.filter(run_at__isnull=False).order_by("run_at")
-    first = running.values_list("bulk_id", "run_by").first()
+    first = running.values_list("bulk_id", "run_by", "run_role", "run_application_id").first()
     if first is None:
         return False
-    bulk_id, user_name = first[0], first[1] or ""
+    bulk_id, user_name, role, application_id = (value or "" for value in first)
     leased = run_transaction(lambda tx: _lease(tx, bulk_id, user_name))
     if leased is None:
         return False
-    operator, until = current_operator(user_name), time.monotonic() + STEP_SECONDS
+    operator = project_operator(user_name, role, application_id) if role else current_operator(user_name)
+    until = time.monotonic() + STEP_SECONDS
     try:
         remaining = bulk.run(operator, bulk_id, is_over=lambda: time.monotonic() >= until).remaining
     except (PermissionDenied, NotFound):

@@ -58,6 +58,7 @@ class Operator:
     rights: frozenset[str]  # Django permissions, `app.codename`
     request_id: str | None = None
     application_ids: frozenset[str] | None = None  # the applications that they are restricted to; None for all
+    project_role: str | None = None  # set for a Django project's user, who has one application and no account
 
     @property
     def actor(self) -> Actor:

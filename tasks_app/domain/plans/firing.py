@@ -26,7 +26,8 @@ from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
 from tasks_app.domain.plans.schedule import BadSchedule, Due, Misfire, Overlap, due
 from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.submission.submission import Accepted, Submission, accept
+from tasks_app.domain.tasks.submission.submission import Accepted, IfHeld, Submission, accept
+from tasks_app.domain.tasks.submission.unique_keys import UniqueKeyHeld
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import IdempotencyConflict, OrbitError, Unavailable
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
@@ -219,11 +220,12 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
         operation=Operation.PLAN_FIRE,
         plan_id=plan.plan_id,
         fencing_token=plan.fencing_token,
+        if_held=IfHeld.REFUSE,
         before_insert=lambda tx, task: _record_fired(tx, plan, at, task, then),
     )
     try:
         return accept(principal, submission).task
-    except _Overlapping:
+    except (_Overlapping, UniqueKeyHeld):
         return _NotFired(at, FiringStatus.SKIPPED)
     except Unavailable:
         raise  # nothing is recorded: the next pass retries with the same identity
@@ -295,7 +297,7 @@ def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> i
 def trigger(
     principal: Principal, plan_id: str, *, key: str, traceparent: str | None = None, actor: Actor | None = None
 ) -> Accepted:
-    """Fires the active version once, even if the plan is paused or has an unfinished task.
+    """Fires the active version, even if the plan is paused or has an unfinished task. A unique key still applies.
 
     Returns and raises like a submission, and raises NotFound for the plan. The idempotency key applies to the plan
     regardless of the active version, so a repeated request returns the same receipt.

@@ -19,7 +19,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.recovery.period import ACTOR, Fate, LostPeriod, fate_if_due
 from tasks_app.domain.tasks.submission.outbox_requests import read_request, submission_of
-from tasks_app.domain.tasks.submission.submission import Submission, accept_some
+from tasks_app.domain.tasks.submission.submission import IfHeld, Submission, accept_some
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.domain.upkeep.retention import cutoff_of
@@ -61,6 +61,7 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
     """Returns the fates of the tasks, and a line for each entry that Orbit refuses. Raises Unavailable."""
     fates: Counter[Fate] = Counter()
     failures = []
+    counted: set[str] = set()  # Calls with one unique key can share a task.
     for namespace_id, batch in _batches(entries):
         principal, queue_ids, now_us = operator_of(namespace_id), queues_by_name(namespace_id), database_now_us()
         outcomes: dict[str, Fate | OrbitError] = {}
@@ -77,13 +78,15 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
             except OrbitError as error:
                 outcomes[entry.key] = error
         outcomes.update(_submit(principal, submissions))
+        task_ids = {entry.key: entry.task_id for entry in batch}
         for key, outcome in outcomes.items():
             if isinstance(outcome, Unavailable):
                 raise outcome
-            if isinstance(outcome, Fate):
-                fates[outcome] += 1
-            else:
+            if isinstance(outcome, OrbitError):
                 failures.append(f"outbox entry {key!r}: {outcome.message}")
+            elif not task_ids[key] or task_ids[key] not in counted:
+                counted.add(task_ids[key])
+                fates[outcome] += 1
     return fates, failures
 
 
@@ -113,6 +116,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
         enqueued_at=entry.enqueued_at,
         recovered_id=entry.task_id or ids.new_id(now_us),
         fencing_token=0 if fate is Fate.NOT_DUE else period.token,
+        if_held=IfHeld.TAKE_OVER if entry.task_id else IfHeld.JOIN,
     )
 
 

@@ -12,7 +12,7 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.domain.tasks.references import NEWEST_TASK_SQL
+from tasks_app.domain.tasks.references import newest_task_query
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
@@ -45,6 +45,7 @@ class TaskView:
     updated_at: int
     retry: RetryPolicy
     fairness_key: str | None = None
+    unique_key: str | None = None
     # Fields that are empty for a new task:
     revision: int = 1
     attempts: int = 0
@@ -66,8 +67,8 @@ _COLUMNS: Final = (
     "t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, {payload}, t.priority, t.state,"
     " t.available_at, t.deadline_at, t.attempt_timeout_ms, k.resource_key, t.plan_id, t.parent_task_id, t.created_at,"
     " t.updated_at, t.retry_mode, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, t.fairness_key,"
-    " t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at, t.replayed_from, t.replayed_as,"
-    " {result}, t.error, t.superseded_by"
+    " t.unique_key, t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
+    " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by"
 )
 _RETRY_COLUMNS: Final = slice(16, 21)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
 _ALL_COLUMNS: Final = _COLUMNS.format(payload="t.payload", result="t.result")
@@ -199,7 +200,8 @@ def _children(
     tx: Tx, namespace_id: str, wanted: TaskFilter, plan: _Plan, *, limit: int, before: str | None
 ) -> tuple[list[str], str | None]:
     parent = wanted.parent_task_id  # an ID or a reference
-    of_parent = (f"c.parent_id = COALESCE(({NEWEST_TASK_SQL}), %s)", [parent, namespace_id, parent])
+    newest, newest_params = newest_task_query(namespace_id, parent)
+    of_parent = (f"c.parent_id = COALESCE(({newest}), %s)", [*newest_params, parent])
     family: list[Query] = [of_parent, *_before("c.child_id", before)]
     where, params = _where([*plan.scan, *plan.rest, *family])
     size = f"COALESCE({tx.dialect.byte_length('t.result')}, 0)" if wanted.with_results else "0"

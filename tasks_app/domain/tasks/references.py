@@ -1,24 +1,32 @@
 """Finds a task by its reference: a second ID that a client can compute before it submits the task.
 
 The reference is derived from the idempotency key. The Django backend uses it as `result.id` of a task that goes through
-the outbox. Only submitted tasks have one: a replay and a task of a plan do not.
+the outbox. Only submitted tasks have one: a replay and a task of a plan do not. The reference of a submit that
+joined a task with the same unique key leads to that task.
 """
 
 import hashlib
-from typing import Final
 
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import reading
-
-# A key can be used again once its record is pruned, so two tasks may share a reference. This selects the newest.
-NEWEST_TASK_SQL: Final = "SELECT MAX(r.task_id) FROM orbit_task r WHERE r.reference = %s AND r.namespace_id = %s"
 
 
 def reference_of(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()[:32]
 
 
+def newest_task_query(namespace_id: str, reference: str | None) -> Query:
+    """A key can be used again once its record is pruned, so two tasks may share a reference. Selects the newest."""
+    return (
+        "SELECT MAX(named.task_id) FROM ("
+        "SELECT r.task_id FROM orbit_task r WHERE r.reference = %s AND r.namespace_id = %s UNION ALL"
+        " SELECT j.task_id FROM orbit_joined_call j WHERE j.reference = %s AND j.namespace_id = %s) named",
+        [reference, namespace_id] * 2,
+    )
+
+
 def resolve(namespace_id: str, reference: str) -> str | None:
     """Returns the ID of the namespace's task with this reference, or None. The caller must check the queue scope."""
     with reading() as tx:
-        task_id: str | None = tx.rows(NEWEST_TASK_SQL, [reference, namespace_id])[0][0]
+        task_id: str | None = tx.rows(*newest_task_query(namespace_id, reference))[0][0]
     return task_id

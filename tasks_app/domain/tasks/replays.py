@@ -33,7 +33,7 @@ from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revisio
 from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.submission.duplicates import find_receipt
 from tasks_app.domain.tasks.submission.registry import handler_refs
-from tasks_app.domain.tasks.submission.submission import Receipt, Submission, accept
+from tasks_app.domain.tasks.submission.submission import IfHeld, Receipt, Submission, accept
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tasks.workflows.inheritance import NO_EDITS, Edits, copy_to_replay, replay_steps_status
@@ -74,8 +74,9 @@ def replay(
 ) -> Receipt:
     """Resubmits a FAILED, EXPIRED or CANCELED task. By default it keeps its payload, priority, steps and signals.
 
-    Raises the errors of a submission, NotFound, FailedPrecondition (wrong state) and AlreadyExists (already replayed
-    with another key; `details` identifies the new task). With `revision`, it also raises RevisionConflict.
+    Raises the errors of a submission, NotFound, FailedPrecondition (wrong state, or its unique key is held) and
+    AlreadyExists (already replayed with another key; `details` identifies the new task). With `revision`, it also
+    raises RevisionConflict.
     """
     if edits.signal is not None and not steps:
         raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")
@@ -124,6 +125,7 @@ def replay(
         after_insert=inherit,
         handler_ref=handler_ref,
         fencing_token=restored.token_of_replay(source),
+        if_held=IfHeld.REFUSE,
     )
     try:
         return accept(principal, submission).receipt
@@ -152,6 +154,7 @@ def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payl
         retry=retry,
         resource_key=None if task.resource is None else task.resource.resource_key,
         fairness_key=task.fairness_key,
+        unique_key=task.unique_key,
     )
 
 

@@ -8,6 +8,8 @@
     receipts   ORBIT_RETAIN_RECEIPTS        acceptance            the end of the task
     firings    ORBIT_RETAIN_TASKS           the firing            the end of the task
     bursts     no time                      the end of the newest task of a debounced burst
+    unique keys   no time                   the end of the task that held the key
+    joined calls  ORBIT_RETAIN_TASKS        the call              the deletion of the task
     audit      ORBIT_RETAIN_AUDIT           the entry
     throughput two weeks at most            the span of time
     bulk       ORBIT_RETAIN_AUDIT           the confirmation of the bulk operation
@@ -40,7 +42,7 @@ from tasks_app.domain.reports import throughput
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
-from tasks_app.models import Burst, Child, PlanFiring, RunTally, Task, Throughput
+from tasks_app.models import Burst, Child, PlanFiring, RunTally, Task, Throughput, UniqueKey
 from tasks_app.observability import telemetry
 from tasks_app.states import UNFINISHED
 
@@ -181,24 +183,38 @@ def _delete_firings(tx: Tx, keys: Sequence[int], cutoff: int) -> int:
     return _delete(tx, "orbit_plan_firing", "id", keys)
 
 
-def _find_bursts(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
-    """Their ids are hashes, so the whole table is walked. It holds little more than the unfinished debounced tasks."""
-    bursts = list(Burst.objects.filter(pk__gt=after).order_by("pk").values_list("pk", "task_id")[:size])
-    return _ended_bursts(bursts, cutoff), bursts[-1][0] if len(bursts) == size else None
+def _keys_of_tasks(name: str, model: type[Burst | UniqueKey], table: str, key: str) -> Kind:
+    """Rows that name the newest task of a key, and are deleted once it has ended."""
+
+    def find(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+        """Their ids are hashes, so the whole table is walked. It holds little more than the keys that are in use."""
+        rows = tx.rows(f"SELECT {key}, task_id FROM {table} WHERE {key} > %s ORDER BY {key} LIMIT {size}", [after])
+        return _ended_keys(rows, cutoff), rows[-1][0] if len(rows) == size else None
+
+    def delete(tx: Tx, keys: Sequence[str], cutoff: int) -> int:
+        """Checks the rows again under their locks, because a submit may have reused one for a new task."""
+        free = with_ids(model, keys).select_for_update(skip_locked=True)
+        ended = _ended_keys(list(free.values_list("pk", "task_id")), cutoff)
+        return _delete(tx, table, key, ended) if ended else 0
+
+    return Kind(name, lambda: 0, find, delete)
 
 
-def _delete_bursts(tx: Tx, burst_ids: Sequence[str], cutoff: int) -> int:
-    """Checks the bursts again under their locks, because a submit may have reused a row for a new burst."""
-    free = with_ids(Burst, burst_ids).select_for_update(skip_locked=True)
-    ended = _ended_bursts(list(free.values_list("pk", "task_id")), cutoff)
-    return _delete(tx, "orbit_burst", "burst_id", ended) if ended else 0
-
-
-def _ended_bursts(bursts: Sequence[Row], cutoff: int) -> list[str]:
-    """The ids of those (burst, newest task) pairs whose task ended before the cutoff or was pruned."""
-    tasks = with_ids(Task, [task_id for _, task_id in bursts]).exclude(finished_at__lt=cutoff)
+def _ended_keys(rows: Sequence[Row], cutoff: int) -> list[str]:
+    """The keys of those (key, newest task) pairs whose task ended before the cutoff or does not exist."""
+    tasks = with_ids(Task, [task_id for _, task_id in rows if task_id is not None]).exclude(finished_at__lt=cutoff)
     kept = set(tasks.values_list("pk", flat=True))
-    return [burst_id for burst_id, task_id in bursts if task_id not in kept]
+    return [key for key, task_id in rows if task_id not in kept]
+
+
+def _find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+    rows, last = _oldest(tx, "orbit_joined_call", "call_id", "task_id", after, cutoff, size)
+    kept = set(with_ids(Task, {task_id for _, task_id in rows}).values_list("pk", flat=True))
+    return [call_id for call_id, task_id in rows if task_id not in kept], last
+
+
+def _delete_joined_calls(tx: Tx, keys: Sequence[str], cutoff: int) -> int:
+    return _delete(tx, "orbit_joined_call", "call_id", keys)
 
 
 def _find_spans(tx: Tx, after: Any, cutoff: int, size: int) -> Expired:
@@ -223,7 +239,9 @@ register(with_task("events", "orbit_event", "event_id", lambda: settings.ORBIT.r
 register(aged("task logs", "orbit_task_log", "attempt_id", lambda: settings.ORBIT.retain_task_logs_days))
 register(with_task("receipts", "orbit_idempotency_record", "record_id", lambda: settings.ORBIT.retain_receipts_days))
 register(Kind("firings", lambda: settings.ORBIT.retain_tasks_days, _find_firings, _delete_firings, start=0))
-register(Kind("bursts", lambda: 0, _find_bursts, _delete_bursts))
+register(_keys_of_tasks("bursts", Burst, "orbit_burst", "burst_id"))
+register(_keys_of_tasks("unique keys", UniqueKey, "orbit_unique_key", "key_id"))
+register(Kind("joined calls", lambda: settings.ORBIT.retain_tasks_days, _find_joined_calls, _delete_joined_calls))
 register(aged("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days))
 register(aged("cancels", "orbit_standing_cancel", "cancel_id", lambda: settings.ORBIT.retain_audit_days))
 register(aged("bulk", "orbit_bulk_operation", "bulk_id", lambda: settings.ORBIT.retain_audit_days))

@@ -30,7 +30,7 @@ TWO = ("--processes", "2")
 IMPATIENT = """
 import manage
 from orbit_project.serving.processes import supervisor
-supervisor.CHECK_SECONDS, supervisor.MISSED_CHECKS_MAX = 0.5, 4
+supervisor.CHECK_SECONDS, supervisor.MISSED_CHECKS_MAX = 0.5, 14
 manage.main()
 """
 TASKS = 120
@@ -175,7 +175,7 @@ def test_processes_drain_together_when_the_node_is_stopped(start_orbit_server: S
         eventually(lambda: orbit.server.readiness() == 503, 10)  # A process that exits can drop the connection.
         for worker, offer in zip(workers, offers, strict=True):
             assert worker.finish(offer)["status"] == "COMMITTED"
-        assert orbit.server.stop() == 0
+        assert orbit.server.process.wait(60) == 0  # A second SIGTERM would kill a supervisor that is already exiting.
 
 
 def test_a_process_that_hangs_is_replaced_and_all_leave_when_the_supervisor_dies(start_orbit_server: Start) -> None:

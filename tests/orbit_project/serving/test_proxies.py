@@ -81,6 +81,22 @@ def test_metrics_need_the_token_after_any_proxy(database, client, settings, head
     assert client.get("/metrics", headers={**header, "Authorization": "Bearer a-token-of-metrics"}).status_code == 200
 
 
+@pytest.mark.parametrize(
+    ("sent", "prefix"),
+    [
+        ("/orbit/", "/orbit"),
+        ("/tools/orbit-1.0", "/tools/orbit-1.0"),
+        ("/from-the-client, /orbit", "/orbit"),
+        *((sent, "") for sent in ("", "/", "orbit", "//example.com", "/\\example.com", "https://example.com")),
+        *((sent, "") for sent in ("/a/..", "/a//b", "/%2e%2e", '/a"b', "/a;Domain=b", "/a?b", "/é", "/a" * 101)),
+    ],
+)
+def test_the_prefix_is_a_plain_path_from_a_trusted_proxy(sent: str, prefix: str):
+    lines = [("x-forwarded-prefix", sent)]
+    assert caller("10.0.0.2", lines, scheme="http", trusted_proxies=PROXIES).prefix == prefix
+    assert caller("192.0.2.1", lines, scheme="http", trusted_proxies=PROXIES).prefix == ""
+
+
 def test_requests_and_websocket_handshakes_use_every_header_line(start_node: StartNode):
     node = start_node(proxies="127.0.0.1,10.0.0.0/8")
     lines = ("X-Forwarded-For: 203.0.113.9:51234", "X-Forwarded-Proto: https", "X-Forwarded-For: 10.0.0.2")

@@ -12,6 +12,9 @@ app = App(Config(default_queue="reports"))
 
 @app.task(fairness_key=lambda doc: f"owner-{doc}", debounce=Debounce(str, 5))
 def index(doc): ...
+
+@app.task(unique=True)
+def sync(): ...
 """
 
 
@@ -36,10 +39,21 @@ def test_the_options_of_call_replace_those_of_the_task(
     assert (api.seen[0].json["fairness_key"], api.seen[0].json["debounce"]) == (fairness_key, debounce)
 
 
+@pytest.mark.parametrize("command", ["call keyed_program.sync", "submit -f task.json"])
+def test_the_unique_key_replaces_that_of_the_task(orbit: Orbit, api: FakeApi, command: str) -> None:
+    write("keyed_program.py", PROGRAM)
+    write("task.json", {"queue": "reports", "handler": "h", "payload": None, "unique_key": "own"})
+    api.success(accepted_object(), 201)
+
+    assert orbit(f"{command} --key k --unique-key given").code == 0
+    assert api.seen[0].json["unique_key"] == "given"
+
+
 @pytest.mark.parametrize(
     ("line", "message"),
     [
         ("submit -f task.json --key k --fairness-key ''", "--fairness-key must be"),
+        ("submit -f task.json --key k --unique-key ''", "--unique-key must be"),
         ("submit -f task.json --key k --debounce-key k", "pass both"),
         ("submit -f task.json --key k --debounce-max-wait-ms 5", "pass both"),
         ("submit -f task.json --key k --debounce-key k --debounce-wait-ms 5 --debounce-max-wait-ms 4", "at least"),

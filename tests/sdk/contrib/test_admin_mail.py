@@ -23,6 +23,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.wire import Request, Response
 from tasks_app.models import AlertChannel, Inquiry
 from tests.support.alerts import alerting, link_in, lose_with_reconcile
+from tests.support.deadlines import end_current_leases
 from tests.support.fixtures import migrated_database
 from tests.support.mail_server import MailServer
 from tests.support.sdk.node_project import SECONDS, SECRET_KEY, SETTINGS, TASKS, Project
@@ -66,6 +67,7 @@ def orbit(tenant: Tenant, settings, monkeypatch):
         ({"URL": "https://tasks.example.com"}, {}, "https://tasks.example.com"),
         (PROXIED, {}, "https://orbit.example.com"),
         (PROXIED, {"ORBIT_SITE_URL": "https://ops.example.com"}, "https://ops.example.com"),
+        (None, {"ORBIT_SITE_URL": "https://example.com/orbit/admin/"}, "https://example.com/orbit"),
     ],
 )
 def test_the_link_has_the_address_that_a_browser_uses(orbit: OrbitClient, node, server, site: str):
@@ -133,8 +135,10 @@ def test_a_killed_worker_gives_a_warning_and_a_mail_after_the_restart(database: 
         project.web()("held.enqueue('CANARY').id")
         first = project.start("first")
         project.runner_of("CANARY")
-        for pid in (first.process.pid, *first.nodes()):
+        first.process.send_signal(signal.SIGSTOP)  # Neither process may react to the death of the other.
+        for pid in (*first.nodes(), first.process.pid):
             os.kill(pid, signal.SIGKILL)
+        end_current_leases(url)
         second = project.start("second")
         site = second.wait_until_ready()
         (message,) = eventually(lambda: server.got, SECONDS, describe=second.output)

@@ -23,6 +23,7 @@ from orbit_sdk.contrib.django.outbox.entries import reference_of
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.server.derived import derived_database
 from orbit_sdk.contrib.django.server.models import NodeAddress, NodeDatabase
+from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import Task
 from tests.support import engine
@@ -229,7 +230,7 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
     running.start()
     running.finish(result=None)
     start(child).finish("FAILED", error=ERROR)
-    lost = submit(orbit)
+    lost = submit(orbit, unique_key=TEXT)
     late = start(lost)
     expire_leases(site.database_url, orbit.credentials.queue_id("documents"))
     late.finish(result=[TEXT])
@@ -241,6 +242,18 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
 
     assert next(orbit.task_attempts(lost)).late_report.result == [TEXT]
     assert {field.name for field in fields(Task)}.difference(*documents) == {"raw", "waiting", "contents_hidden"}
+
+
+def test_a_call_that_joined_a_running_task_has_its_result_without_the_entry(orbit, tasks, start):
+    add = tasks.add.using(unique=True)
+    running = start(add.enqueue(1).id)
+    joined = add.enqueue(a=1)
+    Relay(orbit).run_once()
+    running.finish(result=TEXT)
+
+    assert joined.wait(0).return_value == TEXT
+    OutboxEntry.objects.all().delete()
+    assert add.get_result(joined.id).wait(0).return_value == TEXT
 
 
 def test_a_reference_means_the_newest_task(site, orbit):
@@ -328,3 +341,13 @@ def test_results_are_read_before_orbits_tables_exist(tasks):
 
         assert (tasks.add.get_result(result.id).status, result.progress) == ("READY", None)
         assert not Path(derived_database().name).is_file()
+
+
+def test_the_outbox_admin_gets_the_states_of_a_pages_tasks(tasks, orbit, monkeypatch):
+    monkeypatch.setattr("orbit_sdk.contrib.django.site.task_states.READ_SECONDS", 60)
+    tasks.add.enqueue(1, 2)
+    Relay(orbit).run_once()
+    entry, pruned = OutboxEntry.objects.latest("pk"), OutboxEntry.objects.latest("pk")
+    pruned.task_id = UNKNOWN_ID
+
+    assert list(task_statuses("", [entry, pruned])) == [TaskStatus(entry.task_id, "READY", 0), TaskStatus(UNKNOWN_ID)]

@@ -12,8 +12,11 @@ from pathlib import Path
 import httpx2
 import pytest
 
+from orbit_sdk.contrib.django.server.login_keys import login_keys
 from tests.support.databases import private_database
+from tests.support.deadlines import end_current_leases
 from tests.support.fixtures import copy_schema
+from tests.support.sdk.logins import login_result
 from tests.support.sdk.node_project import (
     SCHEDULED,
     SECONDS,
@@ -55,6 +58,7 @@ def test_two_copies_form_one_installation_and_lose_nothing_when_their_processes_
     (orphan,) = killed.nodes()
     killed.process.kill()
     eventually(lambda: not command_of(orphan), SECONDS)
+    end_current_leases(project.database_url)
     (project.folder / "a").touch()
     assert web(f"value_of(held, {interrupted!r})") == "a"
 
@@ -101,6 +105,9 @@ def test_each_scheduled_time_fires_once_during_a_deploy_that_changes_the_schedul
     new = project.start("new", "orbit", "--processes", "1")
     new.wait_until_ready()
     eventually(lambda: len(fired(2)) >= 2, SECONDS, describe=new.output)
+    new_keys, old_keys = (login_keys({"NODE": {"SECRET_KEY": key}}) for key in project.keys)
+    results = [login_result(copy.wait_until_ready(), keys) for copy in (old, new) for keys in (old_keys, new_keys)]
+    assert results == ["accepted", "untrusted", "accepted", "accepted"]
     old.process.kill()
     before = len(fired(2))
     eventually(lambda: len(fired(2)) >= before + 2, SECONDS, describe=new.output)

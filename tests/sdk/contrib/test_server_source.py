@@ -17,6 +17,7 @@ SDK_WHEEL = f"orbit_sdk-{VERSION}-py3-none-any.whl"
 # Stands in for Python, pip and the server. It records its arguments, and fails as the server, which ends the command.
 RECORDER = """#!/bin/sh
 printf '%s\\n' "$0 $*" >> {calls}
+echo "$PYTHONPATH" >> {calls}.paths
 case "$2" in
 venv) mkdir -p "$4/bin" && cp "$0" "$4/bin/python" ;;
 pip) [ ! -e {offline} ] && cp "$0" "${{0%/*}}/orbit-server" ;;
@@ -105,14 +106,15 @@ def test_the_server_comes_from_the_same_commit_or_archive(project, origin, url):
 
 
 @pytest.mark.parametrize("name", [SERVER_WHEEL, f"orbit_server-{VERSION}.tar.gz"])
-def test_the_server_comes_from_the_folder_of_the_sdk_wheel(project, monkeypatch, name):
+@pytest.mark.parametrize(("scheme", "extra"), [("mysql", "mysql"), ("postgres", "postgresql")])
+def test_the_server_comes_from_the_folder_of_the_sdk_wheel(project, monkeypatch, name, scheme, extra):
     project.sdk_came_from({"url": project.file(f"my wheels/{SDK_WHEEL}").as_uri(), "archive_info": {}})
     package = project.file(f"my wheels/{name}")
-    monkeypatch.setenv("ORBIT_DATABASE_URL", "mysql://orbit@localhost/orbit")
+    monkeypatch.setenv("ORBIT_DATABASE_URL", f"{scheme}://orbit@localhost/orbit")
 
     project.start()
 
-    assert project.installed() == [f"orbit-server[mysql] @ {package.as_uri()}"]
+    assert project.installed() == [f"orbit-server[{extra}] @ {package.as_uri()}"]
 
 
 @pytest.mark.parametrize("dir_info", [{}, {"editable": True}])
@@ -156,6 +158,15 @@ def test_an_installed_server_is_used(project, place):
     project.start()
 
     assert (project.installed(), project.server()) == ([], str(program))
+
+
+def test_neither_pip_nor_the_server_sees_the_packages_of_the_project(project, monkeypatch):
+    project.sdk_came_from(git("https://example.com/orbit.git"))
+    monkeypatch.setenv("PYTHONPATH", str(project.metadata.parent))
+
+    project.start()
+
+    assert Path(f"{project.calls}.paths").read_text().splitlines() == ["", "", ""]
 
 
 def test_the_server_is_installed_again_only_when_the_sdk_changes(project):

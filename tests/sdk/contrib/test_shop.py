@@ -15,9 +15,13 @@ from typing import Any
 
 import httpx2
 import pytest
+from django.test import override_settings
 
 from orbit_sdk import ApplicationFull, OrbitClient, SubmitTask, Task
+from orbit_sdk.contrib.django.server.login_keys import login_keys
+from tests.support.deadlines import end_current_leases
 from tests.support.fixtures import migrated_database
+from tests.support.sdk.logins import login_result
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
 
@@ -33,13 +37,10 @@ class Shop:
         self.web = httpx2.Client(base_url=f"http://127.0.0.1:{self.port}", timeout=SECONDS)
         left_out = shutil.ignore_patterns(".orbit", "db.sqlite3", "bank.txt", "sent-mail", "__pycache__")
         shutil.copytree(ROOT / "examples/shop", folder, ignore=left_out)
-        # The node for development takes its settings from here: whoever is lost is missed soon.
+        # The node for development takes its settings from here.
         self.environ = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("ORBIT_", "DJANGO_"))},
-            "ORBIT_LEASE_MS": "3000",
-            "ORBIT_RESERVATION_MS": "2000",
             "ORBIT_SCAN_CYCLE_MS": "500",
-            "ORBIT_FINISH_GRACE_MS": "1000",
             "ORBIT_URL": f"http://127.0.0.1:{free_port()}",  # left over in the shell: the worker must not use it
             "PYTHONUNBUFFERED": "1",
         }
@@ -143,6 +144,7 @@ def test_the_bank_or_an_operator_settles_a_charge_whose_worker_was_killed(shop: 
     ledger = shop.folder / "bank.txt"
     ledger.write_text(ledger.read_text().replace("5000", "under review"))  # The bank's search misses this one.
     os.kill(worker_of(shop), signal.SIGKILL)
+    end_current_leases(f"sqlite:///{shop.folder / '.orbit/orbit.sqlite3'}")
     with OrbitClient.from_credentials_file(shop.folder / ".orbit/credentials.json") as orbit:
         charge = next(orbit.list_tasks(handler="shop.tasks.fulfil"))  # the newest
         unknown = orbit.wait_task(charge.task_id, timeout=SECONDS)
@@ -175,6 +177,8 @@ def test_the_development_node_gets_the_policy_and_works_with_clients_and_server_
             shop.manage("orbit_server", "orbit_application", "set", "shop", "--max-unfinished", "1")
             with pytest.raises(ApplicationFull):
                 orbit.submit_task("one-too-many", SubmitTask("default", "unserved", None))
+            with override_settings(BASE_DIR=shop.folder):
+                assert login_result(orbit.credentials.url, login_keys({"CREDENTIALS_FILE": credentials})) == "accepted"
         assert credentials.stat().st_mode & 0o777 == 0o600
         assert "POLICY" not in shop.said()
 

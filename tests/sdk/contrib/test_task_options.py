@@ -130,7 +130,7 @@ def test_keys_can_be_functions_of_the_arguments(kind):
     assert (first.resource_key, other.resource_key) == ("1/True", "2/True")
 
 
-@pytest.mark.parametrize("name", ["key", "resource_key", "fairness_key"])
+@pytest.mark.parametrize("name", ["key", "resource_key", "fairness_key", "unique"])
 def test_a_wrong_key_function_enqueues_nothing(kind, orbit, name):
     for function in (lambda order: order, lambda order: None, lambda order: "x" * 129, lambda: "no arguments"):
         defined = type(kind)(orbit).define(ship, **{name: function})
@@ -176,6 +176,7 @@ WRONG_VALUES = {
     "resource_key": ["", " padded", 7],
     "fairness_key": ["", " padded", 7, "x" * 129, "a\nb", poll],
     "debounce": [5, "key", {"key": "k", "wait_ms": 5}],
+    "unique": ["", 1, ["order"], "x" * 129, poll],
     "process": ["false"],
     "steps": ["yes"],
     "on_settled": [purge, 7],
@@ -198,6 +199,7 @@ def test_a_wrong_value_is_refused_at_the_definition(kind, name):
         (purge, {"retry_on": OSError}, "retry_on needs retry"),
         (purge, {"debounce": Debounce("k", 60), "expires_in": 60}, "expires_in .* must be longer than that wait"),
         (purge, {"debounce": Debounce("k", 0.4), "expires_in": 0.2}, r"longer than that wait \(0.4 seconds\)"),
+        (purge, {"debounce": Debounce("k", 5), "unique": True}, "unique cannot be combined with debounce"),
         (purge, {"timezone": "Asia/Tokyo"}, "timezone needs schedule"),
         (purge, {"process": True, "steps": True}, "process cannot be combined with steps"),
         (poll, {"process": True}, "process cannot be used with an async function"),

@@ -1,5 +1,6 @@
 """Atomic tasks commit once, and Orbit's state agrees, when workers crash or freeze and replies are lost."""
 
+import os
 import signal
 from contextlib import ExitStack, contextmanager
 
@@ -43,10 +44,14 @@ def worker(project):
         yield process
 
 
+def freeze(worker):
+    worker.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, worker.pid, os.WSTOPPED)
+
+
 @contextmanager
 def replaced(project, worker):
-    """Freeze the worker while another one runs. Its held attempts continue after the block."""
-    worker.send_signal(signal.SIGSTOP)
+    """Run another worker in place of a frozen one, whose held attempts continue after the block."""
     try:
         with project.worker():
             yield
@@ -128,6 +133,8 @@ def test_the_state_of_a_frozen_workers_tasks_agrees_with_the_database(project, w
         for name, (cause, point) in cases.items()
     }
 
+    with project.holding_file_lock():  # A relay that froze during a poll would block every commit on SQLite.
+        freeze(worker)
     with replaced(project, worker):
         assert {name: project.outcome(name) for name in cases} == expected
 
@@ -147,7 +154,9 @@ def test_attempts_and_lookups_wait_for_the_transaction_of_a_frozen_worker(projec
     for name in asked:
         project.submit(name, hold="inside")
 
+    freeze(worker)
     with replaced(project, worker):
+        project.wait(lambda: all(project.task(name).state != "RUNNING" for name in asked))  # Its lease may end last.
         project.wait(lambda: all(project.attempt_states(name).count("WAITING") >= 2 for name in retried))
         assert all(project.task(name).state == "UNKNOWN" for name in asked)
         project.release()

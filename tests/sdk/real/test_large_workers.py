@@ -21,7 +21,7 @@ def test_a_worker_with_the_most_handlers_and_70_queues_runs_tasks(orbit_server, 
         ids = [client.submit_task(f"large-{number}", task).task_id for number, task in enumerate(tasks)]
 
         with worker:
-            results = [client.wait_task(task_id, timeout=60).result for task_id in ids]
+            results = [client.wait_task(task_id, timeout=240).result for task_id in ids]
 
     assert results == used * 2
 

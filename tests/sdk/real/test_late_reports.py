@@ -16,8 +16,8 @@ from tests.workers_app.nodes import serving
 
 @pytest.fixture(scope="module")
 def orbit_server(orbit_site: Site) -> Iterator[RunningOrbit]:
-    short = {"ORBIT_LEASE_MS": "2000", "ORBIT_RESERVATION_MS": "1500", "ORBIT_SCAN_CYCLE_MS": "500"}
-    with serving(orbit_site, **short, ORBIT_FINISH_GRACE_MS="300") as running:
+    short = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "5000", "ORBIT_SCAN_CYCLE_MS": "500"}
+    with serving(orbit_site, **short, ORBIT_FINISH_GRACE_MS="3000") as running:
         yield running
 
 

@@ -15,7 +15,7 @@ import pytest
 from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
 from orbit_sdk.stop_signals import DUPLICATE_SECONDS
 from tests.sdk.shell import ORBIT, Shell
-from tests.support.mariadb import free_port
+from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]

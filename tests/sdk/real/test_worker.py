@@ -27,10 +27,11 @@ SECONDS = 60.0
 
 
 @pytest.fixture(scope="module")
-def short_leases() -> Iterator[RunningOrbit]:
-    """A node that soon misses a worker."""
+def short_leases(request: pytest.FixtureRequest) -> Iterator[RunningOrbit]:
+    """A node that soon misses a worker. The parameter, if any, is its lease in milliseconds."""
+    lease_ms = getattr(request, "param", "2500")
     timing = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_SCAN_CYCLE_MS": "500", "ORBIT_FINISH_GRACE_MS": "1000"}
-    with make_site() as site, ServerProcess(site.database_url, ORBIT_LEASE_MS="2500", **timing) as server:
+    with make_site() as site, ServerProcess(site.database_url, ORBIT_LEASE_MS=lease_ms, **timing) as server:
         yield RunningOrbit(site, server)
 
 
@@ -240,12 +241,13 @@ def test_the_largest_payload_and_result_go_through_a_worker(orbit: OrbitClient, 
     assert [(task.state, task.result == largest) for task in tasks] == [(TaskState.SUCCEEDED, True)] * 6
 
 
+@pytest.mark.parametrize("short_leases", ["8000"], indirect=True)  # It survives a stall of five seconds.
 @pytest.mark.parametrize("hours", [-30, 30])
 def test_a_worker_whose_clock_is_wrong_keeps_its_leases(
     short_leases: RunningOrbit, orbit: OrbitClient, queue: str, worker: Worker, hours: int
 ) -> None:
     # Longer than a lease and the scan that would end it: it ends well only if it was renewed in time.
-    worker.handler("h")(lambda ctx, payload: ctx.wait_cancelled(3.5))
+    worker.handler("h")(lambda ctx, payload: ctx.wait_cancelled(9))
     with time_machine.travel(datetime.now(UTC) + timedelta(hours=hours), tick=True), worker:
         task = orbit.wait_task(submit(orbit, queue, retry=RetryPolicy.safe(3)), timeout=SECONDS)
 

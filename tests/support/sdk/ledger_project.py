@@ -106,6 +106,14 @@ class LedgerProject:
             finally:
                 process.kill()
 
+    @contextmanager
+    def holding_file_lock(self):
+        """On SQLite, no other process has a lock on the project's database during the block."""
+        with closing(connect(self._database_url)) as connection:
+            if self._database_url.startswith("sqlite"):
+                connection.execute("BEGIN EXCLUSIVE")
+            yield
+
     def submit(self, name, *, function="credit", attempts=1, hold=None):
         """With `hold`, return when the first attempt waits at that point."""
         if hold:

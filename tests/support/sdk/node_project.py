@@ -71,12 +71,7 @@ def value_of(task, result_id):
 for line in sys.stdin:
     print(json.dumps(eval(line)), flush=True)
 """
-SHORT_LEASES = {
-    "ORBIT_LEASE_MS": 3000,
-    "ORBIT_RESERVATION_MS": 2000,
-    "ORBIT_SCAN_CYCLE_MS": 200,
-    "ORBIT_FINISH_GRACE_MS": 1000,
-}
+FAST_SCANS = {"ORBIT_SCAN_CYCLE_MS": 200}
 
 
 class Copy:
@@ -116,7 +111,7 @@ def command_of(pid: int) -> str:
 class Project:
     def __init__(self, folder: Path, database_url: str, stack: ExitStack) -> None:
         self.folder, self.database_url, self._stack = folder, database_url, stack
-        self.node = {"DATABASE_URL": database_url, "BIND": f"127.0.0.1:{free_port()}", "SETTINGS": SHORT_LEASES}
+        self.node = {"DATABASE_URL": database_url, "BIND": f"127.0.0.1:{free_port()}", "SETTINGS": FAST_SCANS}
         self.keys = [SECRET_KEY]
         self.environ: dict[str, str] = {}
         (folder / "jobs").mkdir()

@@ -34,6 +34,7 @@ DebounceWaitMs = Annotated[
 DebounceMaxWaitMs = Annotated[
     int | None, Option(min=1, max=HORIZON_MS_MAX, help="Longest delay, counted from the first task of a burst.")
 ]
+UniqueKey = Annotated[str | None, Option(help="Create no task while one with this unique key is unfinished.")]
 BATCH_HEADERS = ("status", "task", "code", "message")
 
 
@@ -49,11 +50,14 @@ def call(
     debounce_key: DebounceKey = None,
     debounce_wait_ms: DebounceWaitMs = None,
     debounce_max_wait_ms: DebounceMaxWaitMs = None,
+    unique_key: UniqueKey = None,
 ) -> None:
     """Submit an App task with arguments."""
     if key is None:
         raise BadParameter("--key is required: choose an idempotency key, and reuse it when you retry")
     options = _key_options(fairness_key, debounce_key, debounce_wait_ms, debounce_max_wait_ms)
+    if unique_key is not None:
+        options["unique"] = checked_name(unique_key, "--unique-key")
     found = load_task(task)
     positional, named = parse_json(args, "--args"), parse_json(kwargs, "--kwargs")
     if not isinstance(positional, list) or not isinstance(named, dict):
@@ -74,13 +78,16 @@ def submit(
     debounce_key: DebounceKey = None,
     debounce_wait_ms: DebounceWaitMs = None,
     debounce_max_wait_ms: DebounceMaxWaitMs = None,
+    unique_key: UniqueKey = None,
 ) -> None:
     """Submit a task from a file.
 
-    The file holds the API's task object, with `queue` (a name) or `queue_id`. The fairness and debounce options
-    replace those in the file.
+    The file holds the API's task object, with `queue` (a name) or `queue_id`. The fairness, debounce and unique
+    options replace those in the file.
     """
     options = _key_options(fairness_key, debounce_key, debounce_wait_ms, debounce_max_wait_ms)
+    if unique_key is not None:
+        options["unique_key"] = checked_name(unique_key, "--unique-key")
     key, task = read_task_file(file, key)
     _submit(key, replace(task, **options), wait)
 
@@ -105,7 +112,8 @@ def _key_options(
 def _submit(key: str, task: SubmitTask, wait: float | None) -> None:
     accepted = session.client.submit_task(key, task)
     if wait is None or not session.json:
-        again = " (deduplicated: the key was already used for this task)" if accepted.deduplicated else ""
+        used = "the key" if task.unique_key is None else "the key or the unique key"
+        again = f" (deduplicated: {used} was already used for this task)" if accepted.deduplicated else ""
         session.show(f"accepted {accepted.task_id}{again}")
     if wait is not None:
         wait_and_exit(accepted.task_id, wait)

@@ -61,6 +61,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "deadline": task.deadline_at,
         "finished": task.finished_at,
         "resource key": task.resource_key,
+        "unique key": task.unique_key,
         "fairness key": task.fairness_key,
         "losses": task.losses or None,
         "yields": task.yields or None,

@@ -55,6 +55,7 @@ from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.building import class_path, worker_ids
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.server.connection import create_client, is_configured
+from orbit_sdk.contrib.django.server.login_keys import configured_keys
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict
@@ -94,6 +95,7 @@ _OPTIONS = (
     "MIDDLEWARE",
     "LATE_RESULTS",
     "NODE",
+    "LOGIN_KEY",
     "SCHEDULE_SOURCE",
 )
 
@@ -165,6 +167,10 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             yield self._error(f"LATE_RESULTS must be True or False, not {self.options['LATE_RESULTS']!r}")
         try:
             self.submit_seconds()
+        except ConfigError as error:
+            yield self._error(str(error))
+        try:
+            configured_keys(self.options)
         except ConfigError as error:
             yield self._error(str(error))
         for problem in setting_errors(self.options):

@@ -110,7 +110,7 @@ class _ManyCalls:
         """The submission without what depends on a call's arguments."""
         options = self._options
         if options.depends_on_arguments:
-            options = replace(options, resource_key=None, fairness_key=None, debounce=None)
+            options = replace(options, resource_key=None, fairness_key=None, debounce=None, unique=None)
         return submissions.submission_of(self._task, Call([], {}, self._task.priority), self._policy, options)
 
     def _submission(self, call: Call) -> SubmitTask:

@@ -7,6 +7,7 @@ classes of both libraries.
 
 from importlib import import_module
 from importlib.util import find_spec
+from types import GenericAlias
 from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -66,6 +67,17 @@ else:
     TaskResult = _base.TaskResult
     TaskResultStatus = _base.TaskResultStatus
     task_backends = _tasks.task_backends
+
+
+class Subscriptable:
+    """Allows annotations such as `Task[[int], str]` at run time. Django's classes are not generic."""
+
+    __slots__ = ()
+
+    def __class_getitem__(cls, arguments: object) -> GenericAlias:
+        given = arguments if isinstance(arguments, tuple) else (arguments,)
+        # A union needs hashable members.
+        return GenericAlias(cls, tuple(tuple(one) if isinstance(one, list) else one for one in given))
 
 
 class BaseTaskBackend(DjangoBackend):

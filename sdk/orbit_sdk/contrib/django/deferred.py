@@ -4,7 +4,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
@@ -16,14 +16,16 @@ class DeferredFields:
 
     __slots__ = ()
 
-    def __getattr__(self, name: str) -> Any:
-        # Python calls this for an empty slot, but also for a missing attribute, which must raise as usual.
-        load = None if name == "_load_deferred" else getattr(self, "_load_deferred", {}).get(name)
-        if load is not None:
-            if load.is_reading_here:  # A log handler or a query wrapper accesses it during the read itself.
-                return load.defaults[name]
-            object.__setattr__(self, name, load()[name])
-        return object.__getattribute__(self, name)
+    if not TYPE_CHECKING:  # A type checker would accept every misspelled attribute.
+
+        def __getattr__(self, name: str) -> Any:
+            # Python calls this for an empty slot, but also for a missing attribute, which must raise as usual.
+            load = None if name == "_load_deferred" else getattr(self, "_load_deferred", {}).get(name)
+            if load is not None:
+                if load.is_reading_here:  # A log handler or a query wrapper accesses it during the read itself.
+                    return load.defaults[name]
+                object.__setattr__(self, name, load()[name])
+            return object.__getattribute__(self, name)
 
 
 class DeferredRead:

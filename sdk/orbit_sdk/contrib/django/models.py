@@ -68,6 +68,11 @@ class OutboxEntry(models.Model):
 
     class Meta:
         verbose_name_plural = "outbox entries"
+        permissions = [
+            ("view_orbit", "Can use Orbit's admin site as a viewer"),
+            ("operate_orbit", "Can use Orbit's admin site as an operator"),
+            ("administer_orbit", "Can use Orbit's admin site as an admin"),
+        ]
         indexes = [
             # For the relay's query: pending entries that are due, oldest first.
             models.Index(fields=["state", "next_attempt_at", "id"], name="orbit_outbox_due"),

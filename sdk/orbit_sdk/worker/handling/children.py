@@ -95,5 +95,8 @@ def adopt(parent: Context, children: Iterable[SubmitTask]) -> list[SubmitTask]:
         if child.debounce is not None:
             reason = "cannot be used in gather(), because a child that is replaced has no result"
             raise InvalidRequest(f"children[{number}].debounce", reason)
+        if child.unique_key is not None:
+            reason = "cannot be used in gather(), because the task that holds the key may not be a child of this one"
+            raise InvalidRequest(f"children[{number}].unique_key", reason)
         adopted.append(replace(child, parent_task_id=task_id, parent_fencing_token=parent.fencing_token))
     return adopted

@@ -28,6 +28,7 @@ from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.step_options import StepFunction, take_atomic, take_reconcile
+from orbit_sdk.worker.handling.step_types import step_method
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
 
@@ -196,6 +197,7 @@ class Context:
 
     # -- Steps
 
+    @step_method
     def step(
         self,
         name: str,
@@ -378,9 +380,10 @@ class Context:
     def child(self, handler: str | TaskDefinition, payload: Any = None, **options: Unpack[ChildOptions]) -> SubmitTask:
         """Describe a child task for `gather` without submitting it. Takes the arguments of `publish`, except `key`.
 
-        The `debounce` of a task's definition does not apply, because the parent needs this child's result.
+        The `debounce` and `unique` of a task's definition do not apply, because the parent needs this child's result.
         """
-        return replace(build_child(self, handler, payload, options), debounce=options.get("debounce"))
+        child = build_child(self, handler, payload, options)
+        return replace(child, debounce=options.get("debounce"), unique_key=None)
 
     def gather(
         self,

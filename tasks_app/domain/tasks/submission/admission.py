@@ -1,4 +1,4 @@
-"""Decides whether each submission is a duplicate, a new task or refused.
+"""Decides whether each submission is a duplicate, joins an unfinished task, is a new task or is refused.
 
 `to_candidates` validates the requests before the transaction. `read_snapshot` reads the rows that the decision needs,
 and `admit` applies the rules to them. To add a rule, add a step to `_decide`. If the rule needs more rows, add a query
@@ -20,6 +20,7 @@ from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.standing_cancels import Order
 from tasks_app.domain.tasks.submission import duplicates
 from tasks_app.domain.tasks.submission.bursts import Bursts, lock_bursts
+from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys
 from tasks_app.domain.tasks.submission.values import (
     Accepted,
     Candidate,
@@ -66,6 +67,7 @@ class Snapshot(NamedTuple):
     resource_refs: Mapping[str, int]  # by resource key
     parents: Mapping[str, TaskRow]  # locked
     bursts: Bursts  # locked; `admit` adds the new tasks to them
+    unique_keys: UniqueKeys  # locked; `admit` adds the new tasks and the joined submissions to them
     cancels: Sequence[Order]
 
 
@@ -86,7 +88,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
     added_by_queue: Counter[str] = Counter()
     for candidate in candidates:
         submission = candidate.submission
-        if submission.key in new_by_key:
+        if submission.key in new_by_key or submission.key in snapshot.unique_keys.joined:
             break
         try:
             accepted = _decide(tx, snapshot, candidate)
@@ -95,8 +97,11 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
             if submission.key not in snapshot.records:
                 refused_with_unused_key.append(submission)
             continue
-        if accepted.task is not None and accepted.canceled_by is not None:
+        if accepted.has_joined:
+            snapshot.unique_keys.joined[submission.key] = submission, accepted.receipt
+        elif accepted.task is not None and accepted.canceled_by is not None:
             new_by_key[submission.key] = NewTask(submission, accepted.task, accepted.canceled_by)
+            snapshot.unique_keys.add(submission.request, accepted.receipt, is_canceled=True)
         elif accepted.task is not None:
             queue_id = accepted.task.queue_id
             if snapshot.bursts.open_for(submission.request) is None and submission.recovered_id is None:
@@ -105,6 +110,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
                 added_by_queue[queue_id] += 1
             new_by_key[submission.key] = NewTask(_with_token_of_parent(snapshot, submission), accepted.task)
             snapshot.bursts.add(new_by_key[submission.key])
+            snapshot.unique_keys.add(submission.request, accepted.receipt, is_canceled=False)
         outcomes.append(accepted)
 
     # Reading an absent key locks nothing, so a concurrent request may have committed the same key since. A submission
@@ -115,7 +121,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
 
 
 def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
-    """Returns the earlier receipt for a duplicate, or the task to insert. Raises the error that refuses the submission.
+    """Returns the receipt of an existing task, or the task to insert. Raises the error that refuses the submission.
 
     The order of the steps determines which error a client gets if several apply.
     """
@@ -136,9 +142,13 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     parent = _require_running_parent(tx, snapshot, request)
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), _fairness_key(request, parent), burst)
+    canceled_by = _covering_cancel(snapshot, submission, task)
+    receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
+    if receipt is not None:
+        return Accepted(receipt, task=None, has_joined=True)
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
-    canceled_by = _covering_cancel(snapshot, submission, task)
+    _raise_if_error(snapshot.unique_keys.refusal(submission))
     adds_unfinished_task = burst is None and canceled_by is None
     if adds_unfinished_task and submission.recovered_id is None:
         _raise_if_error(queue.quota_error())
@@ -261,11 +271,12 @@ def _build_task(
         updated_at=tx.now_us,
         retry=request.retry,
         fairness_key=fairness_key,
+        unique_key=request.unique_key,
     )
 
 
 def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
-    """Reads in one round trip, and then locks the bursts and parent tasks, if there are any. Raises Unauthenticated."""
+    """Reads in one round trip, and then locks any unique keys, bursts and parent tasks. Raises Unauthenticated."""
     namespace_id = principal.namespace_id
     submissions = [candidate.submission for candidate in candidates]
     keys = [submission.key for submission in submissions]
@@ -287,11 +298,12 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
     current = principal_of(tx, credential_rows)
     queues = {queue_id: QueueRow(*columns) for queue_id, *columns in queue_rows}
     may_be_new = [
-        submission.request
+        submission
         for submission, validation_error in candidates
         if validation_error is None and submission.key not in records
     ]
-    parents, bursts = _lock_related(tx, may_be_new, {queue_id for queue_id in queues if current.in_scope(queue_id)})
+    allowed_queues = {queue_id for queue_id in queues if current.in_scope(queue_id)}
+    parents, bursts, unique_keys = _lock_related(tx, may_be_new, allowed_queues)
     return Snapshot(
         principal=current,
         records=records,
@@ -299,6 +311,7 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
         resource_refs=dict(optional_results[0]) if resource_keys else {},
         parents=parents,
         bursts=bursts,
+        unique_keys=unique_keys,
         cancels=[Order.from_row(*row) for row in optional_results[-1]] if enqueue_times else [],
     )
 
@@ -322,14 +335,17 @@ def _resource_refs_query(tx: Tx, namespace_id: str, resource_keys: Collection[st
 
 
 def _lock_related(
-    tx: Tx, requests: Sequence[SubmitRequest], allowed_queues: Collection[str]
-) -> tuple[Mapping[str, TaskRow], Bursts]:
-    """Locks the bursts of the requests, and then their parents and the bursts' tasks together, in the order of ids."""
-    bursts = lock_bursts(tx, [request for request in requests if request.queue_id in allowed_queues])
-    parent_ids = {request.parent_task_id for request in requests if request.parent_task_id is not None}
+    tx: Tx, submissions: Sequence[Submission], allowed_queues: Collection[str]
+) -> tuple[Mapping[str, TaskRow], Bursts, UniqueKeys]:
+    """Locks the unique keys, the bursts, and then the parents and the bursts' tasks together, in the order of ids."""
+    allowed = [one for one in submissions if one.request.queue_id in allowed_queues]
+    unique_keys = lock_unique_keys(tx, allowed)
+    bursts = lock_bursts(tx, [one.request for one in allowed])
+    parent_ids = {one.request.parent_task_id for one in submissions if one.request.parent_task_id is not None}
     tasks = lock(tx, parent_ids | {burst.task_id for burst in bursts})
-    if bursts:
-        # The submit that held the burst may have read the clock later, and a task must not end before it was created.
+    if bursts or unique_keys.has_locks:
+        # The previous task of a burst or key may have been created, or have ended, after we read the clock.
         ((now_us,),) = tx.rows(*tx.now_query())
         tx.set_now(now_us, again=True)
-    return {task_id: row for task_id, row in tasks.items() if task_id in parent_ids}, Bursts(bursts, tasks)
+    parents = {task_id: row for task_id, row in tasks.items() if task_id in parent_ids}
+    return parents, Bursts(bursts, tasks), unique_keys

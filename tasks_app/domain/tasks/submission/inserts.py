@@ -254,6 +254,7 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "plan_id": task.plan_id,
         "parent_task_id": task.parent_task_id,
         "fairness_key": task.fairness_key,
+        "unique_key": task.unique_key,
         "reference": reference_of(submission.key) if submission.operation is Operation.TASK_SUBMIT else None,
     }
     return [columns[name] for name in TASK_INSERT_COLUMNS]

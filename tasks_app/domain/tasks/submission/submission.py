@@ -5,6 +5,7 @@ submission has an idempotency key, and one of these outcomes:
 
 - New: the task is inserted. The caller gets its receipt only after the commit.
 - Duplicate: the key is known, with the same content. The caller gets the receipt of the earlier task.
+- Joined: an unfinished task has the same unique key. The caller gets its receipt, and so does every repeat.
 - Refused: the submission breaks one of the rules in `admission.py`. Nothing is written for it.
 - Unavailable: the database connection was lost during the commit, so the task may or may not exist.
 """
@@ -15,13 +16,13 @@ from functools import partial
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, CommitOutcomeUnknown, Tx, run_insert_transaction
 from tasks_app.domain.tasks.submission import admission, inserts, registry
-from tasks_app.domain.tasks.submission.values import Accepted, Candidate, KeyTaken, Outcome, Receipt, Submission
+from tasks_app.domain.tasks.submission.values import Accepted, Candidate, IfHeld, KeyTaken, Outcome, Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, PermissionDenied, Unauthenticated, Unavailable
 from tasks_app.limits import PAYLOAD_BYTES_MAX
 from tasks_app.observability import telemetry
 
-__all__ = ["Accepted", "Outcome", "Receipt", "Submission", "accept", "accept_some"]
+__all__ = ["Accepted", "IfHeld", "Outcome", "Receipt", "Submission", "accept", "accept_some"]
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
@@ -53,6 +54,7 @@ def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) ->
     """The transaction: reads the idempotency keys and quotas, decides on each candidate, and inserts the new tasks."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
     outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
+    snapshot.unique_keys.store(tx, principal.namespace_id)
     if new_tasks:
         inserts.write_tasks(tx, snapshot, new_tasks)
         crash_points.point("accept.before_commit")

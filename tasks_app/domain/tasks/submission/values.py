@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import Tx
@@ -12,6 +13,14 @@ from tasks_app.errors import OrbitError
 from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import Action
+
+
+class IfHeld(Enum):
+    """What a submission does if an unfinished task holds its unique key."""
+
+    JOIN = auto()
+    REFUSE = auto()
+    TAKE_OVER = auto()  # for a task that a restore has erased: the key was free when it was first accepted
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +48,7 @@ class Submission:
     handler_ref: int | None = None  # overrides the handler's reference, for a replay that inherits recorded steps
     fencing_token: int = 0  # raised if the task may have run before a restore; see `rules/restores.py`
     recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
+    if_held: IfHeld = IfHeld.JOIN
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,11 +64,12 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """An accepted submission. `task` is None for a duplicate, because the task may have changed since."""
+    """An accepted submission. `task` is None unless it is new, because the task may have changed since."""
 
     receipt: Receipt
     task: TaskView | None
     canceled_by: Order | None = None  # a bulk cancel that covers the new task
+    has_joined: bool = False  # the idempotency key is new, and the receipt is that of the unique key's holder
 
 
 Outcome = Accepted | OrbitError

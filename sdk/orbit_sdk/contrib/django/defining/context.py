@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.db import connections
@@ -26,12 +26,14 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
     _context: Context = field(repr=False)
     _outer_blocks: int = field(default=0, repr=False)  # the atomic blocks around the task, such as those of a test
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        if name in _WAITS:
-            self._warn_if_in_transaction(f"{name}()")
-        return getattr(self._context, name)
+    if not TYPE_CHECKING:  # A type checker would accept every misspelled attribute.
+
+        def __getattr__(self, name: str) -> Any:
+            if name.startswith("_"):
+                raise AttributeError(name)
+            if name in _WAITS:
+                self._warn_if_in_transaction(f"{name}()")
+            return getattr(self._context, name)
 
     def __dir__(self) -> list[str]:
         return [*object.__dir__(self), *(name for name in dir(self._context) if not name.startswith("_"))]

@@ -1,16 +1,67 @@
 """Defines the `task` decorator, which accepts Orbit's options on every supported version of Django."""
 
-from collections.abc import Callable
-from typing import Any, Unpack
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.tasks.options import DefinitionOptions
 
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.task_types import ContextDecorator, ContextTask, Decorator, Task
+
+P = ParamSpec("P")
+R = TypeVar("R")
+C = TypeVar("C")
+
 _TEST_BACKEND_MODULES = frozenset(
     f"{package}.backends.{module}" for package in ("django.tasks", compat.BACKPORT) for module in ("immediate", "dummy")
 )
+
+
+class DecoratorOptions(DefinitionOptions, total=False):
+    """The keywords of `task`, except `takes_context`, which changes the task's type."""
+
+    priority: int
+    queue_name: str
+    backend: str
+
+
+@overload
+def task(
+    function: Callable[P, Coroutine[Any, Any, R]],
+    *,
+    takes_context: Literal[False] = False,
+    **options: Unpack[DecoratorOptions],
+) -> "Task[P, R]": ...
+@overload
+def task(
+    function: Callable[P, R], *, takes_context: Literal[False] = False, **options: Unpack[DecoratorOptions]
+) -> "Task[P, R]": ...
+@overload
+def task(
+    function: Callable[Concatenate[C, P], Coroutine[Any, Any, R]],
+    *,
+    takes_context: Literal[True],
+    **options: Unpack[DecoratorOptions],
+) -> "ContextTask[C, P, R]": ...
+@overload
+def task(
+    function: Callable[Concatenate[C, P], R], *, takes_context: Literal[True], **options: Unpack[DecoratorOptions]
+) -> "ContextTask[C, P, R]": ...
+@overload
+def task(
+    function: None = None, *, takes_context: Literal[False] = False, **options: Unpack[DecoratorOptions]
+) -> "Decorator": ...
+@overload
+def task(
+    function: None = None, *, takes_context: Literal[True], **options: Unpack[DecoratorOptions]
+) -> "ContextDecorator": ...
+@overload
+def task(
+    function: None = None, *, takes_context: bool, **options: Unpack[DecoratorOptions]
+) -> "Callable[[Callable[..., object]], Task[..., Any]]": ...
 
 
 def task(
@@ -35,6 +86,8 @@ def task(
     - `fairness_key`: the customer or other group for which the task runs, as a string or such a function. The keys of a
       queue share its slots.
     - `debounce`: a `Debounce(key, wait, max_wait)`. Only the last call of a burst runs.
+    - `unique`: while a task is unfinished, a further call creates nothing and follows it. True compares the arguments.
+      A string, or a function as for `key`, gives the key to compare.
     - `process`: run the function in a child process.
     - `steps`: the task can use steps, waits and children. It is safe to repeat unless you set `retry`.
     - `atomic`: True or a database alias. The function runs in one transaction, which commits exactly once.

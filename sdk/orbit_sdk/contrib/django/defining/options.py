@@ -78,6 +78,10 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
         merged = replace(merged, reconcile_after=options.reconcile_after)
     else:
         merged = replace(merged, retry=options.retry)  # With retries, a crash would repeat the task without asking.
+    if options.unique:
+        merged = replace(merged, debounce=options.debounce)
+    if options.debounce is not None:
+        merged = replace(merged, unique=options.unique)
     if merged.retry_policy is None:
         merged = replace(merged, retry_on=options.retry_on)
     if merged.schedule is None:

@@ -21,6 +21,7 @@ from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.tasks.settled import signature_of
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.compat import DjangoTask
@@ -38,7 +39,9 @@ def submission_of(
         priority=orbit_priority(task.priority, policy),
         available_at=aware_run_after(task),
     )
-    return (options or options_of(task)).apply(submission, call.args, call.kwargs)
+    options = options or options_of(task)
+    signature = signature_of(task.func, takes_context=task.takes_context) if options.unique is True else None
+    return options.apply(submission, call.args, call.kwargs, signature)
 
 
 def aware_run_after(task: "DjangoTask") -> datetime | None:

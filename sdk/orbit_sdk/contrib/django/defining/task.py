@@ -6,23 +6,39 @@ from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from numbers import Number
-from typing import Any, Self, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, Self, SupportsIndex, TypeVar, Unpack, cast
 
 from asgiref.sync import sync_to_async
 from django.utils.module_loading import import_string
 
-from orbit_sdk.contrib.django.compat import DjangoTask, InvalidTaskError, Task, TaskResult, TaskResultMismatch
+from orbit_sdk.contrib.django.compat import (
+    DjangoTask,
+    InvalidTaskError,
+    Subscriptable,
+    Task,
+    TaskResult,
+    TaskResultMismatch,
+)
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.options import own_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
-from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions, UnknownOption, refuse_unknown
+from orbit_sdk.tasks.options import CALL_NAMES, CallOptions, TaskOptions, UnknownOption, refuse_unknown
 
 T = TypeVar("T", bound=DjangoTask)
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
 _SET_BY_DECORATOR = ("func", "run_after")
+
+
+class UsingOptions(CallOptions, total=False):
+    """The keywords of `using`."""
+
+    priority: int | None
+    queue_name: str | None
+    run_after: datetime | None
+    backend: str | None
 
 
 class OrbitTaskFailed(Exception):
@@ -37,7 +53,7 @@ class OrbitTaskExpired(Exception):
     """The task's deadline passed."""
 
 
-class _DeferrableTask(DeferredFields, DjangoTask):
+class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
     __slots__ = ("_load_deferred",)
 
 
@@ -66,6 +82,7 @@ class OrbitTask(_DeferrableTask):
     atomic: bool | str | None = None
     reconcile: Any = None
     reconcile_after: Any = None
+    unique: Any = None
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
         # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
@@ -84,25 +101,28 @@ class OrbitTask(_DeferrableTask):
         # Not `super()`: a dataclass with slots is not the class that this function was written in.
         Task.__post_init__(self)
 
-    def __getattr__(self, name: str) -> Any:
-        if name in DJANGO_TASK_METHODS:
-            raise AttributeError(f"A Django task has no method {name}(). {DJANGO_TASK_METHODS[name]}.")
-        return DeferredFields.__getattr__(self, name)
+    if not TYPE_CHECKING:  # A type checker would accept every misspelled attribute.
 
-    def using(self, **changes: Any) -> Any:
+        def __getattr__(self, name: str) -> Any:
+            if name in DJANGO_TASK_METHODS:
+                raise AttributeError(f"A Django task has no method {name}(). {DJANGO_TASK_METHODS[name]}.")
+            return DeferredFields.__getattr__(self, name)
+
+    def using(self, **options: Unpack[UsingOptions]) -> Self:
         """Return a copy of the task with other options for its calls.
 
         It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
-        `expires_in`, `key`, `resource_key`, `fairness_key` and `debounce`. None keeps the task's value. Raises
-        InvalidTaskError, or TypeError for an unknown option.
+        `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce` and `unique`. None keeps the task's value.
+        Raises InvalidTaskError, or TypeError for an unknown option.
         """
+        changes: dict[str, Any] = dict(options)
         for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}
         with as_invalid_task(self):
             TaskOptions.of_call(changes, other_names=_DJANGO_CALL_NAMES)
             if not isinstance(run_after := for_django.get("run_after"), datetime | None):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
         own = {name: changes[name] for name in CALL_NAMES if changes.get(name) is not None}
-        return replace(Task.using(self, **for_django), **own)
+        return cast(Self, replace(Task.using(self, **for_django), **own))
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         """Pickle the task's path and what `using()` changed, because its function and lambdas cannot be pickled."""

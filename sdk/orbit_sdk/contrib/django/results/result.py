@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Self, TypedDict, TypeVar, Unpack, cast
 from asgiref.sync import sync_to_async
 
 from orbit_sdk.client.async_polling import poll_task
-from orbit_sdk.contrib.django.compat import DjangoTask, TaskError, TaskResult, TaskResultStatus
+from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError, TaskResult, TaskResultStatus
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.errors import ApiError
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class _DeferrableResult(DeferredFields, TaskResult):
+class _DeferrableResult(DeferredFields, Subscriptable, TaskResult):
     __slots__ = ("_load_deferred",)
 
 

@@ -25,7 +25,7 @@ _IN_NAMESPACE = """(
 _TASK = """
     SELECT t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, t.payload, t.priority, t.state,
         t.revision, t.attempts, t.max_attempts, t.losses, t.available_at, t.deadline_at, t.attempt_timeout_ms,
-        k.resource_key, t.fairness_key, t.created_at, t.updated_at, t.finished_at, t.result, t.error,
+        k.resource_key, t.fairness_key, t.unique_key, t.created_at, t.updated_at, t.finished_at, t.result, t.error,
         t.cancel_requested_at, t.replayed_from, t.replayed_as, t.superseded_by, t.plan_id, t.parent_task_id, t.yields,
         t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy
     FROM {orbit}orbit_task t
@@ -34,6 +34,8 @@ _TASK = """
     LEFT JOIN {orbit}orbit_resource_key k ON k.resource_ref = t.resource_ref
 """
 _TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
+_JOINED = "SELECT task_id FROM {orbit}orbit_joined_call WHERE reference = %s"
+_STATE = "SELECT t.task_id, t.state, t.attempts FROM {orbit}orbit_task t"
 _PROGRESS = """
     SELECT progress_percent AS percent, progress_message AS message FROM {orbit}orbit_attempt
     WHERE task_id = %s AND progress_percent IS NOT NULL ORDER BY number DESC LIMIT 1
@@ -69,16 +71,26 @@ class StoredTasks:
         rows = self._tables.rows(_ATTEMPTS, task["task_id"])
         return [read(Attempt, _attempt_document(row), "attempt") for row in rows]
 
+    def states(self, task_ids: list[str]) -> list[Row]:
+        """The ID, state and number of attempts of those tasks that exist."""
+        marks = ", ".join(["%s"] * len(task_ids))
+        return self._tables.rows(f"{_STATE} WHERE t.task_id IN ({marks}) AND {_IN_NAMESPACE}", *task_ids, *self._names)
+
     def database_id(self) -> str | None:
         rows = self._tables.rows("SELECT database_id FROM {orbit}orbit_database_identity")
         return rows[0]["database_id"] if rows else None
 
     def _find(self, select: str, task_id: str) -> Row | None:
-        for column in ("task_id", "reference"):
-            if rows := self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", task_id, *self._names):
-                # An idempotency key can be used again once its record is pruned. Its reference means the newest task.
-                return max(rows, key=lambda row: str(row["task_id"]))
-        return None
+        if rows := self._rows_with(select, "task_id", task_id):
+            return rows[0]
+        rows = self._rows_with(select, "reference", task_id)
+        for call in self._tables.rows(_JOINED, task_id):  # The call may have joined a unique task.
+            rows += self._rows_with(select, "task_id", call["task_id"])
+        # An idempotency key can be used again once its record is pruned. Its reference means the newest task.
+        return max(rows, key=lambda row: str(row["task_id"]), default=None)
+
+    def _rows_with(self, select: str, column: str, value: str) -> list[Row]:
+        return self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", value, *self._names)
 
 
 def _task_document(row: Row) -> dict[str, Any]:

@@ -7,9 +7,10 @@ from django.core.checks import CheckMessage, Error, Warning, register
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import DatabaseInMemory
-from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, invalid_settings
+from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, invalid_settings, server_version
 from orbit_sdk.contrib.django.server.options import WEAK_KEY, NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.version import VERSION
 
 
 @register
@@ -37,6 +38,7 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:
     try:
         problems = invalid_settings(node)
+        version = server_version(node.python) if node.python else VERSION
     except ServerNotInstalled as error:
         yield Warning(f"{place}: {error}", hint="Only `manage.py orbit` needs the server.", id="orbit_sdk.W021")
         return
@@ -45,5 +47,8 @@ def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:
     except ConfigError as error:
         yield Error(f"{place}: {error}", id="orbit_sdk.E020")
         return
+    if version != VERSION:
+        mismatch = f'NODE["PYTHON"] has version {version} of the server, but the SDK has {VERSION}'
+        yield Warning(f"{place}: {mismatch}", hint="Run `manage.py orbit_install`.", id="orbit_sdk.W022")
     for problem in problems:
         yield Error(f"{place}: NODE has an invalid server setting. {problem}", id="orbit_sdk.E020")

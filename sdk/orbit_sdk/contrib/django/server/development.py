@@ -19,13 +19,19 @@ from urllib.parse import urlsplit
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.server.connection import SECRET_KEY_FILE, development_credentials, development_folder
-from orbit_sdk.contrib.django.server.environment import inherited_environment
+from orbit_sdk.contrib.django.server.environment import (
+    inherited_environment,
+    installer_environment,
+    isolated_environment,
+)
+from orbit_sdk.contrib.django.server.login_keys import development_keys
 from orbit_sdk.contrib.django.server.package_source import (
     SERVER_WHEEL,
     NoServerSource,
     ServerSource,
     find_server_source,
     sdk_fingerprint,
+    server_extras,
 )
 from orbit_sdk.contrib.django.server.process import NodeDidNotStart, NodeProcess, listen
 from orbit_sdk.credentials import FILE_VARIABLE
@@ -87,16 +93,19 @@ class DevelopmentNode:
         listener = self._stack.enter_context(listen("127.0.0.1", [_last_port(), 0]))
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.url = f"http://{address}"
-        environ = self._environment(address)
+        environ = self._environment(server, address)
         arguments = [
             *("--application", self._project, "--namespace", self._project, "--policy", self._policy.value),
             *("--environment", "development", "--worker-access", "--output", str(credentials)),
             *("--superuser", USER, "--superuser-password-file", str(self.folder / "password")),
         ]
-        setup = {"bootstrap": {"credentials": str(credentials), "arguments": arguments}}
+        setup = {
+            "bootstrap": {"credentials": str(credentials), "arguments": arguments},
+            "login_keys": development_keys(),
+        }
         log = self._stack.enter_context(self._log.open("ab"))
         try:
-            self._stack.enter_context(NodeProcess(server, environ, listener, setup, log))
+            self._stack.enter_context(NodeProcess(server, environ, listener, setup, log, report=self._report))
         except NodeDidNotStart:
             raise ConfigError(f"the development node did not start; see {self._log}") from None
         _update_credentials(url=self.url)
@@ -106,12 +115,14 @@ class DevelopmentNode:
         if not development_credentials().exists():
             raise ConfigError("there is no development server yet; start `manage.py orbit` first")
         with self._stack:
-            return self._server(), self._environment(f"127.0.0.1:{_last_port()}")
+            server = self._server()
+            return server, self._environment(server, f"127.0.0.1:{_last_port()}")
 
-    def _environment(self, address: str) -> dict[str, str]:
+    def _environment(self, server: list[str], address: str) -> dict[str, str]:
+        has_own_packages = Path(server[0]).is_relative_to(self.folder)
         return {
             "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / 'orbit.sqlite3'}",
-            **inherited_environment(),
+            **(isolated_environment() if has_own_packages else inherited_environment()),
             "ORBIT_DEBUG": "1",
             "ORBIT_SECRET_KEY": self._secret(SECRET_KEY_FILE),
             "ORBIT_HTTP_ADDR": address,
@@ -155,8 +166,9 @@ class DevelopmentNode:
 
     def _succeeds(self, command: list[str]) -> bool:
         """Run a command that writes to the log. A signal is deferred until `__exit__` knows the process."""
+        environ = installer_environment()
         with self._log.open("ab") as log, stop_signals() as signals:
-            process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)  # noqa: S603
+            process = subprocess.Popen(command, env=environ, stdout=log, stderr=log, start_new_session=True)  # noqa: S603
             self._stack.callback(process.wait)
             self._stack.callback(process.terminate)
         if signals:
@@ -215,4 +227,4 @@ def _how_to_supply_server(folder: Path) -> str:
 
 
 def _server_extra() -> str:
-    return "[mysql]" if os.environ.get("ORBIT_DATABASE_URL", "").strip().lower().startswith("mysql") else ""
+    return server_extras(os.environ.get("ORBIT_DATABASE_URL", ""))

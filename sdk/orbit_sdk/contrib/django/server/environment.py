@@ -9,6 +9,17 @@ _PROJECT_VARIABLES = ("DJANGO_SETTINGS_MODULE", "PROMETHEUS_MULTIPROC_DIR")
 # Launchers such as `opentelemetry-instrument` put these on PYTHONPATH. The `sitecustomize` module in them patches
 # Django, or even configures it, before the server has named its own settings.
 _AGENT_FOLDERS = ("opentelemetry/instrumentation/auto_instrumentation", "ddtrace/bootstrap", "newrelic/bootstrap")
+_IMPORT_VARIABLES = ("PYTHONPATH", "PYTHONHOME")
+# With these, pip would apply the project's pins to the server, or install it among the project's packages.
+_PIP_VARIABLES = (
+    "PIP_CONSTRAINT",
+    "PIP_REQUIREMENT",
+    "PIP_NO_DEPS",
+    "PIP_USER",
+    "PIP_TARGET",
+    "PIP_PREFIX",
+    "PIP_PYTHON",
+)
 
 
 def inherited_environment() -> dict[str, str]:
@@ -22,6 +33,16 @@ def inherited_environment() -> dict[str, str]:
     if (environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")) == "grpc":
         environ["OTEL_TRACES_EXPORTER"] = "none"  # The server exports over HTTP, which that endpoint does not speak.
     return environ
+
+
+def isolated_environment() -> dict[str, str]:
+    """For a server in a virtual environment of its own, whose packages the project's must not replace."""
+    return {name: value for name, value in inherited_environment().items() if name not in _IMPORT_VARIABLES}
+
+
+def installer_environment() -> dict[str, str]:
+    """For creating such an environment. pip would skip any dependency that it finds on PYTHONPATH."""
+    return {name: value for name, value in isolated_environment().items() if name not in _PIP_VARIABLES}
 
 
 def _is_for_project(folder: Path) -> bool:

@@ -20,7 +20,7 @@ from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
 
 _log = logging.getLogger("orbit_sdk.node")
-RECENT_ENTRIES = 100  # Entries are not sent strictly in order.
+RECENT_ENTRIES = 1000  # Entries are not sent strictly in order, and the calls of a unique task share an older id.
 _RESTORED = (
     "Orbit's database does not know a task that the outbox has sent to it, so it seems to be a restored backup. "
     "To use it as it is, and repeat the work done since the backup"

@@ -1,4 +1,4 @@
-"""Finds the server in the project's Python environment, and gives it the settings from `OPTIONS["NODE"]`.
+"""Finds the server in the project's environment or that of `NODE["PYTHON"]`, and gives it the settings from NODE.
 
 The server is a Django project of its own, so it is never imported: it only runs in other processes.
 """
@@ -7,6 +7,7 @@ import importlib.metadata
 import importlib.util
 import ipaddress
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -14,19 +15,40 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from orbit_sdk.contrib.django.server.derived_urls import derived_url
-from orbit_sdk.contrib.django.server.environment import inherited_environment
+from orbit_sdk.contrib.django.server.environment import inherited_environment, isolated_environment
 from orbit_sdk.contrib.django.server.options import NodeOptions
 from orbit_sdk.errors import ConfigError
 
 # With -P, modules in the project's folder cannot shadow the server's dependencies.
-SERVER = (sys.executable, "-P", "-m", "orbit_project.command")
-_VALIDATOR = (sys.executable, "-P", "-m", "orbit_project.config")
+_SERVER = ("-P", "-m", "orbit_project.command")
+_VALIDATOR = ("-P", "-m", "orbit_project.config")
 _LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "[::1]")
 _WILDCARD_ADDRESSES = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (each with its loopback address)
 
 
 class ServerNotInstalled(ConfigError):
-    """The project's Python environment does not contain the server."""
+    """The Python environment that must run the server does not contain it."""
+
+
+def server_command(node: NodeOptions) -> list[str]:
+    """The program and the first arguments of the server's commands. Raises ServerNotInstalled."""
+    return [_python(node), *_SERVER]
+
+
+def server_version(python: Path) -> str:
+    """The version of the server in another environment. Raises ServerNotInstalled."""
+    command, environ = [str(python), *_SERVER, "--version"], isolated_environment()
+    try:
+        done = subprocess.run(command, env=environ, input="", capture_output=True, text=True, check=False)  # noqa: S603
+    except OSError as error:
+        reason = error.strerror
+    else:
+        if done.returncode == 0 and re.fullmatch(r"\d\S+\n", done.stdout):
+            return done.stdout.strip()
+        reason = done.stderr.strip().rpartition("\n")[2] or "it printed no version"
+    raise ServerNotInstalled(
+        f'NODE["PYTHON"] is {python}, which cannot run Orbit\'s server ({reason}). Run `manage.py orbit_install`'
+    )
 
 
 def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
@@ -35,8 +57,7 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
     own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
     return {
         "ORBIT_LOG_LEVEL": "WARNING",  # INFO logs every request, which would bury the worker's log.
-        **inherited_environment(),
-        **_import_path(),
+        **(isolated_environment() if node.python else inherited_environment() | _import_path()),
         **node.server_settings,
         "ORBIT_DEBUG": "0",
         "ORBIT_DATABASE_URL": node.database_url or derived_url(),
@@ -49,7 +70,8 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
 def invalid_settings(node: NodeOptions) -> list[str]:
     """Let the server validate its settings, and return its messages. Raises ConfigError."""
     environ = server_environment(node, node.port)
-    done = subprocess.run(_VALIDATOR, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
+    command = [_python(node), *_VALIDATOR]
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
     return done.stderr.splitlines() if done.returncode else []
 
 
@@ -87,6 +109,14 @@ def _bracketed(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
+def _python(node: NodeOptions) -> str:
+    if node.python is None:
+        return sys.executable
+    server_version(node.python)
+    # With the directory resolved, a running node keeps its files when `orbit_install` activates others.
+    return str(node.python.parent.resolve() / node.python.name)
+
+
 def _import_path() -> dict[str, str]:
     """The PYTHONPATH that the server needs: none if it is installed, or else the checkout that owns this Python."""
     if importlib.util.find_spec("orbit_project") is not None:
@@ -95,6 +125,7 @@ def _import_path() -> dict[str, str]:
     if not (checkout / "orbit_project" / "command.py").is_file():
         raise ServerNotInstalled(
             "NODE needs the package orbit-server in this Python environment. Install it from the same git URL, wheels "
-            "or checkout as the SDK, with the extra [mysql] for MariaDB or MySQL. It is not on a package index"
+            "or checkout as the SDK, with the extra [mysql] for MariaDB or MySQL. It is not on a package index. "
+            'To keep it in an environment of its own, set NODE["PYTHON"] and run `manage.py orbit_install`'
         )
     return {"PYTHONPATH": os.pathsep.join(filter(None, [str(checkout), inherited_environment().get("PYTHONPATH")]))}

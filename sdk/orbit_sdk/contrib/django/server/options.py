@@ -2,6 +2,7 @@
 
 import hmac
 import ipaddress
+import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -18,7 +19,7 @@ from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
 
-KEYS = ("DATABASE_URL", "BIND", "URL", "ALLOWED_HOSTS", "APPLICATION", "NAMESPACE", "SECRET_KEY", "SETTINGS")
+KEYS = ("DATABASE_URL", "BIND", "URL", "ALLOWED_HOSTS", "APPLICATION", "NAMESPACE", "SECRET_KEY", "SETTINGS", "PYTHON")
 DEFAULT_PORT = 8470
 DEFAULT_BIND = f"127.0.0.1:{DEFAULT_PORT}"
 SECRET_KEY_LENGTH_MIN = 32
@@ -49,6 +50,7 @@ class NodeOptions:
     policy: Policy
     secret_keys: tuple[bytes, ...] = field(repr=False)  # the current key, then the fallbacks
     server_settings: Mapping[str, str] = field(repr=False)
+    python: Path | None  # None if the server is in the project's environment
 
     @property
     def name(self) -> str:
@@ -121,6 +123,7 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
         policy=_policy(options),
         secret_keys=_secret_keys(_text(node, "SECRET_KEY")),
         server_settings=_server_settings(node.get("SETTINGS", {})),
+        python=_python(node.get("PYTHON")),
     )
     if read.has_weak_key and read.is_on_network:
         raise ConfigError(WEAK_KEY)
@@ -178,6 +181,16 @@ def _absolute(database_url: str) -> str:
     scheme, _, path = database_url.partition(":///")
     is_relative_file = scheme.lower() == "sqlite" and path not in ("", ":memory:") and not path.startswith("/")
     return f"sqlite:///{project_folder().absolute()}/{path}" if is_relative_file else database_url
+
+
+def _python(given: object) -> Path | None:
+    """Links are not followed, because the Python of a virtual environment is a link that leads out of it."""
+    if given is None:
+        return None
+    text = os.fspath(given) if isinstance(given, os.PathLike) else given
+    if not isinstance(text, str) or "\0" in text or not os.path.dirname(text):
+        raise ConfigError(f'NODE["PYTHON"] must be a path, such as ".orbit-server/bin/python", not {given!r}')
+    return project_folder().absolute() / os.path.expanduser(text)
 
 
 def _bind(text: str) -> tuple[str, int]:

@@ -17,6 +17,7 @@ from orbit_sdk.version import VERSION
 
 SERVER_WHEEL = f"orbit_server-{VERSION}-py3-none-any.whl"
 SERVER_SDIST = f"orbit_server-{VERSION}.tar.gz"
+_DRIVER_EXTRAS = {"mysql": "mysql", "mariadb": "mysql", "postgres": "postgresql", "postgresql": "postgresql"}
 
 
 class NoServerSource(Exception):
@@ -43,6 +44,26 @@ def find_server_source() -> ServerSource:
         return _source_for(json.loads(record))
     except (ValueError, KeyError, TypeError, AttributeError):
         raise NoServerSource("the SDK's direct_url.json is not valid") from None
+
+
+def given_server_source(location: str) -> ServerSource:
+    """Return the source for a URL, a package file, a folder of packages or a checkout. Raises NoServerSource."""
+    if "://" in location:
+        return _at_url(location)
+    path = Path(location).resolve()
+    if (path / "orbit_project").is_dir():
+        return _in_checkout(path)
+    for package in (path, path / SERVER_WHEEL, path / SERVER_SDIST):
+        if package.is_file():
+            return ServerSource(package.as_uri())
+    raise NoServerSource(f"{path} is not a file, a checkout of Orbit or a directory with {SERVER_WHEEL}")
+
+
+def server_extras(database: str, *others: str) -> str:
+    """The extras, as pip spells them, with the driver for a database's URL or vendor."""
+    driver = _DRIVER_EXTRAS.get(database.strip().lower().partition(":")[0])
+    names = sorted({name for name in (driver, *others) if name})
+    return f"[{','.join(names)}]" if names else ""
 
 
 def sdk_fingerprint() -> str:
@@ -77,6 +98,18 @@ def _source_for(origin: dict[str, Any]) -> ServerSource:
     if "dir_info" in origin:
         return _in_checkout((path / subdirectory).parent)
     return _in_folder(path.parent)
+
+
+def _at_url(url: str) -> ServerSource:
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        raise NoServerSource("the URL is not valid") from None
+    if not parts.scheme:
+        raise NoServerSource("the URL must begin with its scheme, such as git+https://")
+    if parts.query or parts.password or (parts.username and not parts.scheme.endswith("ssh")):
+        raise NoServerSource("the URL must not contain credentials or a query string; use SSH or a credential helper")
+    return ServerSource(url.replace("git+file:///", "git+file://localhost/", 1))
 
 
 def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:

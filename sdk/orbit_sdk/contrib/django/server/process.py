@@ -22,6 +22,7 @@ from contextlib import suppress
 from typing import IO, Any, Self
 
 from orbit_sdk.contrib.django.server.installed import predates_heartbeats
+from orbit_sdk.contrib.django.server.progress import MigrationProgress
 from orbit_sdk.errors import ConfigError
 
 _log = logging.getLogger("orbit_sdk.node")
@@ -47,7 +48,7 @@ class NodeProcess:
 
     `server` is the command that runs the server. The node writes to `log`, by default this process's standard error.
     Before a node serves, `admit` gets the id of its database, whether that is a copy, and whether it was restored in
-    place. It runs in another thread, and raises ConfigError to refuse it.
+    place. It runs in another thread, and raises ConfigError to refuse it. `report` gets the progress of migrations.
     """
 
     def __init__(
@@ -59,12 +60,14 @@ class NodeProcess:
         log: IO[bytes] | None = None,
         *,
         admit: Callable[[str, bool, bool], None] = lambda database_id, is_copy, is_restored: None,
+        report: Callable[[str], None] = lambda message: None,
     ) -> None:
         self._command = [*server, "orbit_embedded"]
         self._environ = environ
         self._listener = listener
-        self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid(), "reports": True}
+        self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid(), "reports": True, "progress": True}
         self._admit = admit
+        self._report = report
         self._log = log
         self._ready = threading.Event()
         self._stopping = threading.Event()
@@ -137,9 +140,11 @@ class NodeProcess:
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}; see its error above"
 
     def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
+        progress = MigrationProgress(self._report)
         with suppress(ConnectionError):  # The child has exited, and its status is reported.
             channel.sendall(json.dumps(self._setup).encode() + b"\n")
             for report in self._reports(child, channel):
+                progress.follow(report)
                 match report.split():
                     case ["database" | "copy" | "restored" as kind, database_id]:
                         self._admit(database_id, kind == "copy", kind == "restored")

@@ -7,9 +7,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.server import discovery, installed
 from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
+from orbit_sdk.contrib.django.server.login_keys import node_keys
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
 from orbit_sdk.errors import ConfigError
@@ -31,6 +33,7 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         return
     if sys.platform == "win32":
         raise ConfigError("a node does not run on Windows; use WSL 2 or a container")
+    server = installed.server_command(node)
     discovery.require_table()
     if node.is_derived:
         create_derived_database()
@@ -44,15 +47,18 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
         setup = {
             "tenant": {**tenant, "tokens": node.tokens},
+            "login_keys": node_keys(node),
             "old_keys": node.old_server_secret_keys,
             "last_sent": guard.last_sent(),
         }
-        process = stack.enter_context(NodeProcess(installed.SERVER, environ, listener, setup, admit=guard.admit))
+        process = stack.enter_context(NodeProcess(server, environ, listener, setup, admit=guard.admit, report=report))
         guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
-        report(f"node ready on {url}; admin site: {node.url or url}/admin/")
+        mounted = mounted_path(alias)
+        site = f"{mounted} in your project" if mounted else f"{node.url or url}/admin/"
+        report(f"node ready on {url}; admin site: {site}")
         yield
 
 

@@ -13,7 +13,7 @@ from django.core.signals import request_started
 
 from orbit_sdk.encoding.redaction import Secret
 
-_SECRET_SUFFIXES = ("_URL", "_KEY", "_TOKEN", "_OUTBOXES")
+_SECRET_SUFFIXES = ("_URL", "_KEY", "_KEYS", "_TOKEN", "_OUTBOXES")
 
 
 def hide_secret_settings() -> None:
@@ -45,7 +45,7 @@ def hide_secrets(options: object) -> list[Secret]:
     """Hide the secrets in a backend's OPTIONS, which may be invalid, and return them."""
     if not isinstance(options, MutableMapping):
         return []
-    return [secret for name in ("NODE", "URL") if name in options for secret in _hide(options, name)]
+    return [secret for name in ("NODE", "URL", "LOGIN_KEY") if name in options for secret in _hide(options, name)]
 
 
 def _hide(holder: MutableMapping[object, object], name: object) -> list[Secret]:

@@ -14,6 +14,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.utils.autoreload import get_child_arguments
 
+from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, list_queues_in_credentials
@@ -105,6 +106,8 @@ class Command(BaseCommand):
                 self._report(f"using the node {node.url}, which another `manage.py orbit` runs")
             else:
                 self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
+            if mounted := mounted_path(alias):
+                self._report(f"admin site: {mounted} in your project, with your project's login")
             run_reloading(_command_line(), folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
 
     def _report(self, message: str) -> None:

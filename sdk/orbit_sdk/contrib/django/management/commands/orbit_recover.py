@@ -18,7 +18,7 @@ from django.db import router
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
-from orbit_sdk.contrib.django.server.installed import SERVER, server_environment
+from orbit_sdk.contrib.django.server.installed import server_command, server_environment
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
@@ -73,7 +73,7 @@ class Command(BaseCommand):
                 "that file to the server's orbit_recover"
             )
         node = nodes[alias]
-        command = [*SERVER, "orbit_recover", *flags, *_identity_arguments(node, guard)]
+        command = [*server_command(node), "orbit_recover", *flags, *_identity_arguments(node, guard)]
         namespaces = {
             destination_of(name): other.name for name, other in nodes.items() if other.database_url == node.database_url
         }

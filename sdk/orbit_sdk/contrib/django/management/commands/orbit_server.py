@@ -12,7 +12,7 @@ from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.development import DevelopmentNode
-from orbit_sdk.contrib.django.server.installed import SERVER, server_environment
+from orbit_sdk.contrib.django.server.installed import server_command, server_environment
 from orbit_sdk.contrib.django.server.options import node_options, project_folder
 from orbit_sdk.errors import ConfigError
 
@@ -49,4 +49,4 @@ def _server_command(alias: str, arguments: list[str]) -> tuple[Sequence[str], di
         raise ConfigError(f'TASKS[{alias!r}] has no NODE["DATABASE_URL"] in its OPTIONS')
     if node.is_derived and arguments[:1] == ["migrate"]:
         create_derived_database()
-    return SERVER, server_environment(node, node.port)
+    return server_command(node), server_environment(node, node.port)

@@ -1,0 +1,87 @@
+"""Serves the site under a path prefix, such as `/orbit`.
+
+The prefix belongs to the request, because one node can serve direct visitors and several proxies at once. URLs must
+therefore come from `reverse()` or `static()` during the request, and may be kept only in Django's cache.
+"""
+
+from collections.abc import Callable
+from http.cookies import SimpleCookie
+from typing import Final
+from urllib.parse import quote
+
+from django.contrib.staticfiles.storage import StaticFilesStorage
+from django.http import HttpRequest, HttpResponse
+from django.urls import get_script_prefix, set_script_prefix
+from django.utils.cache import patch_vary_headers
+from django.views import i18n
+
+COOKIE_PREFIX: Final = "orbit_"
+
+
+def apply_prefix(request: HttpRequest, prefix: str) -> None:
+    """Puts this request's URLs under `prefix`, a decoded path from a trusted source. Cookies are not affected."""
+    prefix = prefix.rstrip("/")
+    request.META["SCRIPT_NAME"] = prefix
+    request.path = prefix + request.path_info
+    set_script_prefix(prefix)
+
+
+class PrefixMiddleware:
+    """Keeps Orbit's cookies apart from those of the site that shares its host.
+
+    A cookie path is not enough: the browser also sends the other site's `sessionid`, whose path is `/`.
+    """
+
+    def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
+        self._get_response = get_response
+
+    def __call__(self, request: HttpRequest) -> HttpResponse:
+        prefix = request.META.get("SCRIPT_NAME", "").rstrip("/")
+        request.META["orbit.api_root"] = f"{prefix}/"  # a project's login applies another prefix, which has no API
+        try:
+            return self._respond_under(prefix, request) if prefix else self._get_response(request)
+        finally:
+            if request.META.get("SCRIPT_NAME"):
+                set_script_prefix("/")  # the thread outlives the request
+
+    def _respond_under(self, prefix: str, request: HttpRequest) -> HttpResponse:
+        apply_prefix(request, prefix)
+        request.COOKIES = {
+            name.removeprefix(COOKIE_PREFIX): value
+            for name, value in request.COOKIES.items()
+            if name.startswith(COOKIE_PREFIX)
+        }
+        response = self._get_response(request)
+        response.cookies = _confined(response.cookies, prefix)
+        # If a proxy passes on a client's own header, a cache must not give the resulting links to anyone else.
+        patch_vary_headers(response, ["X-Forwarded-Prefix"])
+        return response
+
+
+def _confined(cookies: SimpleCookie, prefix: str) -> SimpleCookie:
+    confined = SimpleCookie()
+    for name, cookie in cookies.items():
+        cookie.set(COOKIE_PREFIX + name, cookie.value, cookie.coded_value)
+        cookie["path"] = quote(prefix) + cookie["path"]
+        confined[cookie.key] = cookie
+    return confined
+
+
+def set_language(request: HttpRequest) -> HttpResponse:
+    """Wraps Django's view, which redirects to the host's root if the browser sends no `Referer`."""
+    response = i18n.set_language(request)
+    if response.get("Location") == "/":
+        response["Location"] = quote(get_script_prefix())
+    return response
+
+
+def cache_key(key: str, key_prefix: str, version: int) -> str:
+    """Gives each prefix its own cache entries, because the theme's search caches links."""
+    return f"{key_prefix}:{version}:{quote(get_script_prefix())}:{key}"
+
+
+class PrefixedStaticStorage(StaticFilesStorage):
+    """Adds the request's prefix. With a relative `STATIC_URL`, Django would keep the first prefix that it sees."""
+
+    def url(self, name: str | None) -> str:
+        return quote(get_script_prefix().rstrip("/")) + super().url(name)

@@ -1,0 +1,72 @@
+"""Authenticates the admin requests that a trusted Django project forwards for its users.
+
+See docs/internals/decisions/project-logins.md.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+from django.conf import settings
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseForbidden
+from django.shortcuts import redirect
+
+from orbit_project.operators_site.prefix import apply_prefix
+from tasks_app.admin.project_user import ProjectUser
+from tasks_app.domain.operators import project_users
+from tasks_app.shared import logins
+
+_ACCOUNT_VIEWS: Final = ("logout", "password_change", "password_change_done", "one-time-login")
+
+_log = structlog.get_logger("orbit.admin")
+
+
+class ProjectLoginMiddleware:
+    """Must be listed after the authentication middleware, whose user it replaces."""
+
+    def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
+        self._get_response = get_response
+
+    def __call__(self, request: HttpRequest) -> HttpResponse:
+        if not request.path_info.startswith("/admin/") or logins.HEADER not in request.headers:
+            return self._get_response(request)
+        try:
+            _authenticate(request)
+        except logins.LoginRefused as error:
+            return _refuse(request, error.refusal)
+        response = self._get_response(request)
+        response[logins.RESULT_HEADER] = logins.ACCEPTED
+        return response
+
+    def process_view(self, request: HttpRequest, *view: object) -> HttpResponse | None:
+        name = request.resolver_match.url_name if request.resolver_match else None
+        if name not in ("login", *_ACCOUNT_VIEWS) or logins.HEADER not in request.headers:
+            return None
+        if name == "login":
+            return redirect("admin:index")
+        raise Http404
+
+
+def _authenticate(request: HttpRequest) -> None:
+    applications = {one.key: one.application for one in settings.ORBIT.login_keys}
+    query = request.META.get("QUERY_STRING", "")
+    received = logins.Request(request.method or "", request.path_info, query, request.body)
+    login, key = logins.verify(request.headers[logins.HEADER], received, applications)
+    vars(request)["user"] = ProjectUser(project_users.admit(applications[key], login))
+    apply_prefix(request, login.prefix)
+    # Django's CSRF check compares this header with the node's own origin, which the browser never sees.
+    own_origin = f"{request.scheme}://{request.get_host()}"
+    request.META["HTTP_ORIGIN"] = own_origin if _comes_from(request, login.origin) else "null"
+
+
+def _comes_from(request: HttpRequest, origin: str) -> bool:
+    """Django's rule: the Origin header decides, and without one, HTTPS requires a matching Referer."""
+    if "Origin" in request.headers:
+        return request.headers["Origin"] == origin
+    return origin.startswith("http://") or request.headers.get("Referer", "").startswith(f"{origin}/")
+
+
+def _refuse(request: HttpRequest, refusal: logins.Refusal) -> HttpResponse:
+    _log.warning("a project's login was refused", reason=refusal.value, peer=request.META.get("REMOTE_ADDR"))
+    headers = {logins.RESULT_HEADER: refusal.value, "Cache-Control": "no-store"}
+    return HttpResponseForbidden(f"The login was refused: {refusal}.\n", content_type="text/plain", headers=headers)

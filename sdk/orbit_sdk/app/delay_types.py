@@ -1,0 +1,58 @@
+"""Lets a type checker compare the arguments of `delay` with the parameters of the task's function.
+
+`priority` needs one overload for each number of positional arguments, as the options in `step_types` do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Concatenate, Generic, Never, ParamSpec, TypeVar, overload
+
+P = ParamSpec("P")
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+D = TypeVar("D")
+F_co = TypeVar("F_co", covariant=True)
+H_co = TypeVar("H_co", covariant=True)
+
+
+class DelayMethod(Generic[F_co, H_co]):
+    """Submits a task. It takes the arguments of the function `F_co` and a `priority`, and returns `H_co`."""
+
+    # fmt: off
+    @overload  # type: ignore[no-overload-impl]  # `AppTask` has the implementation.
+    def __call__(self: DelayMethod[Callable[P, object], H_co], *args: P.args, **kwargs: P.kwargs) -> H_co: ...
+    @overload
+    def __call__(
+        self: DelayMethod[Callable[P, object], H_co], _: Never = ...,
+        /, priority: int | None = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> H_co: ...
+    @overload
+    def __call__(
+        self: DelayMethod[Callable[Concatenate[A, P], object], H_co], a: A, _: Never = ...,
+        /, priority: int | None = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> H_co: ...
+    @overload
+    def __call__(
+        self: DelayMethod[Callable[Concatenate[A, B, P], object], H_co], a: A, b: B, _: Never = ...,
+        /, priority: int | None = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> H_co: ...
+    @overload
+    def __call__(
+        self: DelayMethod[Callable[Concatenate[A, B, C, P], object], H_co], a: A, b: B, c: C, _: Never = ...,
+        /, priority: int | None = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> H_co: ...
+    @overload
+    def __call__(
+        self: DelayMethod[Callable[Concatenate[A, B, C, D, P], object], H_co], a: A, b: B, c: C, d: D, _: Never = ...,
+        /, priority: int | None = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> H_co: ...
+
+    # With `priority` and five or more positional arguments, the arguments are not checked.
+    @overload
+    def __call__(
+        self, a: object, b: object, c: object, d: object, e: object, /, *args: object,
+        priority: int | None, **kwargs: object,
+    ) -> H_co: ...
+    # fmt: on

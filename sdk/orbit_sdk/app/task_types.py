@@ -1,0 +1,64 @@
+"""Tells a type checker what `App.task` returns. At run time, every task is a plain `AppTask`.
+
+`AppTask[P, R]` has the arguments of `delay` and the result of `get`. The subclasses describe direct calls that differ.
+"""
+
+# mypy: disable-error-code="empty-body, overload-overlap, override"
+
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, Generic, Never, ParamSpec, Protocol, TypeVar, overload
+
+from orbit_sdk.app.tasks import AppTask
+
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+C = TypeVar("C")
+C_contra = TypeVar("C_contra", contravariant=True)
+
+
+class AsyncTask(AppTask[P, R]):
+    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+
+# `ctx` has a default because a function that takes only `*args, **kwargs` also matches `TakesCtx`.
+class ContextTask(AppTask[P, R], Generic[C, P, R]):
+    def __call__(self, ctx: C = ..., *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+
+class AsyncContextTask(AppTask[P, R], Generic[C, P, R]):
+    async def __call__(self, ctx: C = ..., *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+
+class TakesCtx(Protocol[C_contra, P, R_co]):
+    """A function whose first parameter is named `ctx`."""
+
+    def __call__(self, ctx: C_contra, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+
+
+class Decorator(Protocol):
+    """The overloads with Never keep a function that returns Any or NoReturn from being taken for an async one."""
+
+    @overload
+    def __call__(self, function: TakesCtx[C, P, Never], /) -> ContextTask[C, P, Any]: ...
+    @overload
+    def __call__(self, function: TakesCtx[C, P, Coroutine[Any, Any, R]], /) -> AsyncContextTask[C, P, R]: ...
+    @overload
+    def __call__(self, function: TakesCtx[C, P, R], /) -> ContextTask[C, P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, Never], /) -> AppTask[P, Any]: ...
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> AppTask[P, R]: ...
+
+
+class ContextDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[Concatenate[C, P], Never], /) -> ContextTask[C, P, Any]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[C, P], Coroutine[Any, Any, R]], /
+    ) -> AsyncContextTask[C, P, R]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[C, P], R], /) -> ContextTask[C, P, R]: ...

@@ -1,0 +1,68 @@
+"""`manage.py orbit_install`: installs the server into the environment that `NODE["PYTHON"]` names."""
+
+import sys
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.server.derived import derived_database
+from orbit_sdk.contrib.django.server.installer import install_server
+from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.server.package_source import (
+    NoServerSource,
+    find_server_source,
+    given_server_source,
+    server_extras,
+)
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.stop_signals import exit_on_stop_signal
+from orbit_sdk.version import VERSION
+
+
+class Command(BaseCommand):
+    help = 'Create or upgrade the virtual environment of NODE["PYTHON"], with the Orbit server and its database driver.'
+    requires_system_checks: list[str] = []  # They would report the environment that this command repairs.
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument(
+            "source", nargs="?", help="the server's wheel, checkout or git URL (default: where the SDK came from)"
+        )
+        parser.add_argument(
+            "--extra", action="append", default=[], choices=("mysql", "otel", "postgresql"), help="also install this"
+        )
+        parser.add_argument("--backend", default="default", help="backend alias in TASKS")
+
+    def handle(self, *args: Any, backend: str, source: str | None, extra: list[str], **options: Any) -> None:
+        if sys.platform == "win32":
+            raise CommandError("a node does not run on Windows; use WSL 2 or a container", returncode=2)
+        try:
+            with exit_on_stop_signal():
+                self._install(backend, source, extra)
+        except NoServerSource as reason:
+            advice = "Give this command the server's wheel, a checkout or a git URL. Orbit is not on a package index"
+            raise CommandError(f"cannot find Orbit's server: {reason}. {advice}", returncode=2) from None
+        except ConfigError as error:
+            raise CommandError(str(error), returncode=2) from None
+        except OSError as error:
+            raise CommandError(f'cannot write the environment of NODE["PYTHON"]: {error}', returncode=2) from None
+
+    def _install(self, alias: str, location: str | None, extras: list[str]) -> None:
+        backend = orbit_backends().get(alias)
+        if backend is None:
+            raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
+        node = node_options(backend.options)
+        if node is None or node.python is None:
+            raise ConfigError(
+                f'TASKS[{alias!r}] has no NODE["PYTHON"] in its OPTIONS. Set it to the Python to create, such as '
+                '".orbit-server/bin/python". Without NODE, `manage.py orbit` installs a development server itself'
+            )
+        if not node.is_embedded:
+            raise ConfigError(f'TASKS[{alias!r}] runs no server: it has NODE["URL"] but no NODE["DATABASE_URL"]')
+        source = find_server_source() if location is None else given_server_source(location)
+        requirement = source.requirement(server_extras(node.database_url or derived_database().vendor, *extras))
+        self.stdout.write(f"orbit: installing {requirement}")
+        self.stdout.flush()
+        install_server(node.python, requirement)
+        self.stdout.write(f"orbit: {node.python} has version {VERSION} of the server; (re)start `manage.py orbit`")

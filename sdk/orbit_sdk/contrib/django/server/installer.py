@@ -1,0 +1,93 @@
+"""Creates and upgrades the virtual environment of `NODE["PYTHON"]`.
+
+Each installation is a complete environment in a subdirectory, because pip cannot undo a failed upgrade and a running
+node still imports from its files. Replacing one link activates it:
+
+    bin -> current/bin      likewise the other LINKED_NAMES
+    current -> build-2
+    build-1/                the previous one, for nodes that have not been restarted
+    build-2/
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from orbit_sdk.contrib.django.server.environment import installer_environment
+from orbit_sdk.contrib.django.server.installed import server_version
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.version import VERSION
+
+LOCK_FILE = "orbit-install.lock"  # also marks the directory as ours
+LINKED_NAMES = ("bin", "lib", "lib64", "pyvenv.cfg")
+
+
+def install_server(python: Path, requirement: str) -> None:
+    """Make `python` run the server that `requirement` names, or leave it as it is. Raises ConfigError and OSError."""
+    if python.parent.name != "bin" or python.name not in ("python", "python3"):
+        raise ConfigError(f'NODE["PYTHON"] must end with /bin/python to be created, but it is {python}')
+    folder = python.parents[1].resolve()
+    with _owning(folder):
+        current, build = folder / "current", folder / f"build-{uuid.uuid4().hex[:8]}"
+        previous = current.resolve()
+        try:
+            _build(build, requirement)
+            _activate(build, current)
+        finally:
+            if current.resolve() != build:
+                shutil.rmtree(build, ignore_errors=True)
+        for unused in set(folder.glob("build-*")) - {build, previous}:
+            shutil.rmtree(unused)
+
+
+@contextmanager
+def _owning(folder: Path) -> Iterator[None]:
+    """Wait for any other installation in the folder. Refuses a folder with somebody else's files."""
+    import fcntl  # Windows lacks it, and imports this module too.
+
+    folder.mkdir(parents=True, exist_ok=True)
+    if any(folder.iterdir()) and not (folder / LOCK_FILE).exists():
+        raise ConfigError(
+            f'{folder} contains files that orbit_install did not create. Choose a new directory for NODE["PYTHON"], '
+            f"or install version {VERSION} of the server there yourself"
+        )
+    with (folder / LOCK_FILE).open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        (folder / ".gitignore").write_text("*\n")
+        yield
+
+
+def _build(build: Path, requirement: str) -> None:
+    python = build / "bin" / "python"
+    _run([sys.executable, "-P", "-m", "venv", str(build)], "creating a virtual environment")
+    _run([str(python), "-P", "-m", "pip", "install", "--no-input", requirement], "installing the server")
+    if (version := server_version(python)) != VERSION:
+        raise ConfigError(f"the source has version {version} of the server, but the SDK has {VERSION}; nothing changed")
+
+
+def _activate(build: Path, current: Path) -> None:
+    """The links are relative, because some platforms build a project in one directory and run it in another."""
+    for name in LINKED_NAMES:
+        if (build / name).exists() and not current.with_name(name).is_symlink():
+            current.with_name(name).symlink_to(Path(current.name, name))
+    draft = build / current.name
+    draft.symlink_to(build.name)
+    draft.replace(current)
+
+
+def _run(command: list[str], action: str) -> None:
+    with subprocess.Popen(command, env=installer_environment(), start_new_session=True) as process:  # noqa: S603
+        try:
+            process.wait()
+        except BaseException:  # After Ctrl-C, its children would write to the build while that is being removed.
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            raise
+    if process.returncode:
+        raise ConfigError(f"{action} failed with the error above; nothing changed")

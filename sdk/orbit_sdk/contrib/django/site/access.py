@@ -1,0 +1,37 @@
+"""Maps the project's permissions to Orbit's roles, and finds the project's login page."""
+
+from django.conf import global_settings, settings
+from django.http import HttpRequest
+from django.shortcuts import resolve_url
+from django.urls import NoReverseMatch, get_script_prefix, is_valid_path, reverse
+
+from orbit_sdk.shared.logins import Role
+
+PERMISSIONS = {
+    Role.VIEWER: "orbit_outbox.view_orbit",
+    Role.OPERATOR: "orbit_outbox.operate_orbit",
+    Role.ADMIN: "orbit_outbox.administer_orbit",
+}
+
+
+def role_of(request: HttpRequest) -> Role | None:
+    """The highest role that the user's permissions grant."""
+    has_perm = getattr(request.user, "has_perm", None)  # A custom user model need not have permissions.
+    if has_perm is None or not request.user.is_authenticated or not request.user.is_active:
+        return None
+    return next((role for role in reversed(PERMISSIONS) if has_perm(PERMISSIONS[role])), None)
+
+
+def login_url() -> str | None:
+    """LOGIN_URL, unless it is Django's default and the project's login page is somewhere else."""
+    if settings.LOGIN_URL != global_settings.LOGIN_URL:
+        return resolve_url(settings.LOGIN_URL)
+    match = is_valid_path(global_settings.LOGIN_URL)
+    if match and not match.args and not match.captured_kwargs:  # not the catch-all pattern of a CMS
+        return get_script_prefix() + global_settings.LOGIN_URL.lstrip("/")
+    for name in ("login", "account_login", "admin:login"):
+        try:
+            return reverse(name)
+        except NoReverseMatch:
+            continue
+    return None

@@ -1,0 +1,107 @@
+"""Decides what passes between the browser and the node. Headers and cookies that are not listed here do not."""
+
+from collections.abc import AsyncIterator, Iterator
+from http.cookies import SimpleCookie
+from urllib.parse import quote
+
+import httpx2
+from asgiref.sync import sync_to_async
+from django.core.exceptions import RequestDataTooBig
+from django.core.handlers.asgi import ASGIRequest
+from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
+from django.utils.cache import patch_cache_control
+
+from orbit_sdk.contrib.django.site.nodes import BODY_BYTES_MAX, Reply
+from orbit_sdk.shared.logins import Request
+
+REQUEST_HEADERS = (
+    *("Accept", "Accept-Language", "Content-Type", "If-Modified-Since", "If-None-Match"),
+    *("Origin", "Referer", "X-CSRFToken", "X-Orbit-Refresh", "X-Requested-With"),
+)
+RESPONSE_HEADERS = (
+    *("Allow", "Content-Disposition", "Content-Language", "Content-Type", "Location", "Retry-After", "X-Request-Id"),
+    *("Cache-Control", "ETag", "Expires", "Last-Modified", "Vary"),
+    *("Content-Security-Policy", "Cross-Origin-Opener-Policy", "Permissions-Policy", "Referrer-Policy"),
+    *("X-Content-Type-Options", "X-Frame-Options"),
+)
+# The node's cookies, and their names in the browser.
+COOKIES = {name: f"orbit_site_{name}" for name in ("csrftoken", "django_language", "messages", "sessionid")}
+
+
+def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, str]]:
+    """The request for the node, and its headers."""
+    headers = {name: request.headers.get(name, "") for name in REQUEST_HEADERS}
+    if language := getattr(request, "LANGUAGE_CODE", None):
+        headers["Accept-Language"] = language
+    cookies = SimpleCookie(_plain({name: request.COOKIES.get(own, "") for name, own in COOKIES.items()}))
+    headers["Cookie"] = "; ".join(cookie.OutputString() for cookie in cookies.values())
+    if request.method != "POST":
+        body = b""
+    elif request.content_type == "multipart/form-data":
+        # Such a body is gone once a middleware has read `request.POST`. The site has no file uploads.
+        body, headers["Content-Type"] = request.POST.urlencode().encode(), "application/x-www-form-urlencoded"
+    else:
+        body = request.body
+    if len(body) > BODY_BYTES_MAX:
+        raise RequestDataTooBig(f"A request to Orbit's admin site may have at most {BODY_BYTES_MAX} bytes.")
+    return Request(str(request.method), f"/{path}", request.GET.urlencode(), body), _plain(headers)
+
+
+def _plain(values: dict[str, str]) -> dict[str, str]:
+    """Leave out empty values, and those that a header cannot hold."""
+    return {name: value for name, value in values.items() if value and value.isascii() and value.isprintable()}
+
+
+def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpResponseBase:
+    source = reply.response
+    headers = {name: source.headers[name] for name in RESPONSE_HEADERS if name in source.headers}
+    response: HttpResponseBase
+    if reply.body is None:
+        # Django reads the whole of an iterator of the wrong kind into memory.
+        download = _AsyncDownload(source) if isinstance(request, ASGIRequest) else _SyncDownload(source)
+        response = StreamingHttpResponse(download, status=source.status_code, headers=headers)
+    else:
+        response = HttpResponse(reply.body, status=source.status_code, headers=headers)
+    if source.status_code == 304:
+        del response["Content-Type"]  # Django's default would replace the type of the cached file.
+    patch_cache_control(response, private=True)  # A shared cache would skip the check of the user's permissions.
+    for header in source.headers.get_list("Set-Cookie"):
+        for name, cookie in SimpleCookie(header).items():
+            if name in COOKIES:
+                response.set_cookie(
+                    COOKIES[name],
+                    cookie.value,
+                    max_age=int(cookie["max-age"]) if cookie["max-age"].isdecimal() else None,
+                    path=quote(prefix) + "/",
+                    secure=request.is_secure(),
+                    httponly=True,
+                    samesite="Lax",
+                )
+    return response
+
+
+class _Download:
+    """A streamed body. If the node stops sending, the error aborts the response, so that it cannot look complete."""
+
+    def __init__(self, source: httpx2.Response) -> None:
+        self._source = source
+
+    def close(self) -> None:
+        """Django calls this at the end of the response, even if nothing was read."""
+        self._source.close()
+
+
+class _SyncDownload(_Download):
+    def __iter__(self) -> Iterator[bytes]:
+        return self._source.iter_bytes()
+
+
+class _AsyncDownload(_Download):
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        chunks = self._source.iter_bytes()
+        read = sync_to_async(lambda: next(chunks, None))
+        try:
+            while (chunk := await read()) is not None:
+                yield chunk
+        finally:
+            await sync_to_async(self.close)()  # Under ASGI, Django does not close a response that the browser abandons.

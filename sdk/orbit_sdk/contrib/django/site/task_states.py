@@ -1,0 +1,87 @@
+"""Finds out what became of the tasks on a page of outbox entries."""
+
+import logging
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from datetime import UTC, timedelta
+
+from django.db import Error as DatabaseError
+
+from orbit_sdk import in_memory
+from orbit_sdk.client.answers import one, page
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
+from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks
+from orbit_sdk.contrib.django.server.connection import create_client
+from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
+from orbit_sdk.encoding.wire import get, query_of
+from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound
+from orbit_sdk.limits import PAGE_LIMIT_MAX
+from orbit_sdk.models.tasks import TaskSummary
+from orbit_sdk.states import TaskState
+
+_log = logging.getLogger("orbit_sdk.tasks")
+READ_SECONDS = 5.0
+CLOCK_SKEW = timedelta(seconds=1)
+
+
+@dataclass(frozen=True)
+class TaskStatus:
+    task_id: str
+    state: TaskState | None = None  # None if Orbit does not have the task, usually because it was pruned
+    attempts: int | None = None
+
+
+def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
+    """Yield the status of each task of these sent entries. Raises OrbitError, possibly after some of them."""
+    backends = orbit_backends()
+    backend = backends.get(destination) if destination else next(iter(backends.values()), None)
+    if destination and backend is None:
+        raise ConfigError(f"{destination!r} is not an OrbitBackend in TASKS")
+    node = None if backend is None or in_memory.orbit else node_options(backend.options)
+    if node is not None and node.is_derived:
+        try:
+            yield from _from_tables(node, [entry.task_id for entry in entries])
+            return
+        except (DatabaseError, ConfigError) as error:
+            _log.info("Asking a node for the states of tasks, because Orbit's tables cannot be read: %s", error)
+    with ExitStack() as stack:
+        client = backend.client if backend else in_memory.orbit or stack.enter_context(create_client({}))
+        yield from _from_node(client, entries)
+
+
+def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
+    with orbit_tables() as tables:
+        rows = StoredTasks(tables, node.application, node.namespace).states(task_ids)
+    found = {row["task_id"]: TaskStatus(row["task_id"], TaskState(row["state"]), row["attempts"]) for row in rows}
+    return [found.get(task_id, TaskStatus(task_id)) for task_id in task_ids]
+
+
+def _from_node(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
+    """The API cannot list tasks by ID. The list for the entries' period usually has them, and the rest are fetched."""
+    deadline = time.monotonic() + READ_SECONDS
+    missing = dict.fromkeys(entry.task_id for entry in entries)
+    if len(missing) > 1:
+        period = query_of(
+            created_from=min(entry.created_at for entry in entries).astimezone(UTC) - CLOCK_SKEW,
+            created_to=max(entry.updated_at for entry in entries).astimezone(UTC) + CLOCK_SKEW,
+        )
+        listing = page("/v1/tasks", TaskSummary, PAGE_LIMIT_MAX, query=period)
+        for task in client.call(replace(listing, seconds_max=READ_SECONDS)).items:
+            if task.task_id in missing:
+                del missing[task.task_id]
+                yield TaskStatus(task.task_id, task.state, task.attempts)
+    for task_id in missing:
+        if (seconds_left := deadline - time.monotonic()) <= 0:
+            raise ConnectionLost(f"reading them takes more than {READ_SECONDS:g} seconds")
+        call = get(f"/v1/tasks/{task_id}", one(TaskSummary, "task", task_id=task_id))
+        try:
+            task = client.call(replace(call, seconds_max=seconds_left))
+        except NotFound:
+            yield TaskStatus(task_id)
+        else:
+            yield TaskStatus(task_id, task.state, task.attempts)

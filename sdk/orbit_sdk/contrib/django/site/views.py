@@ -1,0 +1,70 @@
+"""Checks the project's user, and passes their request on to a node."""
+
+from collections.abc import Iterable
+from pathlib import Path
+from urllib.parse import quote
+
+from django.conf import settings
+from django.contrib.auth.decorators import login_not_required
+from django.contrib.auth.views import redirect_to_login
+from django.db import transaction
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase, HttpResponseRedirect
+from django.template import Context, Engine
+from django.utils.cache import add_never_cache_headers
+from django.utils.translation import gettext as _
+from django.views.decorators.csrf import csrf_exempt
+from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
+from django.views.decorators.http import require_http_methods
+
+from orbit_sdk.contrib.django.site.access import PERMISSIONS, login_url, role_of
+from orbit_sdk.contrib.django.site.forwarding import browser_response, node_request
+from orbit_sdk.contrib.django.site.nodes import Unavailable, send
+from orbit_sdk.shared.logins import Login
+
+# The project may have no Django template engine, or one that does not look into apps.
+_TEMPLATES = Engine(dirs=[str(Path(__file__).parents[1] / "templates")], libraries={"i18n": "django.templatetags.i18n"})
+
+
+@csrf_exempt  # The node checks its own token, and compares the request's origin with the signed one.
+@login_not_required  # The view redirects, also if LOGIN_URL leads nowhere.
+@sensitive_variables()
+@sensitive_post_parameters()
+@require_http_methods(["GET", "HEAD", "POST"])
+def serve(request: HttpRequest, path: str = "", backend: str | None = None, **captured: object) -> HttpResponseBase:
+    """Answer with the node's `/path`. `backend` is an alias in TASKS, by default the main one."""
+    if not request.user.is_authenticated:
+        return _ask_to_log_in(request)
+    role, name = role_of(request), str(request.user.get_username())
+    if role is None:
+        reason = _("You are logged in as %(user)s. Orbit requires an active account with one of these permissions:")
+        return _notice(403, _("Access to Orbit denied"), reason % {"user": name}, PERMISSIONS.values())
+    if not path:
+        return HttpResponseRedirect(quote(request.path) + "admin/")
+    if not path.isprintable() or "\\" in path or {".", ".."} & set(path.split("/")):
+        raise Http404
+    prefix, origin = request.path.removesuffix(path).rstrip("/"), f"{request.scheme}://{request.get_host()}"
+    login = Login(str(request.user.pk), name, role, prefix, origin)
+    try:
+        return browser_response(request, send(backend, login, *node_request(request, path)), prefix)
+    except Unavailable as error:
+        return _notice(error.status, _("Orbit is unavailable"), error.reason, [error.detail])
+
+
+# A transaction would stay open while the node works, and on SQLite it could block the project's other writers.
+for _alias in settings.DATABASES:
+    transaction.non_atomic_requests(using=_alias)(serve)
+
+
+def _ask_to_log_in(request: HttpRequest) -> HttpResponse:
+    if url := login_url():
+        return redirect_to_login(request.get_full_path(), url)
+    reason = _("You are not logged in. Set LOGIN_URL to the project's login page.")
+    return _notice(403, _("Access to Orbit denied"), reason)
+
+
+def _notice(status: int, title: str, reason: str, details: Iterable[str] = ()) -> HttpResponse:
+    context = Context({"title": title, "reason": reason, "details": details})
+    response = HttpResponse(_TEMPLATES.get_template("orbit_outbox/notice.html").render(context), status=status)
+    response["Content-Security-Policy"] = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
+    add_never_cache_headers(response)
+    return response

@@ -1,0 +1,12 @@
+"""Serves Orbit's admin site in the project: `path("orbit/", include("orbit_sdk.contrib.django.urls"))`."""
+
+from django.urls import path, re_path
+
+from orbit_sdk.contrib.django.mounts import APP_NAME
+from orbit_sdk.contrib.django.site.views import serve
+
+app_name = APP_NAME
+urlpatterns = [
+    path("", serve, name="index"),
+    re_path(r"^(?P<path>(?:admin|static)/.*)\Z", serve),
+]

@@ -1,0 +1,52 @@
+"""Makes operators of the users that a trusted Django project vouches for. They have no account on the server."""
+
+import hashlib
+from typing import Final
+from urllib.parse import quote
+
+from django.contrib.auth.models import Permission
+
+from tasks_app.databases.transactions import run_idempotent_transaction
+from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.models import Application, BulkOperation
+from tasks_app.shared.logins import Login, LoginRefused, Refusal
+
+NAME_LENGTH_MAX: Final = 150  # of the columns that store an actor
+_ORBIT_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app")
+_SERVER_MODELS: Final = ("node", "recoveryrun", "operatortenant")
+_SERVER_RIGHTS: Final = frozenset({Right.CREATE_TENANTS.value, Right.SET_APPLICATION_QUOTAS.value})
+
+
+def admit(application_name: str, login: Login) -> Operator:
+    """Returns the operator of one request, and applies its role to their bulk operations. Raises LoginRefused."""
+    application_id = Application.objects.filter(name=application_name).values_list("pk", flat=True).first()
+    if application_id is None:
+        raise LoginRefused(Refusal.NO_APPLICATION)
+    name, role = _name(application_name, login), login.role.value
+    running = BulkOperation.objects.filter(run_at__isnull=False, run_by=name, run_application_id=application_id)
+    if outdated := list(running.exclude(run_role=role).values_list("pk", flat=True)):
+        run_idempotent_transaction(lambda tx: running.filter(pk__in=outdated).update(run_role=role))
+    return project_operator(name, role, application_id)
+
+
+def project_operator(name: str, role: str, application_id: str) -> Operator:
+    """A role has the permissions of the group with its name, except those that concern the whole server."""
+    granted = Permission.objects.filter(group__name=role, content_type__app_label__in=_ORBIT_APPS).order_by()
+    names = granted.exclude(content_type__model__in=_SERVER_MODELS).values_list("content_type__app_label", "codename")
+    rights = frozenset(f"{app}.{codename}" for app, codename in names) - _SERVER_RIGHTS
+    return Operator(name, rights, application_ids=frozenset({application_id}), project_role=role)
+
+
+def _name(application_name: str, login: Login) -> str:
+    """Returns a name such as `alice (shop/42)`.
+
+    A project cannot imitate the ending of another's names, and the names of accounts cannot contain spaces.
+    """
+    user_name = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in login.user_name)
+    identity = f"{application_name}/{quote(login.user_id, safe='@', errors='surrogatepass')}"
+    if len(identity) > NAME_LENGTH_MAX * 2 // 3:
+        identity = f"{application_name[:32]}…{hashlib.sha256(identity.encode()).hexdigest()[:32]}"
+    room = NAME_LENGTH_MAX - len(f" ({identity})")
+    if len(user_name) > room:
+        user_name = f"{user_name[: room - 1]}…"
+    return f"{user_name} ({identity})"

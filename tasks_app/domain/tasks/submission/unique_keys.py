@@ -1,0 +1,136 @@
+"""Keeps at most one unfinished task for each queue, handler and unique key.
+
+A submit locks the key's row and then reads the task that it names. The task needs no lock, because a task that has
+ended never becomes unfinished again. See docs/internals/decisions/unique-keys.md.
+"""
+
+import hashlib
+import json
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from tasks_app import ids
+from tasks_app.databases import dialect
+from tasks_app.databases.columns import RECORD_COLUMNS
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.references import reference_of
+from tasks_app.domain.tasks.submission.values import IfHeld, Receipt, Submission
+from tasks_app.errors import FailedPrecondition
+from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
+from tasks_app.models import Operation
+from tasks_app.rules.submission_request import SubmitRequest
+from tasks_app.states import UNFINISHED
+
+
+class UniqueKeyHeld(FailedPrecondition):
+    default_message = "an unfinished task has the same unique key"
+
+
+class _Task(NamedTuple):
+    receipt: Receipt  # for the submissions that join it
+    is_unfinished: bool
+
+
+class UniqueKeys:
+    """The unique keys that one transaction has locked, and the submissions that take them or join their tasks."""
+
+    def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
+        """`newest` maps the ids of keys to those of tasks. `tasks` lacks the tasks that were pruned."""
+        self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
+        self._newest = dict(newest)
+        self._tasks = dict(tasks)
+        self._taken: set[str] = set()
+
+    @property
+    def has_locks(self) -> bool:
+        return bool(self._newest)
+
+    def receipt_to_join(self, submission: Submission, *, is_canceled: bool) -> Receipt | None:
+        """Returns the receipt of the task that the submission joins, if any. A canceled call joins no other call."""
+        # The outbox entries of all calls that shared a lost task name its id.
+        recovered = self._tasks.get(submission.recovered_id or "")
+        if recovered is not None and recovered.receipt.queue_id == submission.request.queue_id:
+            return recovered.receipt
+        return self._holder(submission.request) if submission.if_held is IfHeld.JOIN and not is_canceled else None
+
+    def refusal(self, submission: Submission) -> UniqueKeyHeld | None:
+        if submission.if_held is IfHeld.REFUSE and (holder := self._holder(submission.request)) is not None:
+            return UniqueKeyHeld.about("unique_key", "is held by an unfinished task", task_id=holder.task_id)
+        return None
+
+    def add(self, request: SubmitRequest, receipt: Receipt, *, is_canceled: bool) -> None:
+        """Notes an admitted task. Unless it is canceled at once, it takes its key."""
+        if (key_id := _key_id(request)) is None:
+            return
+        self._tasks[receipt.task_id] = _Task(replace(receipt, deduplicated=True), is_unfinished=not is_canceled)
+        if not is_canceled:
+            self._newest[key_id] = receipt.task_id
+            self._taken.add(key_id)
+
+    def store(self, tx: Tx, namespace_id: str) -> None:
+        """Writes the keys that were taken, and the idempotency records and references of the joined submissions."""
+        update = "UPDATE orbit_unique_key SET task_id = %s WHERE key_id = %s"
+        statements: list[Query] = [(update, [self._newest[key_id], key_id]) for key_id in self._taken]
+        records, calls = [], []
+        for key, (submission, receipt) in sorted(self.joined.items()):
+            identity = (ids.new_id(tx.now_us), namespace_id)
+            content = (submission.operation.value, key, submission.digest)
+            records.append((*identity, *content, receipt.task_id, receipt.queue_id, receipt.created_at))
+            if submission.operation is Operation.TASK_SUBMIT:
+                calls.append((*identity, reference_of(key), receipt.task_id))
+        if records:
+            statements.append(insert_statement("orbit_idempotency_record", RECORD_COLUMNS, records))
+        if calls:
+            columns = ("call_id", "namespace_id", "reference", "task_id")
+            statements.append(insert_statement("orbit_joined_call", columns, calls))
+        if statements:
+            tx.script(statements)
+
+    def _holder(self, request: SubmitRequest) -> Receipt | None:
+        key_id = _key_id(request)
+        task = None if key_id is None else self._tasks.get(self._newest[key_id] or "")
+        return task.receipt if task is not None and task.is_unfinished else None
+
+
+def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
+    """Locks the submissions' keys, in the order of their ids. Runs no statement if none has a key."""
+    key_ids = sorted({key_id for one in submissions if (key_id := _key_id(one.request)) is not None})
+    if not key_ids:
+        return UniqueKeys({}, {})
+    # Unlike a locking read, this also locks the keys that have no row yet.
+    insert, params = insert_statement("orbit_unique_key", ["key_id"], [[key_id] for key_id in key_ids])
+    tx.execute(f"{insert} {tx.dialect.on_conflict('orbit_unique_key', ['key_id'], {'task_id': '{old}'})}", params)
+    rows = tx.rows(
+        f"SELECT key_id, task_id FROM orbit_unique_key{tx.dialect.force_primary_key()}"
+        f" WHERE key_id IN ({dialect.placeholders(key_ids)}){tx.dialect.for_update()}",
+        key_ids,
+    )
+    newest = dict(rows)
+    task_ids = {*newest.values(), *(one.recovered_id for one in submissions)}
+    return UniqueKeys(newest, _read_tasks(tx, [task_id for task_id in task_ids if task_id is not None]))
+
+
+def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
+    if not task_ids:
+        return {}
+    rows = tx.rows(
+        f"SELECT task_id, queue_id, created_at, state FROM orbit_task{tx.dialect.force_primary_key()}"
+        f" WHERE task_id IN ({dialect.placeholders(task_ids)})",
+        sorted(task_ids),
+    )
+    return {
+        task_id: _Task(Receipt(task_id, queue_id, created_at, deduplicated=True), state in UNFINISHED)
+        for task_id, queue_id, created_at, state in rows
+    }
+
+
+def _key_id(request: SubmitRequest) -> str | None:
+    """The handler's version is left out, so that a key holds through a deploy. The format must never change."""
+    # The placeholder of a canceled outbox entry never runs. Its cancel must not end a task that other calls wait for.
+    is_placeholder = (request.delay_ms, request.expires_in_ms) == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
+    if request.unique_key is None or is_placeholder:
+        return None
+    identity = json.dumps([request.queue_id, request.handler, request.unique_key])
+    return hashlib.sha256(identity.encode("ascii")).hexdigest()[:32]

@@ -1,6 +1,7 @@
 """`ctx.step` in process: what is run, what is remembered, and what an exception means."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from typing import Any
 
@@ -168,6 +169,19 @@ def test_what_is_used_wrongly_is_said_and_never_taken_for_a_success(
     handler: Any, recorded: dict[str, Any], outcome: str, code: str
 ) -> None:
     assert ending(handler, recorded) == (outcome, code)
+
+
+def test_unnamed_gathers_in_branches_are_refused_however_fast_the_first_one_is() -> None:
+    class FinishesAtOnce(ThreadPoolExecutor):
+        def submit(self, *args: Any, **kwargs: Any) -> Any:
+            wait([future := super().submit(*args, **kwargs)])
+            return future
+
+    async def handler(ctx: Context, payload: Any) -> Any:
+        asyncio.get_running_loop().set_default_executor(FinishesAtOnce())
+        return await gathers_in_branches(ctx, payload)
+
+    assert ending(handler) == ("FAILED", "ConfigError")
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ _TASK = """
 """
 _TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
 _JOINED = "SELECT task_id FROM {orbit}orbit_joined_call WHERE reference = %s"
-_STATE = "SELECT t.task_id, t.state, t.attempts FROM {orbit}orbit_task t"
+_STATE = "SELECT t.task_id, t.state, t.attempts, t.replayed_as, t.replayed_from, t.plan_id FROM {orbit}orbit_task t"
 _PROGRESS = """
     SELECT progress_percent AS percent, progress_message AS message FROM {orbit}orbit_attempt
     WHERE task_id = %s AND progress_percent IS NOT NULL ORDER BY number DESC LIMIT 1
@@ -72,7 +72,7 @@ class StoredTasks:
         return [read(Attempt, _attempt_document(row), "attempt") for row in rows]
 
     def states(self, task_ids: list[str]) -> list[Row]:
-        """The ID, state and number of attempts of those tasks that exist."""
+        """The ID, state, number of attempts, replay and origin of those tasks that exist."""
         marks = ", ".join(["%s"] * len(task_ids))
         return self._tables.rows(f"{_STATE} WHERE t.task_id IN ({marks}) AND {_IN_NAMESPACE}", *task_ids, *self._names)
 

@@ -200,7 +200,7 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
     now = tx.now_us
     namespace_id = principal.namespace_id
     operation = submission.operation.value
-    actor = submission.actor or principal.actor
+    actor, reason = submission.actor or principal.actor, submission.reason
     record = (operation, submission.key, submission.digest, task.task_id, task.queue_id, now)
     event_data = json.dumps({"priority": task.priority})
     event = (task.task_id, task.queue_id, EventType.ACCEPTED.value, 1, str(task.state), now, event_data)
@@ -209,7 +209,7 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
         task=_task_row(tx, principal, new, references, origin),
         event=(ids.new_id(now), namespace_id, *event),
         audit_entry=audit.entry(
-            tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, revision_after=1
+            tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, reason=reason, revision_after=1
         ),
     )
 

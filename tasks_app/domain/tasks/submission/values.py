@@ -34,6 +34,7 @@ class Submission:
     request: SubmitRequest
     digest: bytes
     actor: Actor | None = None  # for the audit entry; None: the credential
+    reason: str | None = None  # for the audit entry
     operation: Operation = Operation.TASK_SUBMIT
     action: Action = Action.TASKS_SUBMIT
     replayed_from: str | None = None

@@ -171,17 +171,15 @@ def test_what_is_used_wrongly_is_said_and_never_taken_for_a_success(
     assert ending(handler, recorded) == (outcome, code)
 
 
-def test_unnamed_gathers_in_branches_are_refused_however_fast_the_first_one_is() -> None:
-    class FinishesAtOnce(ThreadPoolExecutor):
-        def submit(self, *args: Any, **kwargs: Any) -> Any:
-            wait([future := super().submit(*args, **kwargs)])
-            return future
+def test_unnamed_gathers_in_branches_are_refused_however_fast_the_first_one_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    submit = ThreadPoolExecutor.submit
 
-    async def handler(ctx: Context, payload: Any) -> Any:
-        asyncio.get_running_loop().set_default_executor(FinishesAtOnce())
-        return await gathers_in_branches(ctx, payload)
+    def finish_at_once(*args: Any, **kwargs: Any) -> Any:
+        wait([future := submit(*args, **kwargs)])
+        return future
 
-    assert ending(handler) == ("FAILED", "ConfigError")
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", finish_at_once)
+    assert ending(gathers_in_branches) == ("FAILED", "ConfigError")
 
 
 @pytest.mark.parametrize(

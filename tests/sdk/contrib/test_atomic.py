@@ -97,6 +97,20 @@ def test_a_task_that_fails_commits_nothing(orbit, then, code):
     assert (writes(), CompletionRecord.objects.count()) == (0, 0)
 
 
+@pytest.mark.parametrize("kind", ["django", "app"])
+def test_joined_calls_commit_once_and_a_later_call_commits_again(orbit, kind):
+    app = App()
+    define, served = (task, []) if kind == "django" else (app.task, [app])
+    unique = define(atomic=True, unique=True)(write)
+
+    for expected in ("write 0", "write 1"):
+        calls = unique.enqueue_many([((), {}), (("returns",), {})])
+        orbit.run_pending(*served)
+        assert [orbit.get_task(one.id).result for one in calls] == [expected, expected]
+
+    assert (writes(), CompletionRecord.objects.count()) == (2, 2)
+
+
 def test_a_middleware_that_raises_after_the_function_rolls_it_back():
     @contextmanager
     def failing():

@@ -90,6 +90,20 @@ def test_the_projects_worker_follows_on_settled_of_an_app_task(orbit, app):
     assert [outcome for _, outcome in OUTCOMES] == ["SUCCEEDED"]
 
 
+@pytest.mark.parametrize("kind", ["django", "app"])
+def test_a_shared_task_is_followed_once_with_the_arguments_that_it_ran_with(orbit, app, kind):
+    define = task if kind == "django" else app.task
+    charging = define(unique="all", on_settled=define(record))(charge)
+    charging.enqueue_many([((1,), {}), ((2,), {})])
+    orbit.run_pending()
+    (joined_while_unknown,) = charging.enqueue_many([((3,), {})])
+    settle(orbit, joined_while_unknown)
+
+    orbit.run_pending()
+
+    assert OUTCOMES == [(1, "SUCCEEDED")]
+
+
 def test_a_debounced_follower_does_not_overtake_one_that_waits_in_the_outbox(orbit, app):
     follower = app.task(queue="books", debounce=Debounce("totals", 5))(record)
     first, second = app.task(on_settled=follower)(charge).enqueue_many([((1,), {}), ((2,), {})])

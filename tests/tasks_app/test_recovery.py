@@ -15,13 +15,14 @@ from tasks_app.domain.alerts.problems import incidents_needing_person
 from tasks_app.domain.plans import firing
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.tasks import event_feed, replays
+from tasks_app.domain.tasks import event_feed, references, replays
 from tasks_app.domain.tasks.inquiries import answering, asking, undeclared
+from tasks_app.domain.tasks.origins import new_origin
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import outbox_requests, submission
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.instants import format_rfc3339
-from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Queue, Task
+from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Operation, Queue, Task
 from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Reply, Respondent
@@ -198,6 +199,40 @@ def test_calls_that_shared_a_unique_task_share_it_again(tenant, outbox, monkeypa
     assert receipts["first"] == receipts["joined"] == first.task_id
     assert receipts["later"] == receipts["pending"] == later.task_id
     assert is_in_doubt(first.task_id) and is_in_doubt(later.task_id)
+    assert_sound()
+
+
+def relay(tenant, call: ExportedEntry) -> str:
+    request = outbox_requests.submission_of(tenant.principal, {}, call.key, call.request)
+    return submission.accept(tenant.principal, request).receipt.task_id
+
+
+@pytest.mark.parametrize("has_receipt", [True, False])
+def test_a_shared_task_returns_as_the_call_that_created_it(tenant, outbox, monkeypatch, has_receipt):
+    monkeypatch.setattr(lost_tasks, "BATCH_ENTRIES", 1)
+    joined, creator = (entry(key, is_sent=False, unique_key="k") for key in ("joined", "creator"))
+    # This is an id that Orbit gave the call, with an earlier time, so that the database has no such task.
+    task_id = ids.id_floor(f.now() - HOUR)[:16] + relay(f.make_tenant(), creator)[16:]
+
+    report = recover(outbox(joined._replace(task_id=task_id), creator._replace(task_id=task_id if has_receipt else "")))
+
+    task = Task.objects.get(namespace_id=tenant.namespace_id)
+    origin = new_origin(tenant.namespace_id, Operation.TASK_SUBMIT.value, "creator", f.row(task_id).created_at)
+    assert (task.payload, task.origin) == ('"creator"', origin)
+    assert relay(tenant, joined) == relay(tenant, creator) == task_id
+    assert "from outboxes: 1\n" in report
+    assert_sound()
+
+
+def test_a_call_that_joined_a_task_in_the_backup_gets_its_receipt_back(tenant, outbox):
+    task_id = relay(tenant, entry("creator", unique_key="k"))
+    joined = entry("joined", unique_key="k", expires_in_ms=1)._replace(task_id=task_id)
+
+    assert "from outboxes: 0\n" in recover(outbox(joined))
+
+    f.reconcile(tenant, task_id, Decision.SUCCEEDED)
+    assert references.resolve(tenant.namespace_id, references.reference_of("joined")) == task_id
+    assert relay(tenant, joined) == task_id
     assert_sound()
 
 

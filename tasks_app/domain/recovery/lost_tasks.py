@@ -4,7 +4,7 @@ A sent entry's task gets its old id. A pending entry may have been sent too: the
 or its relay may have stopped before it recorded the receipt. That relay later finds the task by its idempotency key.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby, islice
@@ -20,6 +20,7 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.recovery.period import ACTOR, Fate, LostPeriod, fate_if_due
 from tasks_app.domain.tasks.submission.outbox_requests import read_request, submission_of
 from tasks_app.domain.tasks.submission.submission import IfHeld, Submission, accept_some
+from tasks_app.domain.tasks.submission.unique_keys import MARK_DIGITS, mark_of, new_task_id
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.domain.upkeep.retention import cutoff_of
@@ -37,11 +38,16 @@ class Entry(NamedTuple):
     request: str
     task_id: str  # empty while the entry is pending
     enqueued_at: int
+    has_task: bool = False  # It joined a task that Orbit still has, so only its receipt is lost.
 
     @property
     def submitted_at(self) -> int:
         """When Orbit accepted it, or for a pending entry, the earliest time at which it may have."""
         return ids.time_of(self.task_id) if self.task_id else self.enqueued_at
+
+    @property
+    def created_unique_task(self) -> bool:
+        return self.task_id.endswith(mark_of(self.key))
 
 
 def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
@@ -53,16 +59,21 @@ def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
         )
         keys = set(records.values_list("idempotency_key", flat=True))
         if unknown := [entry for entry in batch if entry.key not in keys]:
-            tasks = set(with_ids(Task, [entry.task_id for entry in unknown]).values_list("pk", flat=True))
-            yield from (entry for entry in unknown if entry.task_id not in tasks)
+            tasks = with_ids(Task, [entry.task_id for entry in unknown]).values_list("pk", "namespace_id", "unique_key")
+            can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
+            for entry in unknown:
+                if entry.task_id not in can_be_joined:
+                    yield entry
+                elif can_be_joined[entry.task_id] and not entry.created_unique_task:
+                    yield entry._replace(has_task=True)
 
 
 def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:
     """Returns the fates of the tasks, and a line for each entry that Orbit refuses. Raises Unavailable."""
     fates: Counter[Fate] = Counter()
     failures = []
-    counted: set[str] = set()  # Calls with one unique key can share a task.
-    for namespace_id, batch in _batches(entries):
+    counted = {entry.task_id for entry in entries if entry.has_task}  # Calls with one unique key can share a task.
+    for namespace_id, batch in _batches(_creators_first(entries)):
         principal, queue_ids, now_us = operator_of(namespace_id), queues_by_name(namespace_id), database_now_us()
         outcomes: dict[str, Fate | OrbitError] = {}
         submissions = []
@@ -90,6 +101,36 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
     return fates, failures
 
 
+def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
+    """A shared task gets the content of the first call that is submitted, and relays do not keep an outbox's order."""
+    by_mark: defaultdict[str, list[Entry]] = defaultdict(list)
+    for entry in entries:
+        by_mark[entry.task_id[-MARK_DIGITS:]].append(entry)
+    entries = [one if one.task_id else _with_id_of_created_task(one, by_mark[mark_of(one.key)]) for one in entries]
+    created = {entry.task_id for entry in entries if entry.created_unique_task}
+    return sorted(entries, key=lambda entry: entry.task_id in created and not entry.created_unique_task)
+
+
+def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:
+    """If a relay did not record the receipt of a unique task, the calls that joined the task still name its id."""
+    for joined in marked:
+        if (scope := _unique_scope(pending)) is not None and scope == _unique_scope(joined):
+            return pending._replace(task_id=joined.task_id)
+    return pending
+
+
+def _unique_scope(entry: Entry) -> tuple[str, str, str] | None:
+    try:
+        request = _without_queue(entry)
+    except OrbitError:  # `recover` reports the entry.
+        return None
+    return None if request.unique_key is None else (entry.namespace_id, request.handler, request.unique_key)
+
+
+def _without_queue(entry: Entry) -> SubmitRequest:
+    return read_request(entry.request, queue_id_of=lambda name: ids.id_floor(0))
+
+
 def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, list[Entry]]]:
     for namespace_id, group in groupby(entries, key=attrgetter("namespace_id")):
         remaining = iter(group)
@@ -98,7 +139,7 @@ def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, list[Entry]]]:
 
 
 def _fate(period: LostPeriod, entry: Entry) -> Fate:
-    request = read_request(entry.request, queue_id_of=lambda name: ids.id_floor(0))  # The queue is irrelevant here.
+    request = _without_queue(entry)
     # A debounced call can be due at once, if its burst has reached the longest wait.
     due_at, _ = resolve_times(replace(request, debounce=None), entry.submitted_at)
     return fate_if_due(request.retry.mode) if due_at <= period.ended_at else Fate.NOT_DUE
@@ -114,7 +155,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
         request=request,
         actor=ACTOR,
         enqueued_at=entry.enqueued_at,
-        recovered_id=entry.task_id or ids.new_id(now_us),
+        recovered_id=entry.task_id or new_task_id(original, now_us),
         fencing_token=0 if fate is Fate.NOT_DUE else period.token,
         if_held=IfHeld.TAKE_OVER if entry.task_id else IfHeld.JOIN,
     )

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from tasks_app import errors, ids
+from tasks_app import errors
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
@@ -20,7 +20,7 @@ from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.standing_cancels import Order
 from tasks_app.domain.tasks.submission import duplicates
 from tasks_app.domain.tasks.submission.bursts import Bursts, lock_bursts
-from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys
+from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys, new_task_id
 from tasks_app.domain.tasks.submission.values import (
     Accepted,
     Candidate,
@@ -253,7 +253,7 @@ def _build_task(
     request = submission.request
     available_at, deadline_at = resolve_times(request, tx.now_us, burst)
     return TaskView(
-        task_id=submission.recovered_id or ids.new_id(tx.now_us),
+        task_id=submission.recovered_id or new_task_id(submission, tx.now_us),
         queue_id=request.queue_id,
         handler=request.handler,
         handler_version=request.handler_version,

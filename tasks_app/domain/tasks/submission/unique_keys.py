@@ -8,7 +8,7 @@ import hashlib
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases import dialect
@@ -22,6 +22,8 @@ from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import UNFINISHED
+
+MARK_DIGITS: Final = 8
 
 
 class UniqueKeyHeld(FailedPrecondition):
@@ -110,6 +112,17 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
     newest = dict(rows)
     task_ids = {*newest.values(), *(one.recovered_id for one in submissions)}
     return UniqueKeys(newest, _read_tasks(tx, [task_id for task_id in task_ids if task_id is not None]))
+
+
+def new_task_id(submission: Submission, now_us: int) -> str:
+    """The id of a unique task ends with the mark of the call that creates it, so that a recovery can find that call."""
+    task_id = ids.new_id(now_us)
+    return task_id if submission.request.unique_key is None else task_id[:-MARK_DIGITS] + mark_of(submission.key)
+
+
+def mark_of(idempotency_key: str) -> str:
+    """Outboxes store ids that contain it, so the format must never change."""
+    return reference_of(idempotency_key)[:MARK_DIGITS]
 
 
 def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:

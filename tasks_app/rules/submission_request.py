@@ -189,6 +189,12 @@ def resolve_times(request: SubmitRequest, now_us: int, burst: OpenBurst | None =
     return available_at, deadline_at
 
 
+def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | None:
+    """A key may be derived from the payload. With another payload, it would make calls join a task for other work."""
+    is_kept = key is not None and canonical(parse_document(edited)) == canonical(parse_document(payload))
+    return key if is_kept else None
+
+
 def digest(request: SubmitRequest, policy: Policy) -> bytes:
     """Returns the SHA-256 (32 bytes) of the request's canonical form. Equivalent requests have the same digest."""
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()

@@ -50,7 +50,7 @@ from tasks_app.limits import (
 from tasks_app.models import Child, Handler, IdempotencyRecord, Operation, Task, Wait
 from tasks_app.observability import telemetry
 from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.rules.submission_request import SubmitRequest, priority_range
+from tasks_app.rules.submission_request import SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 
 _REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
@@ -116,6 +116,7 @@ def replay(
         request=request,
         digest=digest,
         actor=actor,
+        reason=reason,
         operation=operation,
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
@@ -141,6 +142,7 @@ def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payl
         attempts = max(task.max_attempts - added_by_waits, 1)  # A task that is still running may have waited again.
         attempts = min(attempts, RETRY_ATTEMPTS_MAX)  # An operator's RETRY may have raised it past the limit.
         retry = RetryPolicy(RetryMode.SAFE, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
+    unique_key = task.unique_key if payload is None else unique_key_after_edit(task.unique_key, task.payload, payload)
     return SubmitRequest(
         queue_id=task.queue_id,
         handler=task.handler.handler,
@@ -154,7 +156,7 @@ def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payl
         retry=retry,
         resource_key=None if task.resource is None else task.resource.resource_key,
         fairness_key=task.fairness_key,
-        unique_key=task.unique_key,
+        unique_key=unique_key,
     )
 
 

@@ -18,6 +18,7 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.columns import clipped
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.paging import mark_indexed
+from tasks_app.admin.search import actor_named
 from tasks_app.domain.operators.rights import Right
 from tasks_app.models import ActorKind, AuditEntry
 
@@ -87,7 +88,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
         """Entries of users and commands have their own index, so a search finds them however old they are."""
-        by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (Q(actor=term) | Q(action=term))
+        by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (actor_named(term) | Q(action=term))
         return [*super().indexed_conditions(request, term), by_people]
 
     def routes(self) -> list[Route]:

@@ -101,7 +101,7 @@ FIELDS: Final = {
 # By model name and field name, then by value.
 CHOICES: Final[dict[tuple[str | None, str], dict[Any, str]]] = {
     ("auditentry", "actor_kind"): {
-        "USER": gettext_noop("Admin user"),
+        "USER": gettext_noop("User"),
         "SYSTEM": gettext_noop("Orbit server"),
     },
     ("task", "lane"): {

@@ -103,8 +103,14 @@ class SearchMixin:
                 value = column.to_python(as_ascii(term) if isinstance(column, AsciiField) else term)
             except ValidationError:
                 continue  # Letters cannot match a numeric column.
-            conditions.append(Q((f"{path}__startswith" if kind == "^" else path, value)))
+            lookup = f"{path}__startswith" if kind == "^" else path
+            conditions.append(actor_named(value) if lookup == "actor" else Q((lookup, value)))
         return conditions
+
+
+def actor_named(name: str) -> Q:
+    """Also finds a project's user, who is stored as `alice (shop/42)`, by their username alone."""
+    return Q(actor=name) | Q(actor__startswith=f"{name} (")
 
 
 def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:

@@ -14,6 +14,7 @@ from django.urls import reverse
 
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.login_keys import LoginKey
+from tasks_app.admin.paging import SEARCH_MODE
 from tasks_app.ids import new_id
 from tasks_app.models import Application, AuditEntry, BulkOperation, Task
 from tasks_app.shared.logins import HEADER, RESULT_HEADER, Login, Request, Role, sign
@@ -128,6 +129,24 @@ class TestUsers:
         assert (entry.actor_kind, entry.actor) == ("USER", f"alice ({world.application().name}/42)")
         assert not User.objects.exists() and not Session.objects.exists()
 
+    def test_both_entries_of_a_replay_show_the_reason_and_claim_no_role(self, world: World):
+        client = Project(role=Role.OPERATOR)
+        send(client, "task.replay", world.failed(), reason="Refilled")
+        for action in ("task.replayed", "task.replay"):
+            page = text(client.get(detail(AuditEntry.objects.get(action=action))))
+            assert "Refilled" in page and ">User<" in page, action
+
+    def test_a_search_finds_them_by_their_whole_username(self, world: World):
+        world.failed()
+        for name in ("alice", "alice2"):
+            send(Project(user_name=name), "task.replay", world.failed())
+            kept(Project(user_name=name), confirmation())
+        alice = f"alice ({world.application().name}/42)"
+        for model, mode in (("auditentry", ""), ("auditentry", "scan"), ("bulkoperation", "")):
+            for term, expected in (("alice", {alice}), (alice, {alice}), ("ali", set()), ("%", set())):
+                response = Project().get(url(f"{model}_changelist"), {"q": term, SEARCH_MODE: mode})
+                assert {row.actor for row in response.context["cl"].result_list} == expected, (model, mode, term)
+
     def test_long_and_unprintable_names_stay_distinct(self, world: World):
         for end in "ab":
             send(Project(user_name="张\0\ud800" * 99, user_id="7" * 200 + end), "task.replay", world.failed())
@@ -143,7 +162,7 @@ class TestUsers:
     def test_passwords_and_logging_out_are_left_to_the_project(self, viewer):
         client = Project(prefix="/orbit")
         page = text(client.get(START))
-        assert "View site" in page and "logout" not in page and "password_change" not in page
+        assert 'href="/orbit/project/"' in page and "logout" not in page and "password_change" not in page
         assert "/admin/logout/" in text(viewer.get(START))
         assert client.post("/admin/login/", {"username": "a", "password": "b"})["Location"] == "/orbit/admin/"
         for path in ("logout/", "password_change/", "one-time-login"):
@@ -190,9 +209,15 @@ class TestBulkOperations:
         Project(role=Role.OPERATOR).post(page)
         assert self.replays() == 1
 
+    def test_one_continues_without_its_user_and_a_viewer_cannot_stop_it(self, world: World):
+        world.failed()
+        page = kept(Project(), confirmation())
+        assert Project(user_id="7", role=Role.VIEWER).post(page, {"stop": ""}).status_code == 403
+        assert self.replays() == 1
+
     def test_a_colleague_finds_and_stops_one(self, world: World):
         world.failed()
-        page, bob = kept(Project(), confirmation()), Project(user_id="7", user_name="bob")
+        page, bob = kept(Project(), confirmation()), Project(user_id="7", user_name="bob", role=Role.OPERATOR)
         assert BulkOperation.objects.get().pk in text(bob.get(url("bulkoperation_changelist")))
         bob.post(page, {"stop": ""})
         assert self.replays() == 0

@@ -39,23 +39,42 @@ const isInUse = () =>
   document.hidden || !getSelection().isCollapsed ||
   document.querySelector("#content :active") || // Replacing a button while it is pressed would lose the click.
   document.querySelector("input:not([type=checkbox]):focus, textarea:focus, select:focus, .action-select:checked, #content :focus-visible");
+const REFRESH_TIMEOUT_MS = 60000;
 let refreshes = 0;
 async function refresh() {
   const began = Date.now();
   if (!isInUse()) {
-    try {
-      const response = await fetch(location.href, { headers: { "X-Orbit-Refresh": "1" } });
-      // A redirect means that the session expired or the object was deleted. Also reload periodically, because the
-      // theme keeps replaced list rows in memory.
-      if (response.redirected || ++refreshes > 200) return location.reload();
-      if (response.ok) {
-        const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
-        await loadCounts(fresh); // The previous counts stay visible in the meantime.
-        replaceLiveParts(fresh);
-      }
-    } catch { /* The server is unreachable. The next refresh tries again. */ }
+    const failure = await update().catch(() => "unavailable");
+    showRefreshFailure(failure);
+    // The session expired or the object was deleted. Each further request could queue another message about that.
+    if (failure === "redirected") return;
+    // The theme keeps replaced list rows in memory.
+    if (!failure && ++refreshes > 200) return location.reload();
   }
   if (isLive()) setTimeout(refresh, Math.max(refreshMs(), 10 * (Date.now() - began)));
+}
+// Returns the kind of failure, or null.
+async function update() {
+  const response = await fetch(location.href, {
+    headers: { "X-Orbit-Refresh": "1" },
+    redirect: "manual", // A login page on another origin would look like a network error.
+    signal: AbortSignal.timeout(REFRESH_TIMEOUT_MS),
+  });
+  if (response.type === "opaqueredirect") return "redirected";
+  if (!response.ok) return [401, 403].includes(response.status) ? "denied" : "unavailable";
+  const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
+  if (!fresh.getElementById("orbit-refresh-failures")) return "unavailable"; // such as a proxy's maintenance page
+  await loadCounts(fresh); // The previous counts stay visible in the meantime.
+  replaceLiveParts(fresh);
+  return null;
+}
+function showRefreshFailure(failure) {
+  const shown = document.querySelector("[data-orbit-stale]");
+  if (shown?.dataset.orbitStale === failure) return; // A screen reader would announce it again.
+  shown?.remove();
+  if (!failure) return;
+  const banner = document.getElementById("orbit-refresh-failures").content.querySelector(`[data-orbit-stale=${failure}]`);
+  document.getElementById("content").prepend(banner.cloneNode(true));
 }
 function replaceLiveParts(fresh) {
   if (isInUse()) return;

@@ -8,6 +8,7 @@ from asgiref.sync import async_to_sync
 from django.contrib.auth.models import AnonymousUser, User
 from django.http import Http404
 from django.test import AsyncRequestFactory, RequestFactory
+from django.test.utils import override_script_prefix
 from django.urls import include, path, resolve
 from httpx2 import RemoteProtocolError
 
@@ -98,6 +99,15 @@ def test_inactive_and_anonymous_users_do_not_reach_the_node(node, settings):
     settings.LOGIN_URL = "/enter/"
     assert ask(user=AnonymousUser()).url == f"/enter/?next={PAGE}"
     assert node.requests == []
+
+
+@pytest.mark.parametrize("is_staff", [False, True])
+def test_the_way_back_leads_to_the_root_of_a_project_without_an_admin_site(is_staff):
+    user = User(is_staff=is_staff, is_active=False)
+
+    with override_script_prefix("/shop/"):
+        assert ask("/reports/project/", user=user).url == "/shop/"
+        assert '<a href="/shop/">' in ask(user=user).text
 
 
 def test_the_browser_can_cache_static_files(node):

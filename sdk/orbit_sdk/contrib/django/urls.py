@@ -3,10 +3,11 @@
 from django.urls import path, re_path
 
 from orbit_sdk.contrib.django.mounts import APP_NAME
-from orbit_sdk.contrib.django.site.views import serve
+from orbit_sdk.contrib.django.site.views import leave, serve
 
 app_name = APP_NAME
 urlpatterns = [
     path("", serve, name="index"),
+    path("project/", leave),
     re_path(r"^(?P<path>(?:admin|static)/.*)\Z", serve),
 ]

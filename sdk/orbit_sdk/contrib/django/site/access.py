@@ -1,4 +1,6 @@
-"""Maps the project's permissions to Orbit's roles, and finds the project's login page."""
+"""Maps the project's permissions to Orbit's roles, and finds the project's login and home pages."""
+
+from urllib.parse import quote
 
 from django.conf import global_settings, settings
 from django.http import HttpRequest
@@ -35,3 +37,11 @@ def login_url() -> str | None:
         except NoReverseMatch:
             continue
     return None
+
+
+def home_url(request: HttpRequest) -> str:
+    """The project's own admin site for its staff, and its root for other users."""
+    try:
+        return reverse("admin:index") if getattr(request.user, "is_staff", False) else quote(get_script_prefix())
+    except NoReverseMatch:
+        return quote(get_script_prefix())

@@ -16,7 +16,7 @@ from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 from django.views.decorators.http import require_http_methods
 
-from orbit_sdk.contrib.django.site.access import PERMISSIONS, login_url, role_of
+from orbit_sdk.contrib.django.site.access import PERMISSIONS, home_url, login_url, role_of
 from orbit_sdk.contrib.django.site.forwarding import browser_response, node_request
 from orbit_sdk.contrib.django.site.nodes import Unavailable, send
 from orbit_sdk.shared.logins import Login
@@ -37,7 +37,7 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     role, name = role_of(request), str(request.user.get_username())
     if role is None:
         reason = _("You are logged in as %(user)s. Orbit requires an active account with one of these permissions:")
-        return _notice(403, _("Access to Orbit denied"), reason % {"user": name}, PERMISSIONS.values())
+        return _notice(request, 403, _("Access to Orbit denied"), reason % {"user": name}, PERMISSIONS.values())
     if not path:
         return HttpResponseRedirect(quote(request.path) + "admin/")
     if not path.isprintable() or "\\" in path or {".", ".."} & set(path.split("/")):
@@ -47,7 +47,7 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     try:
         return browser_response(request, send(backend, login, *node_request(request, path)), prefix)
     except Unavailable as error:
-        return _notice(error.status, _("Orbit is unavailable"), error.reason, [error.detail])
+        return _notice(request, error.status, _("Orbit is unavailable"), error.reason, [error.detail])
 
 
 # A transaction would stay open while the node works, and on SQLite it could block the project's other writers.
@@ -55,15 +55,21 @@ for _alias in settings.DATABASES:
     transaction.non_atomic_requests(using=_alias)(serve)
 
 
+@login_not_required
+def leave(request: HttpRequest, **captured: object) -> HttpResponse:
+    """Redirect to the project. The node's pages link here, because the node does not know the project's URLs."""
+    return HttpResponseRedirect(home_url(request))
+
+
 def _ask_to_log_in(request: HttpRequest) -> HttpResponse:
     if url := login_url():
         return redirect_to_login(request.get_full_path(), url)
     reason = _("You are not logged in. Set LOGIN_URL to the project's login page.")
-    return _notice(403, _("Access to Orbit denied"), reason)
+    return _notice(request, 403, _("Access to Orbit denied"), reason)
 
 
-def _notice(status: int, title: str, reason: str, details: Iterable[str] = ()) -> HttpResponse:
-    context = Context({"title": title, "reason": reason, "details": details})
+def _notice(request: HttpRequest, status: int, title: str, reason: str, details: Iterable[str] = ()) -> HttpResponse:
+    context = Context({"title": title, "reason": reason, "details": details, "home": home_url(request)})
     response = HttpResponse(_TEMPLATES.get_template("orbit_outbox/notice.html").render(context), status=status)
     response["Content-Security-Policy"] = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
     add_never_cache_headers(response)

@@ -4,15 +4,18 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
 
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.db import connections, router
+from django.urls import get_script_prefix, is_valid_path
 
 from orbit_sdk.app.settled import signature_warnings
 from orbit_sdk.contrib.django.defining.options import options_of, setting_errors, unused_patterns
 from orbit_sdk.contrib.django.defining.payloads import known_task
+from orbit_sdk.contrib.django.mounts import mounts
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.tasks.settled import SIGNATURE_WARNING, can_follow, signature_of
@@ -47,6 +50,29 @@ def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]
     """Check that there are credentials. Only for deployments: development and tests need none."""
     for backend in _backends():
         yield from backend.check_connection()
+
+
+@register(Tags.urls)
+def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Check that requests reach Orbit's admin site. These are warnings, because tasks run without it."""
+    for mount in mounts():
+        prefix = "/" + unquote(mount.path).removeprefix(get_script_prefix())
+        if not prefix.endswith("/"):
+            yield Warning(
+                f"Orbit's admin site is included at {prefix!r}, which does not end with a slash.",
+                hint='Add a slash to the route, as in path("orbit/", include("orbit_sdk.contrib.django.urls")).',
+                id="orbit_sdk.W031",
+            )
+            continue
+        for page in ("", "admin/", "static/"):
+            if (match := is_valid_path(prefix + page)) and match.namespace != mount.namespace:
+                yield Warning(
+                    f"Orbit's admin site cannot serve {prefix + page!r}: the pattern '{match.route}' matches it first.",
+                    hint='In urlpatterns, move include("orbit_sdk.contrib.django.urls") before that pattern or the '
+                    "entry that includes it, such as admin.site.urls. Or give Orbit another prefix.",
+                    id="orbit_sdk.W030",
+                )
+                break
 
 
 @register(Tags.database)

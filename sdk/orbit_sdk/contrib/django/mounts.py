@@ -1,6 +1,7 @@
 """Finds where the project's URLconf includes Orbit's admin site."""
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from django.conf import settings
 from django.urls import NoReverseMatch, URLResolver, get_resolver, get_urlconf, reverse
@@ -10,17 +11,26 @@ from orbit_sdk.contrib.django.destinations import destination_of
 APP_NAME = "orbit_site"
 
 
+class Mount(NamedTuple):
+    path: str
+    namespace: str
+    alias: str | None
+
+
 def mounted_path(alias: str | None) -> str | None:
     """The path of the backend's site, such as `/orbit/`, if it has one. None means the main alias."""
+    return next((mount.path for mount in mounts() if destination_of(mount.alias) == destination_of(alias)), None)
+
+
+def mounts() -> Iterator[Mount]:
+    """The sites that have a fixed path."""
     if not getattr(settings, "ROOT_URLCONF", None):
-        return None
-    for namespace, mounted_alias in _mounts(get_resolver(get_urlconf()), "", None):
-        if destination_of(mounted_alias) == destination_of(alias):
-            try:
-                return reverse(f"{namespace}index")
-            except NoReverseMatch:  # The prefix has parameters.
-                continue
-    return None
+        return
+    for namespace, alias in _mounts(get_resolver(get_urlconf()), "", None):
+        try:
+            yield Mount(reverse(f"{namespace}index"), namespace.removesuffix(":"), alias)
+        except NoReverseMatch:  # The prefix has parameters.
+            continue
 
 
 def _mounts(resolver: URLResolver, namespace: str, alias: str | None) -> Iterator[tuple[str, str | None]]:

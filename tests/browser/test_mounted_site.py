@@ -88,6 +88,10 @@ def test_an_operator_follows_an_outbox_entry_to_its_failed_task_and_replays_it(s
     assert page.url.startswith(site.url + TASKS)
     assert faults == []
     assert "The task was replayed" not in page.request.get(TASKS).text()
+    page.goto(OUTBOX)
+    assert page.inner_text(".field-task_state") == "Failed\nReplayed"
+    page.get_by_role("link", name="Open Orbit", exact=True).click()
+    page.wait_for_url("**/orbit/admin/")
     site.web(f"grant({page.user!r}, ['administer_orbit'])")
     export = page.request.get("/orbit/admin/tasks_app/auditentry/export/csv/")
     assert export.headers["content-disposition"].startswith("attachment") and page.user in export.text()

@@ -351,3 +351,9 @@ def test_the_outbox_admin_gets_the_states_of_a_pages_tasks(tasks, orbit, monkeyp
     pruned.task_id = UNKNOWN_ID
 
     assert list(task_statuses("", [entry, pruned])) == [TaskStatus(entry.task_id, "READY", 0), TaskStatus(UNKNOWN_ID)]
+
+    orbit.cancel_task(entry.task_id, orbit.get_task(entry.task_id).revision)
+    replay = OutboxEntry(task_id=orbit.replay_task(entry.task_id, entry.task_id).task_id)
+
+    assert list(task_statuses("", [entry])) == [TaskStatus(entry.task_id, "CANCELED", 0, replayed_as=replay.task_id)]
+    assert list(task_statuses("", [replay])) == [TaskStatus(replay.task_id, "READY", 0, created_by_orbit=True)]

@@ -1,21 +1,23 @@
 """Lists outbox entries and their tasks' states in the project's admin site, and resends refused entries."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import ChangeList
-from django.db.models import QuerySet
+from django.db.models import Count, QuerySet
 from django.http import HttpRequest, HttpResponse
+from django.urls import reverse
 from django.utils.html import format_html
-from django.utils.translation import gettext, ngettext, pgettext_lazy
+from django.utils.translation import gettext, ngettext, pgettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.mounts import mounted_path
+from orbit_sdk.contrib.django.mounts import mounted_path, mounts
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.site.access import role_of
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
+from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import InvalidRequest, OrbitError
 from orbit_sdk.states import TaskState
 
@@ -30,8 +32,7 @@ for field in OutboxEntry._meta.fields[1:]:  # except `id`, which has no labels
 # These replace the model's help texts, which cannot change without a migration in every project.
 HELP_TEXTS = {
     "state": _("Pending entries are waiting to be sent. Refused entries are sent again only if you resend them."),
-    "error_code": _("The code of the most recent error."),
-    "error_message": _("The message of the most recent error."),
+    "send_error": _("The most recent error in sending this entry. The task's own errors are in Orbit."),
     "failed_sends": _("The number of attempts to send this entry that had no final result."),
     "next_attempt_at": _("The earliest time at which the entry is sent."),
     "created_at": _("When the task was enqueued."),
@@ -43,6 +44,7 @@ HELP_TEXTS = {
     "destination": _("The backend's alias in the TASKS setting. Empty for the main backend."),
     "request": _("The task submission, as JSON."),
 }
+SEND_ERROR_FIELDS = ("send_error", "error_message")
 TASK_STATES = {
     TaskState.SCHEDULED: pgettext_lazy("Orbit task", "Scheduled"),
     TaskState.READY: pgettext_lazy("Orbit task", "Ready"),
@@ -60,22 +62,36 @@ TASK_STATES = {
 class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not generic at run time
     """Entries are read-only, because their key and content must stay as the project committed them."""
 
-    list_display = ("task", "state", "task_state", "task_attempts", "error_code", "created_at", "key")
+    list_display = ("task", "state", "task_state", "task_attempts", "send_error", "created_at", "key")
     list_filter = ("state",)
     show_facets = admin.ShowFacets.ALWAYS
     search_fields = ("key", "task_id")
+    search_help_text = _("Search by result ID, task ID or key.")
     ordering = ("-id",)
     fields = readonly_fields = (
-        *("task", "state", "task_state", "task_attempts", "error_code", "error_message"),
+        *("task", "state", "task_state", "task_attempts", *SEND_ERROR_FIELDS),
         *("failed_sends", "next_attempt_at", "created_at", "updated_at"),
-        *("key", "task_id", "superseded_by", "priority", "destination", "request"),
+        *("key", "result_id", "task_id", "superseded_by", "priority", "destination", "request"),
     )
     actions = ("send_again",)
     change_form_template = "orbit_outbox/change_form.html"
+    change_list_template = "orbit_outbox/change_list.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[OutboxEntry]:
         """Read from the primary, because `send_again` writes to the database that an entry came from."""
         return super().get_queryset(request).using(outbox.database())
+
+    def get_search_results(
+        self, request: HttpRequest, queryset: QuerySet[OutboxEntry], search_term: str
+    ) -> tuple[QuerySet[OutboxEntry], bool]:
+        found, may_have_duplicates = super().get_search_results(request, queryset, search_term)
+        if is_id(reference := search_term.strip().lower()):
+            found |= queryset & outbox.with_reference(reference)
+        return found, may_have_duplicates
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        sites = {mount.alias: mount.path for mount in mounts()} if role_of(request) else {}
+        return super().changelist_view(request, {"orbit_sites": sites, **(extra_context or {})})
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
         changelist = super().get_changelist_instance(request)
@@ -89,10 +105,11 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         return entry
 
     def _annotate(self, request: HttpRequest, entries: Iterable[OutboxEntry]) -> None:
-        """Set `status` and `site_path` on the sent entries of a page, for the columns below."""
+        """Set `status`, `site_path` and `calls` on the sent entries of a page, for the columns below."""
         if request.method != "GET":
             return
         sent = [entry for entry in entries if entry.task_id]
+        calls = self._count_unique_calls(request, sent)
         for destination in {entry.destination for entry in sent}:
             group = [entry for entry in sent if entry.destination == destination]
             statuses = {}
@@ -104,7 +121,20 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
                 self.message_user(request, text % {"error": error}, messages.WARNING)
             site_path = mounted_path(destination or None) if role_of(request) else None
             for entry in group:
-                vars(entry).update(status=statuses.get(entry.task_id), site_path=site_path)
+                vars(entry).update(
+                    status=statuses.get(entry.task_id), site_path=site_path, calls=calls.get(entry.task_id, 1)
+                )
+
+    def _count_unique_calls(self, request: HttpRequest, entries: Iterable[OutboxEntry]) -> dict[str, int]:
+        """The number of entries by task ID. That column has no index, so a page without unique calls makes no query."""
+        task_ids = {entry.task_id for entry in entries if '"unique_key"' in entry.request}
+        sharing = self.get_queryset(request).filter(task_id__in=task_ids).order_by()
+        return dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
+
+    def get_fields(self, request: HttpRequest, obj: OutboxEntry | None = None) -> list[Any]:
+        """Leave out empty error fields, which would suggest that a failed task had no error."""
+        hidden = () if obj is None or obj.error_code or obj.error_message else SEND_ERROR_FIELDS
+        return [name for name in super().get_fields(request, obj) if name not in hidden]
 
     def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:
         return super().get_form(request, obj, change, help_texts=HELP_TEXTS, **kwargs)
@@ -122,14 +152,37 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
             return self.get_empty_value_display()
         status: TaskStatus | None = getattr(entry, "status", None)
         if status is None:
-            label = gettext("Unavailable")
+            text = self._task_link(entry, entry.task_id, gettext("Unavailable"))
         elif status.state is None:
-            return gettext("Not in Orbit")
+            text = gettext("Not in Orbit")
         else:
-            label = str(TASK_STATES[status.state])
+            text = self._task_link(entry, entry.task_id, str(TASK_STATES[status.state]))
+        for note in self._task_notes(entry, status):
+            text = format_html('{}<br><small class="nowrap">{}</small>', text, note)
+        return text
+
+    def _task_notes(self, entry: OutboxEntry, status: TaskStatus | None) -> Iterator[str]:
+        if status and status.replayed_as:
+            yield self._task_link(entry, status.replayed_as, pgettext("Orbit task", "Replayed"))
+        if status and status.created_by_orbit:
+            yield gettext("Joined an existing task")
+        if (calls := getattr(entry, "calls", 1)) > 1:
+            label = ngettext("Shared by %(count)s call", "Shared by %(count)s calls", calls) % {"count": calls}
+            changelist = reverse("admin:orbit_outbox_outboxentry_changelist", current_app=self.admin_site.name)
+            yield format_html('<a href="{}?q={}">{}</a>', changelist, entry.task_id, label)
+
+    def _task_link(self, entry: OutboxEntry, task_id: str, label: str) -> str:
         if site_path := getattr(entry, "site_path", None):
-            return format_html('<a href="{}admin/tasks_app/task/{}/change/">{}</a>', site_path, entry.task_id, label)
+            return format_html('<a href="{}admin/tasks_app/task/{}/change/">{}</a>', site_path, task_id, label)
         return label
+
+    @admin.display(description=_("result ID"))
+    def result_id(self, entry: OutboxEntry) -> str:
+        return outbox.reference_of(entry.key)
+
+    @admin.display(description=_("send error"), ordering="error_code")
+    def send_error(self, entry: OutboxEntry) -> str:
+        return entry.error_code or self.get_empty_value_display()
 
     @admin.display(description=_("task attempts"))
     def task_attempts(self, entry: OutboxEntry) -> int | str:

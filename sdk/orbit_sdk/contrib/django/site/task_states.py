@@ -14,7 +14,7 @@ from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
+from orbit_sdk.contrib.django.results.orbit_tables import Row, orbit_tables
 from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks
 from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
@@ -34,6 +34,8 @@ class TaskStatus:
     task_id: str
     state: TaskState | None = None  # None if Orbit does not have the task, usually because it was pruned
     attempts: int | None = None
+    replayed_as: str | None = None
+    created_by_orbit: bool = False  # It is a replay or a scheduled run, so a call can only have joined it.
 
 
 def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
@@ -57,7 +59,7 @@ def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[
 def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
     with orbit_tables() as tables:
         rows = StoredTasks(tables, node.application, node.namespace).states(task_ids)
-    found = {row["task_id"]: TaskStatus(row["task_id"], TaskState(row["state"]), row["attempts"]) for row in rows}
+    found = {row["task_id"]: _status_of_row(row) for row in rows}
     return [found.get(task_id, TaskStatus(task_id)) for task_id in task_ids]
 
 
@@ -74,7 +76,7 @@ def _from_node(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[
         for task in client.call(replace(listing, seconds_max=READ_SECONDS)).items:
             if task.task_id in missing:
                 del missing[task.task_id]
-                yield TaskStatus(task.task_id, task.state, task.attempts)
+                yield _status_of_task(task)
     for task_id in missing:
         if (seconds_left := deadline - time.monotonic()) <= 0:
             raise ConnectionLost(f"reading them takes more than {READ_SECONDS:g} seconds")
@@ -84,4 +86,14 @@ def _from_node(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[
         except NotFound:
             yield TaskStatus(task_id)
         else:
-            yield TaskStatus(task_id, task.state, task.attempts)
+            yield _status_of_task(task)
+
+
+def _status_of_row(row: Row) -> TaskStatus:
+    created_by_orbit = bool(row["replayed_from"] or row["plan_id"])
+    return TaskStatus(row["task_id"], TaskState(row["state"]), row["attempts"], row["replayed_as"], created_by_orbit)
+
+
+def _status_of_task(task: TaskSummary) -> TaskStatus:
+    created_by_orbit = bool(task.replayed_from or task.plan_id)
+    return TaskStatus(task.task_id, task.state, task.attempts, task.replayed_as, created_by_orbit)

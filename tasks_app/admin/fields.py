@@ -50,6 +50,8 @@ class FairnessKey(Name):
 class UniqueKey(Name):
     """A task's optional unique key. The cleaned value of an empty field is None."""
 
+    removal_notice = _("Changing the payload removes the unique key.")
+
     def __init__(self) -> None:
         help_text = _("No task is created while one with the same queue, handler and key is unfinished.")
         super().__init__(label=_("Unique key"), required=False, empty_value=None, help_text=help_text)

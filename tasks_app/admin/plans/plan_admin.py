@@ -18,6 +18,7 @@ from tasks_app.admin.actions import ActionForm, AdminAction, AdminActions, FormD
 from tasks_app.admin.base import Route
 from tasks_app.admin.creation import CreatingAdmin
 from tasks_app.admin.durations import short_duration
+from tasks_app.admin.fields import UniqueKey
 from tasks_app.admin.json_viewer import highlighted
 from tasks_app.admin.plans import plan_forms
 from tasks_app.admin.plans.plan_schedule import Upcoming, describe, preview
@@ -80,6 +81,8 @@ def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     edited = editing.edit(principal, plan.plan_id, definition, revision=plan.revision, actor=operator.actor)
     if edited.revision == plan.revision:
         return Outcome(_("The plan was not changed."))
+    if data["unique_key"] != definition.task.unique_key:
+        warning = sentences(warning, UniqueKey.removal_notice)
     saved = _("The plan was saved. Version %(version)s is active.") % {"version": edited.active_version}
     return Outcome(sentences(saved, warning), is_warning=bool(warning))
 

@@ -27,6 +27,7 @@ from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import PlanDefinition, read_definition
 from tasks_app.domain.plans.schedule import Misfire, Overlap
 from tasks_app.models import Handler, Queue
+from tasks_app.rules.submission_request import unique_key_after_edit
 from tasks_app.shared.cron import zone_names
 from tasks_app.states import RetryMode
 from tasks_app.wire.strict_json import parse_document
@@ -222,6 +223,8 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
         data = {name: data.get(name, value) for name, value in before.items()}
         if data == before:
             return current
+        if data["unique_key"] == before["unique_key"]:
+            data = {**data, "unique_key": unique_key_after_edit(data["unique_key"], before["payload"], data["payload"])}
     retry = None
     if data["max_attempts"] is not None:
         backoff = {} if current is None else _backoff_of(current)

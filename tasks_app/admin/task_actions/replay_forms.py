@@ -136,6 +136,9 @@ class EditAndReplayForm(ReplayForm):
         self._format = _call_format(self.target.payload)
         if self._format is not None:
             self.fields["payload"].help_text = _("The task’s arguments are in args and kwargs. Edit only those values.")
+        if self.target.unique_key is not None:
+            payload = self.fields["payload"]
+            payload.help_text = sentences(payload.help_text, fields.UniqueKey.removal_notice)
         if not self.is_bound:
             del self.fields["other_format"]
 

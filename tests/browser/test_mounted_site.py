@@ -120,6 +120,22 @@ def test_a_removed_permission_takes_effect_at_the_next_request(site, visit):
     assert page.reload().status == 403
 
 
+def test_the_menu_and_the_denial_lead_back_to_the_project(site, visit, picture):
+    page = visit("/orbit/", "view_orbit")
+    page.get_by_role("link", name="Back to your site").first.click()
+    page.wait_for_url(f"{site.url}/admin/")
+
+    page.goto("/orbit/")
+    site.web(f"grant({page.user!r}, [])")
+    page.evaluate("refresh()")
+    picture(page, "mounted-stale")
+    with page.expect_navigation():
+        page.get_by_role("link", name="Reload").click()
+    assert page.inner_text("h1") == "Access to Orbit denied"
+    page.get_by_role("link", name="Back to your site").click()
+    page.wait_for_url(f"{site.url}/admin/")
+
+
 def test_an_admin_sees_only_the_projects_tenant(site, visit):
     applications = "/zh-hans/orbit/admin/tasks_app/application/"
     ids = dict(site.project.rows("SELECT name, application_id FROM orbit_application"))

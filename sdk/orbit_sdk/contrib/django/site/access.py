@@ -28,8 +28,9 @@ def login_url() -> str | None:
     """LOGIN_URL, unless it is Django's default and the project's login page is somewhere else."""
     if settings.LOGIN_URL != global_settings.LOGIN_URL:
         return resolve_url(settings.LOGIN_URL)
-    match = is_valid_path(global_settings.LOGIN_URL)
-    if match and not match.args and not match.captured_kwargs:  # not the catch-all pattern of a CMS
+    match = is_valid_path(str(global_settings.LOGIN_URL))
+    # A match that captures something is the catch-all pattern of a CMS.
+    if match and not match.args and not match.captured_kwargs:  # type: ignore[attr-defined]  # missing in the stubs
         return get_script_prefix() + global_settings.LOGIN_URL.lstrip("/")
     for name in ("login", "account_login", "admin:login"):
         try:

@@ -274,6 +274,13 @@ class Configuration:
     retain_task_logs_days: int = _days(7, 0, "How long task logs are kept. With 0, workers send no logs")
     retain_receipts_days: int = _days(90, limits.IDEMPOTENCY_DAYS, "How long idempotency keys are kept")
     retain_audit_days: int = _days(400, 1, "How long audit log entries are kept")
+    retain_submission_audit_days: int = _setting(
+        values.integer(1, 36_500),
+        None,
+        "How long the audit log entries of submissions by clients and plans are kept",
+        unit="days",
+        default_note="ORBIT_RETAIN_AUDIT if that is set; otherwise ORBIT_RETAIN_TASKS, up to 400",
+    )
     retain_reports_days: int = _days(
         30, 1, "Lifecycle app only. How long delivered notifications and the ids of storage node reports are kept"
     )
@@ -374,6 +381,12 @@ RELATIONS: Final[tuple[Relation, ...]] = (
         lambda c: f"{c.claim_pool}, and ORBIT_CLAIM_PENDING is {c.claim_pending}",
     ),
     Relation(
+        "ORBIT_RETAIN_SUBMISSION_AUDIT",
+        "at most ORBIT_RETAIN_AUDIT",
+        lambda c: c.retain_submission_audit_days <= c.retain_audit_days,
+        lambda c: f"{c.retain_submission_audit_days}, and ORBIT_RETAIN_AUDIT is {c.retain_audit_days}",
+    ),
+    Relation(
         "ORBIT_DEBUG",
         "0 unless the node listens on a loopback address, such as 127.0.0.1",
         lambda c: not c.debug or c.http_addr.is_loopback,
@@ -425,6 +438,9 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
         "allowed_hosts": LOOPBACK_HOSTS if address.is_loopback else None,
         "node_id": default_node_id(address),
         "log_format": "console" if debug else "json",
+        "retain_submission_audit_days": given.get(
+            "retain_audit_days", min(known["retain_tasks_days"], known["retain_audit_days"])
+        ),
     }
     configuration = Configuration(**{**known, **derived, **given, **overrides}, given=given)
     required = {

@@ -9,7 +9,15 @@ from tasks_app.models.logs import TaskLog
 from tasks_app.models.nodes import DatabaseIdentity, Node, NodeState, Observation
 from tasks_app.models.pauses import HandlerPause
 from tasks_app.models.plans import FiringStatus, Plan, PlanFiring, PlanSet, PlanSetWorker, PlanVersion
-from tasks_app.models.records import ActorKind, AuditEntry, Event, EventHead, IdempotencyRecord, Operation
+from tasks_app.models.records import (
+    ActorKind,
+    AuditEntry,
+    AuditPosition,
+    Event,
+    EventHead,
+    IdempotencyRecord,
+    Operation,
+)
 from tasks_app.models.tasks import Attempt, Child, Step, Task, Wait
 from tasks_app.models.tenancy import (
     Application,

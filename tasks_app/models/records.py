@@ -121,3 +121,14 @@ class AuditEntry(models.Model):
             # append-only.
             models.Index(fields=["actor_kind", "audit_id"], name="audit_of_kind"),
         ]
+
+
+class AuditPosition(models.Model):
+    """At most one row: how far retention has searched the audit log for the entries of submissions."""
+
+    position_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
+    audit_id = IdField(db_comment="the entries up to this one are kept for ORBIT_RETAIN_AUDIT")
+
+    class Meta:
+        db_table = "orbit_audit_position"
+        default_permissions = ()

@@ -67,6 +67,7 @@ NUMBERS = {
     "ORBIT_RETAIN_EVENTS": (30, 1, 36_500),
     "ORBIT_RETAIN_RECEIPTS": (90, 90, 36_500),
     "ORBIT_RETAIN_AUDIT": (400, 1, 36_500),
+    "ORBIT_RETAIN_SUBMISSION_AUDIT": (None, 1, 400),  # up to ORBIT_RETAIN_AUDIT
     "ORBIT_RETAIN_REPORTS": (30, 1, 36_500),
     "ORBIT_RETAIN_TASK_LOGS": (7, 0, 36_500),
 }
@@ -105,6 +106,23 @@ def test_a_number_is_plain_decimal_digits(text):
 @pytest.mark.parametrize("text", ["2", "-1", "maybe", "truee"])
 def test_a_switch_refuses_other_words(text):
     assert problems_of({**PRODUCTION, "ORBIT_DEBUG": text})["ORBIT_DEBUG"] == f"expected 0 or 1; found {text!r}"
+
+
+@pytest.mark.parametrize(
+    ("periods", "days"),
+    [
+        ({}, 30),
+        ({"TASKS": "100"}, 100),
+        ({"TASKS": "1000"}, 400),
+        ({"AUDIT": "400"}, 400),
+        ({"AUDIT": "7"}, 7),
+        ({"AUDIT": "3000", "SUBMISSION_AUDIT": "500"}, 500),
+    ],
+)
+def test_submissions_are_audited_as_long_as_tasks_are_kept_unless_an_audit_period_is_set(periods, days):
+    environ = PRODUCTION | {f"ORBIT_RETAIN_{name}": text for name, text in periods.items()}
+
+    assert load(environ).retain_submission_audit_days == days
 
 
 def test_an_unknown_name_is_refused_with_a_near_one():

@@ -4,14 +4,17 @@ import dataclasses
 import itertools
 import json
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from typing import Any
 
 import pytest
-from django.db import transaction
+from django.apps import apps
+from django.db import connection, transaction
 
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain import audit
+from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans import firing, plans
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.event_feed import read_feed
@@ -19,7 +22,7 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.replays import dismiss
 from tasks_app.domain.upkeep import checks, retention, row_checks
 from tasks_app.domain.upkeep.retention import Retention, next_batch_size
-from tasks_app.models import Operation
+from tasks_app.models import ActorKind, AuditEntry, Operation
 from tasks_app.rules.endings import Report
 from tests.support.domain.plans import definition
 from tests.tasks_app import books, factories
@@ -78,6 +81,7 @@ def test_periods_are_those_of_the_settings(settings: Any) -> None:
         **dict.fromkeys(("tasks", "events", "firings", "reports", "notifications"), 30),
         "receipts": 90,
         "audit": 400,
+        "submission audit": 30,
         "bulk": 400,
         "cancels": 400,
         "throughput": 14,
@@ -105,15 +109,55 @@ def test_each_sort_of_row_has_its_own_period(tenant: Tenant, in_days) -> None:
     tables = ("orbit_task", "orbit_attempt", "orbit_event", "orbit_idempotency_record", "orbit_audit_entry")
     for days, kept in (
         (29.9, [1, 1, 3, 1, entries]),
-        (30.1, [0, 0, 0, 1, entries]),
-        (89.9, [0, 0, 0, 1, entries]),
-        (90.1, [0, 0, 0, 0, entries]),
-        (399.9, [0, 0, 0, 0, entries]),
+        (30.1, [0, 0, 0, 1, entries - 1]),
+        (89.9, [0, 0, 0, 1, entries - 1]),
+        (90.1, [0, 0, 0, 0, entries - 1]),
+        (399.9, [0, 0, 0, 0, entries - 1]),
         (400.1, [0, 0, 0, 0, 0]),
     ):
         in_days(days, prune)
         assert [count(table) for table in tables] == kept, days
         assert [finding for name in checks.names() for finding in checks.run_check(name)] == []
+
+
+def write_entries(*entries: tuple[ActorKind, str]) -> None:
+    def write(tx: Tx) -> None:
+        for actor_kind, action in entries:
+            audit.write(tx, Actor(actor_kind, "ada"), action, "task", "a task")
+
+    run_transaction(write)
+
+
+def test_only_submissions_by_clients_and_plans_leave_the_audit_log_early(database: None, in_days) -> None:
+    submissions = ["task.submit", "plan.fire", "task.superseded"]
+    entries = set(itertools.product(ActorKind, [*submissions, "task.cancel", "task.replay", "task.signal"]))
+    write_entries(*entries)
+    in_days(31)
+    assert prune("submission audit", dry_run=True) == prune("submission audit") == {"submission audit": 6}
+    deleted = entries - set(AuditEntry.objects.values_list("actor_kind", "action"))
+    assert deleted == set(itertools.product([ActorKind.CREDENTIAL, ActorKind.SYSTEM], submissions))
+
+
+def test_submissions_from_before_the_upgrade_keep_the_period_of_the_audit_log(tenant: Tenant, in_days) -> None:
+    before = finished(tenant)
+    import_module("tasks_app.migrations.0031_audit_position").keep_existing_entries(apps, connection.schema_editor())
+    finished(tenant)
+    for days, kept in ((31, [before]), (399, [before]), (401, [])):
+        in_days(days, prune)
+        assert [entry.object_id for entry in rows_of("orbit_audit_entry", "action = 'task.submit'")] == kept
+        assert list(checks.run_check("receipts")) == []
+
+
+def test_interrupted_runs_miss_no_submission_and_reread_no_kept_entry(database: None, in_days, monkeypatch) -> None:
+    (kind,) = [kind for kind in retention.kinds() if kind.name == "submission audit"]
+    write_entries(*[(ActorKind.SYSTEM, "task.submit"), (ActorKind.USER, "task.cancel")] * 12)
+    in_days(2, lambda: write_entries((ActorKind.SYSTEM, "task.submit")))
+    monkeypatch.setattr(retention, "BATCH_SECONDS_MAX", 0)  # A batch ends after its first statement.
+    in_days(31)
+    assert [next(retention.run(kind)).rows for _ in range(3)] == [5, 5, 2]
+    assert next(retention.run(kind)).is_last, "no entry was left to read"
+    in_days(33)
+    assert prune(kind.name) == {kind.name: 1}
 
 
 def test_steps_waits_and_family_ties_go_with_their_task(tenant: Tenant, in_days) -> None:

@@ -24,6 +24,7 @@ _RETAINED: Final = {
     "unique keys": _("Unique keys"),
     "joined calls": _("Result IDs of joined calls"),
     "audit": _("Audit log"),
+    "submission audit": _("Audit log of submissions"),
     "bulk": _("Bulk operations"),
     "throughput": _("Chart data"),
     "reports": _("Storage node reports"),

@@ -11,11 +11,13 @@
     unique keys   no time                   the end of the task that held the key
     joined calls  ORBIT_RETAIN_TASKS        the call              the deletion of the task
     audit      ORBIT_RETAIN_AUDIT           the entry
+      submissions  ORBIT_RETAIN_SUBMISSION_AUDIT  the entry       (like `audit` if the task is unfinished by then)
     throughput two weeks at most            the span of time
     bulk       ORBIT_RETAIN_AUDIT           the confirmation of the bulk operation
 
 Ids are time-ordered, so the rows that may be old enough are one range of the primary key. It is walked from its start:
-no index on time is needed, and nothing has to be remembered between runs.
+no index on time is needed. Only the audit entries of submissions need a stored position, because they lie among entries
+that stay much longer.
 
 A batch is one transaction that deletes by primary key, a few rows a statement at first and at most 500. It commits once
 it has held its locks for `BATCH_SECONDS_MAX`, however many rows are left. The time is checked inside the transaction
@@ -42,7 +44,18 @@ from tasks_app.domain.reports import throughput
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
-from tasks_app.models import Burst, Child, PlanFiring, RunTally, Task, Throughput, UniqueKey
+from tasks_app.models import (
+    ActorKind,
+    AuditPosition,
+    Burst,
+    Child,
+    Operation,
+    PlanFiring,
+    RunTally,
+    Task,
+    Throughput,
+    UniqueKey,
+)
 from tasks_app.observability import telemetry
 from tasks_app.states import UNFINISHED
 
@@ -55,6 +68,9 @@ BATCH_SECONDS_MAX: Final = 0.025  # no statement of a batch starts after this ti
 PAUSE_RATIO: Final = 4  # ratio of pause time to working time
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.01, 2.0
 US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
+# What users of the admin site and commands submit is kept like their other actions.
+_SUBMISSION_ACTORS: Final = (ActorKind.CREDENTIAL, ActorKind.SYSTEM)
+_SUBMISSION_ACTIONS: Final = (Operation.TASK_SUBMIT, Operation.PLAN_FIRE, "task.superseded")
 
 Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to continue after (None at the end)
 
@@ -68,6 +84,7 @@ class Kind:
     find: Callable[[Tx, Any, int, int], Expired]
     delete: Callable[[Tx, Sequence[Any], int], int]
     start: Any = ""  # below every key
+    save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
 
 
 _kinds: dict[str, Kind] = {}
@@ -217,6 +234,31 @@ def _delete_joined_calls(tx: Tx, keys: Sequence[str], cutoff: int) -> int:
     return _delete(tx, "orbit_joined_call", "call_id", keys)
 
 
+def _find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+    """Continues from the stored position. Even a short batch returns its last key, so that the key is stored.
+
+    No entry is read twice, so that of an unfinished task stays as long as the rest of the audit log.
+    """
+    after = after or AuditPosition.objects.values_list("audit_id", flat=True).first() or ""
+    rows, _ = _oldest(tx, "orbit_audit_entry", "audit_id", "object_id, actor_kind, action", after, cutoff, size)
+    submissions = [
+        (audit_id, task_id)
+        for audit_id, task_id, actor_kind, action in rows
+        if actor_kind in _SUBMISSION_ACTORS and action in _SUBMISSION_ACTIONS
+    ]
+    return _of_ended_tasks(submissions), rows[-1][0] if rows else None
+
+
+def _save_audit_position(audit_id: str) -> None:
+    """Never moves the position back, because another node may be further ahead."""
+
+    def save(tx: Tx) -> None:
+        if not AuditPosition.objects.filter(position_id=1, audit_id__lt=audit_id).update(audit_id=audit_id):
+            AuditPosition.objects.bulk_create([AuditPosition(position_id=1, audit_id=audit_id)], ignore_conflicts=True)
+
+    run_transaction(save)
+
+
 def _find_spans(tx: Tx, after: Any, cutoff: int, size: int) -> Expired:
     """Spans of throughput as (length, beginning); each length has its own period."""
     as_of = cutoff + throughput.KEPT_DAYS * US_PER_DAY  # now, or a day ago for `is_behind`
@@ -243,6 +285,15 @@ register(_keys_of_tasks("bursts", Burst, "orbit_burst", "burst_id"))
 register(_keys_of_tasks("unique keys", UniqueKey, "orbit_unique_key", "key_id"))
 register(Kind("joined calls", lambda: settings.ORBIT.retain_tasks_days, _find_joined_calls, _delete_joined_calls))
 register(aged("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days))
+register(
+    Kind(
+        "submission audit",
+        lambda: settings.ORBIT.retain_submission_audit_days,
+        _find_submissions,
+        lambda tx, keys, cutoff: _delete(tx, "orbit_audit_entry", "audit_id", keys),
+        save_position=_save_audit_position,
+    )
+)
 register(aged("cancels", "orbit_standing_cancel", "cancel_id", lambda: settings.ORBIT.retain_audit_days))
 register(aged("bulk", "orbit_bulk_operation", "bulk_id", lambda: settings.ORBIT.retain_audit_days))
 register(Kind("throughput", lambda: throughput.KEPT_DAYS, _find_spans, _delete_spans))
@@ -285,6 +336,8 @@ def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
                 after = expired[reached - 1]  # the next batch finds the rest again
             telemetry.PRUNED.labels(kind=kind.name).inc(deleted)
             crash_points.point("retention.committed")
+        if kind.save_position and after is not None and not dry_run:
+            kind.save_position(after)
         seconds = time.monotonic() - began
         size = next_batch_size(size, took=seconds)
         yield Batch(deleted, seconds, locked_seconds, is_last=after is None)

@@ -139,7 +139,7 @@ def receipts() -> Iterator[Finding]:
     """Every receipt has its task, with its first event and its audit entry, or is older than retention."""
     tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
     events_from = cutoff_of(settings.ORBIT.retain_events_days)
-    audit_from = cutoff_of(settings.ORBIT.retain_audit_days)
+    audit_from = cutoff_of(settings.ORBIT.retain_submission_audit_days)
     rows = walk(
         "SELECT r.idempotency_key, r.created_at, r.task_id, t.task_id,"
         " CASE WHEN t.namespace_id = r.namespace_id AND t.queue_id = r.queue_id THEN 1 ELSE 0 END,"

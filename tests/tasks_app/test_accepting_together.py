@@ -14,7 +14,7 @@ from tasks_app.domain.tasks.submission import batches, duplicates, submission
 from tasks_app.domain.tasks.submission.batches import ItemResult, Verdict
 from tasks_app.domain.tasks.submission.submission import Submission
 from tasks_app.errors import OrbitError
-from tasks_app.models import Operation
+from tasks_app.models import IdempotencyRecord, Operation
 from tasks_app.observability import telemetry
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.runtime.hints import Hint
@@ -49,6 +49,13 @@ def verdicts(results: list[ItemResult]) -> list[str]:
 
 
 KEYS = [f"k-{number}" for number in range(8)]
+
+
+def test_the_receipts_of_a_batch_are_appended_to_the_primary_key(tenant: Tenant):
+    """They are inserted in the order of their keys. Ids in another order would split pages in the middle."""
+    accept_all(tenant, submissions(tenant, *reversed(KEYS)))
+
+    assert list(IdempotencyRecord.objects.order_by("pk").values_list("idempotency_key", flat=True)) == KEYS
 
 
 # -- both ways do the same

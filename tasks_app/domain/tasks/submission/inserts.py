@@ -3,7 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Sequence
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tasks_app import ids
@@ -36,7 +36,8 @@ _Row = Sequence[Any]
 class _Rows(NamedTuple):
     """The rows that one new task adds."""
 
-    record: _Row
+    key: str
+    record: _Row  # without its id
     task: _Row
     event: _Row
     audit_entry: _Row
@@ -69,7 +70,7 @@ def _insert_tasks(
 ) -> None:
     """Inserts the tasks with one statement per table, and updates the quota counters. Raises if a quota is exceeded."""
     tasks = [new.task for new in new_tasks]
-    task_inserts = _task_inserts(rows)
+    task_inserts = _task_inserts(tx, rows)
     related_inserts = _related_inserts(rows, tasks)
     counter_updates, check_quotas = quotas.counter_statements(
         {queue_id: (count, 0) for queue_id, count in Counter(task.queue_id for task in tasks).items()},
@@ -108,7 +109,7 @@ def _insert_and_move(
     """
     ledger = Ledger(tx, checks_limits=not all(new.submission.recovered_id for new in new_tasks))
     tasks = [new.task for new in new_tasks]
-    tx.script(_task_inserts(rows))
+    tx.script(_task_inserts(tx, rows))
     for statement in _related_inserts(rows, tasks):
         ledger.also(*statement)
     inserted = lock(tx, [task.task_id for task in tasks])
@@ -127,10 +128,12 @@ def _insert_and_move(
     ledger.flush()
 
 
-def _task_inserts(rows: Sequence[_Rows]) -> list[Query]:
+def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
     """Returns the statements that insert the idempotency records and the tasks."""
     # Sorted by key, so that transactions that write the same keys wait at the first of them and do not deadlock.
-    records = sorted((row.record for row in rows), key=itemgetter(RECORD_COLUMNS.index("idempotency_key")))
+    by_key = sorted(rows, key=attrgetter("key"))
+    # The ids rise in the same order, because rows that arrive out of order leave the primary key's pages half empty.
+    records = [(ids.new_id(tx.now_us), *row.record) for row in by_key]
     return [
         insert_statement("orbit_idempotency_record", RECORD_COLUMNS, records),
         insert_statement("orbit_task", TASK_INSERT_COLUMNS, [row.task for row in rows]),
@@ -205,7 +208,8 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
     event_data = json.dumps({"priority": task.priority})
     event = (task.task_id, task.queue_id, EventType.ACCEPTED.value, 1, str(task.state), now, event_data)
     return _Rows(
-        record=(ids.new_id(now), namespace_id, *record),
+        key=submission.key,
+        record=(namespace_id, *record),
         task=_task_row(tx, principal, new, references, origin),
         event=(ids.new_id(now), namespace_id, *event),
         audit_entry=audit.entry(

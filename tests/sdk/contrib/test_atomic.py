@@ -147,16 +147,28 @@ def test_a_key_means_the_same_work_until_orbit_can_forget_it(seconds, expected):
 
 
 @pytest.mark.server_only("SQLite's wait is not changed")
-def test_the_function_has_the_projects_own_lock_timeout(monkeypatch):
+@pytest.mark.parametrize("as_on_mysql", [False, True])
+def test_the_function_has_the_projects_own_lock_timeout(monkeypatch, as_on_mysql):
     def lock_timeout():
         with connection.cursor() as cursor:
             cursor.execute("SELECT @@innodb_lock_wait_timeout" if connection.vendor == "mysql" else "SHOW lock_timeout")
             return cursor.fetchone()[0]
 
-    monkeypatch.setattr("orbit_sdk.contrib.django.atomic.databases.LOCK_WAIT_SECONDS", 77)
+    monkeypatch.setattr("orbit_sdk.contrib.django.atomic.statements.LOCK_WAIT_SECONDS", 77)
+    if as_on_mysql:
+        monkeypatch.setattr(connection, "mysql_is_mariadb", False, raising=False)
     before = lock_timeout()
 
     assert run_handler(App().task(atomic=True)(lock_timeout).handler(), NO_ARGUMENTS).result == before
+
+
+def test_the_completion_record_costs_few_statements(django_assert_max_num_queries):
+    handler = App().task(atomic=True, name="empty")(lambda: "done").handler()
+    for_the_savepoint = 2
+    for_the_record = 5 if connection.display_name == "MySQL" else 3
+
+    with django_assert_max_num_queries(for_the_savepoint + for_the_record):
+        assert run_handler(handler, NO_ARGUMENTS).result == "done"
 
 
 def test_the_immediate_backend_uses_a_savepoint_of_its_caller(settings):

@@ -31,9 +31,9 @@ from pathlib import Path
 from django.db import connections, transaction
 from orbit_sdk import App
 from orbit_sdk.contrib.django import compat, task
-from orbit_sdk.contrib.django.atomic import databases
+from orbit_sdk.contrib.django.atomic import statements
 
-databases.LOCK_WAIT_SECONDS = 1
+statements.LOCK_WAIT_SECONDS = 1
 app = App()
 
 def reach(name, point):

@@ -15,7 +15,8 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError, connections, transaction
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.atomic.databases import database_of, is_temporary, limited_lock_wait
+from orbit_sdk.contrib.django.atomic.databases import database_of, is_temporary
+from orbit_sdk.contrib.django.atomic.statements import lock_record, store_result
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.handling.atomic import AtomicWork, CommitUnknown, RecordUnavailable
@@ -51,7 +52,6 @@ class _Completion:
         self._origin_time = int(seconds)
         self._alias = database_of(work.database)
         self._connection = connections[self._alias]
-        self._records = CompletionRecord.objects.using(self._alias)
         if len(self._connection.atomic_blocks) > (borrowed_blocks(self._alias) or 0):
             raise ConfigError("atomic cannot be used inside transaction.atomic(), which could roll the work back later")
 
@@ -89,13 +89,14 @@ class _Completion:
         task_id = self._ctx.task.task_id
         with self._reporting_outages(), self._locked() as record:
             if record.result is None and last_token > record.fences.get(task_id, 0):
-                self._records.filter(key=self._key).update(fences={**record.fences, task_id: last_token})
+                row = CompletionRecord.objects.using(self._alias).filter(key=self._key)
+                row.update(fences={**record.fences, task_id: last_token})
             return record
 
     @contextmanager
     def _locked(self) -> Iterator[CompletionRecord]:
         """Begin a transaction that holds the record, which is inserted if it is missing."""
-        task, features = self._ctx.task, self._connection.features
+        task = self._ctx.task
         new = CompletionRecord(
             key=self._key,
             origin_time=self._origin_time,
@@ -104,10 +105,7 @@ class _Completion:
             used_at=timezone.now(),
         )
         with transaction.atomic(self._alias):
-            with limited_lock_wait(self._connection):
-                target = ["key"] if features.supports_update_conflicts_with_target else None
-                self._records.bulk_create([new], update_conflicts=True, update_fields=["used_at"], unique_fields=target)
-            record = self._records.select_for_update().get(key=self._key)
+            record = lock_record(self._connection, new)
             if abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS:  # other work under the same key
                 new.save(using=self._alias)
                 record = new
@@ -124,9 +122,7 @@ class _Completion:
             raise RecordUnavailable(f"the completion record is locked or cannot be reached: {error}") from error
 
     def _store(self, record: CompletionRecord, result: str) -> None:
-        # After a deadlock, MySQL continues in a new transaction. The record then lacks this attempt's `used_at`.
-        own = self._records.filter(key=self._key, used_at=record.used_at, result=None)
-        if self._connection.needs_rollback or not own.update(result=result, attempt_id=self._ctx.attempt_id):
+        if self._connection.needs_rollback or not store_result(self._connection, record, result, self._ctx.attempt_id):
             raise Fail("ROLLED_BACK", _ROLLED_BACK)
 
     def _after_failed_commit(self, error: DatabaseError, token: int) -> CompletionRecord:

@@ -1,7 +1,7 @@
 """Merges the options of a Django task with those in the settings `DEFAULTS` and `TASK_OPTIONS`."""
 
+from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
 from fnmatch import fnmatchcase
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
@@ -67,28 +67,29 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTask") -> TaskOptions:
     """A default is left out for a task that cannot use it, so that it is not an error for that task."""
-    if not defaults.given():
+    if not (usable := defaults.given()):
         return options
-    merged = options.over(defaults)
+    merged, is_async = ChainMap(options.given(), usable), iscoroutinefunction(task.func)
     if options.process or options.atomic or options.reconcile is not None:
-        merged = replace(merged, steps=options.steps)
-    if merged.steps or options.reconcile is not None or iscoroutinefunction(task.func):
-        merged = replace(merged, atomic=options.atomic)
+        usable.pop("steps", None)
+    has_steps = merged.get("steps")
+    if has_steps or options.reconcile is not None or is_async:
+        usable.pop("atomic", None)
     if options.reconcile is None:
-        merged = replace(merged, reconcile_after=options.reconcile_after)
+        usable.pop("reconcile_after", None)
     else:
-        merged = replace(merged, retry=options.retry)  # With retries, a crash would repeat the task without asking.
+        usable.pop("retry", None)  # With retries, a crash would repeat the task without asking.
     if options.unique:
-        merged = replace(merged, debounce=options.debounce)
+        usable.pop("debounce", None)
     if options.debounce is not None:
-        merged = replace(merged, unique=options.unique)
-    if merged.retry_policy is None:
-        merged = replace(merged, retry_on=options.retry_on)
-    if merged.schedule is None:
-        merged = replace(merged, timezone=options.timezone)
-    if merged.steps or iscoroutinefunction(task.func):
-        merged = replace(merged, process=options.process)
-    return merged
+        usable.pop("unique", None)
+    if not (merged.get("retry") or has_steps or merged.get("atomic")):
+        usable.pop("retry_on", None)
+    if options.schedule is None:
+        usable.pop("timezone", None)
+    if has_steps or is_async:
+        usable.pop("process", None)
+    return TaskOptions(**merged)
 
 
 def _matching_patterns(settings: Mapping[str, Any], path: str) -> list[str]:

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
+from unittest.mock import patch
 
 from django.conf import settings
 from django.db import DatabaseError, connections, transaction
@@ -87,6 +88,14 @@ def reads_in_a_broken_transaction(context: Any) -> None:
 def writes(context: Any) -> None:
     write()
     seen.append(connections[ALIAS].connection)
+
+
+def writes_and_loses_its_connection(context: Any) -> None:
+    writes(context)
+    connection = connections[ALIAS]
+    kill = "KILL CONNECTION_ID()" if connection.vendor == "mysql" else "SELECT pg_terminate_backend(pg_backend_pid())"
+    with suppress(connection.Database.OperationalError):
+        connection.connection.cursor().execute(kill)  # Django does not notice, as when an idle session is ended.
 
 
 class CostChecks(unittest.TestCase):
@@ -167,6 +176,13 @@ class CostChecks(unittest.TestCase):
                 self.addCleanup(connections.settings[ALIAS].update, CONN_MAX_AGE=0)
                 self.run_task(writes, count=3)
                 self.assertEqual((len(opened), len({id(one) for one in seen})), (expected, expected))
+
+    def test_a_health_check_replaces_a_connection_that_was_lost_between_tasks(self) -> None:
+        if connections[ALIAS].vendor == "sqlite":
+            self.skipTest("SQLite has no server that could end a session")
+        with patch.dict(connections.settings[ALIAS], CONN_MAX_AGE=600, CONN_HEALTH_CHECKS=True):
+            self.run_task(writes_and_loses_its_connection, count=3)
+        self.assertEqual(len(seen), 3)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,14 @@
 """The arithmetic, the checks and the report of `make compare`."""
 
 import heapq
+import sys
 
 import pytest
 
-from bench.compare import report
-from bench.compare.programs.work import relative_length
-from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify
+from bench.compare import report, rounds
+from bench.compare.processes import cpu_seconds, find_child, running
+from bench.compare.programs.work import ACCOUNTS, relative_length
+from bench.compare.records import MeasurementFailed, Start, rate_between, tasks_per_second, verify, verify_balances
 from bench.compare.results import Result, Results
 from bench.compare.systems import SYSTEMS
 from bench.compare.workloads import WORKLOADS
@@ -34,7 +36,7 @@ def results_with(rates: dict[str, list[float]]) -> Results:
 
 def complete_results() -> Results:
     measured = [
-        Result(1, system.name, workload.name, {"rate": [123.0]})
+        Result(1, system.name, workload.name, {"rate": [123.0], "total_cpu_ms": [4.0]})
         for system in SYSTEMS.values()
         for workload in WORKLOADS.values()
         if workload.applies_to(system)
@@ -60,6 +62,88 @@ def test_the_rate_of_empty_tasks_is_taken_from_the_first_start_to_the_last():
 def test_a_measurement_fails_unless_every_task_ran_once(numbers, message):
     with pytest.raises(MeasurementFailed, match=message):
         verify([Start(number, 0, 0) for number in numbers], 3)
+
+
+def test_the_sustained_rate_leaves_out_the_ramp_up_and_the_drain():
+    starts = [Start(number, at, 0) for number, at in enumerate([0.9, 1.0, 1.5, 2.9, 3.0, 3.1])]
+
+    assert rate_between(starts, 1, 3) == 1.5
+    with pytest.raises(MeasurementFailed, match="no task started"):
+        rate_between(starts, 4, 6)
+
+
+@pytest.mark.parametrize("balance", [0, 4], ids=["lost", "repeated"])
+def test_a_measurement_fails_unless_every_update_was_committed_once(balance):
+    correct = dict.fromkeys(range(1, ACCOUNTS + 1), 0) | {1: ACCOUNTS + 2, 2: 2}
+    verify_balances(correct, [0, 1, ACCOUNTS])
+
+    with pytest.raises(MeasurementFailed, match="wrong in 1 of"):
+        verify_balances(correct | {2: balance}, [0, 1, ACCOUNTS])
+
+
+def test_cpu_time_includes_a_child_of_any_thread_even_after_its_exit(tmp_path):
+    child = "import time\nwhile time.process_time() < 0.4: pass\nprint([0, 0], flush=True); input()"
+    parent = (
+        "import subprocess, sys, threading\n"
+        f"thread = threading.Thread(target=subprocess.run, args=[[sys.executable, '-c', {child!r}, 'node']])\n"
+        "thread.start(); thread.join(); print([0, 0], flush=True); input()"
+    )
+    with running([sys.executable, "-c", parent], tmp_path / "log", piped=True) as program:
+        program.receive("start")
+        of_child = cpu_seconds(find_child(program.process.pid, "node"))
+        while_alive = cpu_seconds(program.process.pid)
+        program.call("exit")
+
+        assert min(of_child, while_alive, cpu_seconds(program.process.pid)) > 0.3
+
+
+def test_a_round_runs_each_system_on_the_engines_that_it_supports():
+    turns = rounds.turns([SYSTEMS["orbit-django-atomic"], SYSTEMS["dbos"]], list(WORKLOADS.values()))
+
+    assert [(system.name, workload.name) for system, workload in turns] == [
+        ("orbit-django-atomic", "sustained-mariadb"),
+        ("orbit-django-atomic", "sustained-postgres"),
+        ("dbos", "sustained-postgres"),
+    ]
+
+
+def test_sustained_figures_are_compared_with_the_best_peer_on_the_same_engine():
+    measured = [
+        Result(1, system, f"sustained-{engine}", {"rate": [rate], "wait_p99_ms": [wait]})
+        for system, engine, rate, wait in [
+            ("orbit-django", "postgres", 300, 10),
+            ("dj_queue", "postgres", 100, 20),
+            ("dbos", "postgres", 200, 40),
+            ("dj_queue", "mariadb", 900, 1),
+        ]
+    ]
+
+    table = report.table(Results("abc1234", "2 cores", 1, measured=measured), report.sustained_columns("postgres"))
+
+    assert table.splitlines()[2:] == [
+        "| Orbit Django | 300 (1.50×) | 10 (0.50×) |",
+        "| dj_queue | 100 (0.50×) | 20 |",
+        "| DBOS | 200 | 40 (2.00×) |",
+    ]
+
+
+def test_the_cost_table_names_the_backlog_that_was_measured():
+    measured = [
+        Result(1, system, "cost-postgres", {"total_cpu_ms": [9], "tenfold_backlog_total_cpu_ms": [cpu_ms]})
+        for system, cpu_ms in [("orbit-django", 3), ("dj_queue", 6)]
+    ]
+
+    table = report.cost_table(Results("abc1234", "2 cores", 1, scale=2, measured=measured))
+
+    assert "| CPU per task in a backlog of 20,000, ms | 3.0 (0.50×) | 6.0 |" in table
+
+
+def test_a_run_knows_which_rounds_it_lacks():
+    results = results_with({"dj_queue": [400, 390, 410]})
+    results.measured.pop(1)
+
+    assert results.missing_rounds("dj_queue", WORKLOADS["20ms"]) == {2}
+    assert results.missing_rounds("dj_queue", WORKLOADS["cost-mariadb"]) == {1}
 
 
 def test_the_table_has_medians_and_ratios_of_what_was_measured():
@@ -92,6 +176,8 @@ def test_publishing_replaces_only_the_figures_of_the_page():
     updated = report.published(page, complete_results())
 
     assert report.markdown(complete_results()) in updated
+    for heading in ("| On MariaDB |", "| On PostgreSQL |", "| dj_queue on PostgreSQL |", "| System |"):
+        assert heading in report.markdown(complete_results())
     assert report.PUBLISHED_PART.sub("", updated) == report.PUBLISHED_PART.sub("", page)
 
 

@@ -10,10 +10,12 @@ import signal
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from bench.compare import report, rounds
 from bench.compare.measurement import Measurement
+from bench.compare.project_measurement import ProjectMeasurement
 from bench.compare.results import Results
 from bench.compare.systems import PROGRAMS, SYSTEMS
 from bench.compare.testbed import Testbed, python_of
@@ -55,10 +57,13 @@ def parse_options() -> argparse.Namespace:
     add("--output", type=_absolute, default=ROOT / "var/compare/results", help="default: var/compare/results")
     add("--directory", type=_absolute, default=ROOT / "var/compare", help="keeps environments and data between runs")
     add("--results", type=_absolute, metavar="FILE", help="report on this results.json instead of measuring")
+    add("--resume", action="store_true", help="take only the measurements that the results in --output lack")
     add("--publish", action="store_true", help="write the tables and the chart into docs/")
     options = parser.parse_args()
     if options.results and not options.results.is_file():
         parser.error(f"--results must be a file, but {options.results} is not")
+    if options.resume and not (options.output / "results.json").is_file():
+        parser.error(f"--resume needs an earlier run, but {options.output} has no results.json")
     is_complete = set(options.systems) == set(SYSTEMS) and set(options.workloads) == set(WORKLOADS)
     if options.publish and (options.profile or not is_complete):
         parser.error("--publish needs all systems and workloads, and no --profile")
@@ -72,27 +77,48 @@ def parse_options() -> argparse.Namespace:
 
 
 def measure(options: argparse.Namespace) -> Results:
-    began = time.monotonic()
-    machine = f"{len(os.sched_getaffinity(0))} cores ({platform.machine()})"
-    results = Results(_commit(options.checkout), machine, options.rounds)
+    results = initial_results(options)
+    began = time.monotonic() - results.seconds
     systems = [system for system in SYSTEMS.values() if system.name in options.systems]
     workloads = [workload for workload in WORKLOADS.values() if workload.name in options.workloads]
     options.directory.mkdir(parents=True, exist_ok=True)
-    for log in options.output.glob("*.log"):
-        log.unlink()
+    wanted = [
+        (system, workload)
+        for system, workload in rounds.turns(systems, workloads)
+        if results.missing_rounds(system.name, workload)
+    ]
+    if not options.resume:
+        for log in options.output.glob("*.log"):
+            log.unlink()
     print(f"Preparing. The first run installs packages into {options.directory}.", flush=True)
     if options.profile:
         python_of("profiler", options.directory)
     with (options.directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Two runs cannot share MariaDB's data.
         with Testbed(options.checkout, options.directory, options.output) as testbed:
-            available = rounds.prepare(testbed, systems, results)
+            available = rounds.prepare(testbed, wanted, results)
             for number in range(1, options.rounds + 1):
-                for system, workload in rounds.turns(available, workloads):
-                    rounds.take(Measurement(testbed, system, workload, options.scale, options.profile), number, results)
+                for system, workload in available:
+                    if number not in results.missing_rounds(system.name, workload):
+                        continue
+                    kind = ProjectMeasurement if workload.engine else Measurement
+                    rounds.take(kind(testbed, system, workload, options.scale, options.profile), number, results)
                     results.seconds = time.monotonic() - began
                     results.save(options.output / "results.json")
     return results
+
+
+def initial_results(options: argparse.Namespace) -> Results:
+    commit = _commit(options.checkout)
+    if not options.resume:
+        machine = f"{len(os.sched_getaffinity(0))} cores ({platform.machine()})"
+        return Results(commit, machine, options.rounds, options.scale)
+    earlier = Results.load(options.output / "results.json")
+    if (earlier.commit, earlier.scale) != (commit, options.scale) or options.rounds < earlier.rounds:
+        sys.exit(
+            f"--resume needs commit {earlier.commit}, --scale {earlier.scale:g} and --rounds {earlier.rounds} or more."
+        )
+    return replace(earlier, rounds=options.rounds, skipped={})
 
 
 def draw_chart(results: Results, options: argparse.Namespace) -> Path | None:

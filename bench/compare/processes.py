@@ -34,9 +34,16 @@ class Program:
 
     def call(self, action: str, *arguments: Any) -> tuple[float, float]:
         """Send a request to programs/client.py, and return when its work began and ended."""
-        assert self.process.stdin is not None and self.process.stdout is not None
-        with contextlib.suppress(BrokenPipeError):  # The missing reply is reported below.
+        self.send(action, *arguments)
+        return self.receive(action)
+
+    def send(self, action: str, *arguments: object) -> None:
+        assert self.process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):  # `receive` reports the missing reply.
             os.write(self.process.stdin.fileno(), json.dumps([action, *arguments]).encode() + b"\n")
+
+    def receive(self, action: str) -> tuple[float, float]:
+        assert self.process.stdout is not None
         reply = self.process.stdout.readline()
         if not reply:
             raise MeasurementFailed(f"the client exited during `{action}`: {self.log}")
@@ -78,12 +85,12 @@ def running(
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return the user and system time of a process and its living descendants."""
+    """Return the user and system time of a process and its descendants, including those that have exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return 0.0
-    own = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    own = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
     return own + sum(cpu_seconds(child) for child in _children(pid))
 
 
@@ -97,7 +104,19 @@ def memory_mib(pid: int) -> float:
     return own_kib / 1024 + sum(memory_mib(child) for child in _children(pid))
 
 
+def find_child(pid: int, argument: str) -> int:
+    """Return the child that was started with this argument. Raises MeasurementFailed."""
+    for child in _children(pid):
+        if argument in Path(f"/proc/{child}/cmdline").read_text().split("\0"):
+            return child
+    raise MeasurementFailed(f"no child of the worker runs `{argument}`")
+
+
 def _children(pid: int) -> list[int]:
-    """Return the children of the process's main thread, which is where the compared systems fork."""
-    listing = Path(f"/proc/{pid}/task/{pid}/children")
-    return [int(child) for child in listing.read_text().split()] if listing.exists() else []
+    """Linux lists children by thread. A process or a thread that has just ended has none."""
+    children: list[int] = []
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                children += map(int, (thread / "children").read_text().split())
+    return children

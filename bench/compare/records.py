@@ -1,11 +1,11 @@
 """Reads what the tasks recorded, checks it and turns it into a rate."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.compare.programs.work import RECORD
+from bench.compare.programs.work import ACCOUNTS, DUE, RECORD, credit_of
 
 
 class MeasurementFailed(Exception):
@@ -26,12 +26,26 @@ def read_starts(path: Path) -> list[Start]:
     return [Start(*fields) for fields in RECORD.iter_unpack(path.read_bytes())]
 
 
+def read_due_times(path: Path) -> list[float]:
+    """Return the time at which each task was to be enqueued, by its number."""
+    return [due for (due,) in DUE.iter_unpack(path.read_bytes())]
+
+
 def verify(starts: Sequence[Start], tasks: int) -> None:
     """Raise MeasurementFailed unless the tasks from 0 to `tasks` - 1 each ran once, and no other task ran."""
     ran, expected = Counter(start.number for start in starts), Counter(range(tasks))
     if ran != expected:
         missing, surplus = (expected - ran).total(), (ran - expected).total()
         raise MeasurementFailed(f"of {tasks} tasks, {missing} did not run, and there were {surplus} extra runs")
+
+
+def verify_balances(balances: Mapping[int, int], numbers: Iterable[int]) -> None:
+    """Raise MeasurementFailed unless the update of each of these tasks was committed once."""
+    expected = dict.fromkeys(range(1, ACCOUNTS + 1), 0)
+    for account, amount in map(credit_of, numbers):
+        expected[account] += amount
+    if wrong := sum(balances.get(account) != balance for account, balance in expected.items()):
+        raise MeasurementFailed(f"the final value is wrong in {wrong} of {ACCOUNTS} rows")
 
 
 def tasks_per_second(starts: Sequence[Start], mean_seconds: float) -> float:
@@ -45,3 +59,11 @@ def tasks_per_second(starts: Sequence[Start], mean_seconds: float) -> float:
         return (len(starts) - 1) / (last - first)
     slept = sum(min(start.seconds, last - start.at) for start in starts)
     return slept / mean_seconds / (last - first)
+
+
+def rate_between(starts: Sequence[Start], began: float, ended: float) -> float:
+    """Return the starts per second in a period. Raises MeasurementFailed if there are none."""
+    started = sum(began <= start.at < ended for start in starts)
+    if not started:
+        raise MeasurementFailed(f"no task started in {ended - began:.1f} s")
+    return started / (ended - began)

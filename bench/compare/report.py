@@ -6,13 +6,19 @@ from dataclasses import dataclass
 from typing import Any
 
 from bench.compare.results import Results
-from bench.compare.systems import SYSTEMS
+from bench.compare.systems import ENGINES, SYSTEMS
 from bench.compare.workloads import WORKLOADS
 
 BASELINE = "dj_queue"
 PUBLISHED_PART = re.compile(r"(?<=<!-- make compare: begin -->\n).*?(?=<!-- make compare: end -->)", re.DOTALL)
 PICTURE = "![Bar charts of the figures in the tables below](pictures/comparison.svg)"
-SOFTWARE = {"mariadb": "MariaDB {}", "postgres": "PostgreSQL {}", "redis": "Redis {}", "django6": "{} for Django 6"}
+SOFTWARE = {
+    "mariadb": "MariaDB {}",
+    "postgres": "PostgreSQL {}",
+    "redis": "Redis {}",
+    "django6": "{} for Django 6",
+    "project": "{} for Django 6",
+}
 
 
 @dataclass(frozen=True)
@@ -41,16 +47,52 @@ SCENARIOS = (
     Column("100 ms tasks/s, 100 slots", "100slots"),
     Column("20 ms tasks/s, distant database", "delay"),
 )
-CHARTED = (*EXECUTION[:4], *ENQUEUEING[:2])
+COSTS = (  # title, figure, decimals
+    ("CPU per empty task, ms", "total_cpu_ms", 1),
+    ("Of that, in the node", "node_cpu_ms", 1),
+    ("CPU per task in a backlog of {backlog:,}, ms", "backlog_total_cpu_ms", 1),
+    ("CPU per task in a backlog of {tenfold:,}, ms", "tenfold_backlog_total_cpu_ms", 1),
+    ("Bytes stored per finished task", "bytes", 0),
+    ("The same, without dead rows and reserved space", "used_bytes", 0),
+    ("Statements per second when idle", "idle_statements", 0),
+    ("Memory when idle (PSS), MiB", "idle_memory_mib", 0),
+    ("Connections when idle", "idle_connections", 0),
+    ("Connections when busy", "busy_connections", 0),
+)
+CHARTED = (
+    *(Column(f"Sustained/s, {title}", f"sustained-{engine}") for engine, title in ENGINES.items()),
+    EXECUTION[0],
+    EXECUTION[2],
+    *ENQUEUEING[:2],
+)
+
+
+def sustained_columns(engine: str) -> list[Column]:
+    workload = f"sustained-{engine}"
+    return [
+        Column("Sustained tasks/s", workload),
+        Column("Wait at half that rate (p99), ms", workload, "wait_p99_ms"),
+        Column("CPU per task, ms", workload, "total_cpu_ms", decimals=1),
+    ]
 
 
 def markdown(results: Results) -> str:
     software = [SOFTWARE.get(name, "{}").format(version) for name, version in sorted(results.versions.items())]
     summary = f"Commit {results.commit}, medians of {results.rounds} round{'s' * (results.rounds > 1)}."
-    if any(result.system == BASELINE for result in results.measured):
-        summary += f" The ratio to {BASELINE} is in parentheses."
-    parts = [f"{summary}\nMachine: {', '.join([results.machine, *software])}."]
-    parts += [table(results, columns) for columns in (EXECUTION, ENQUEUEING, SCENARIOS)]
+    parts = [f"{summary}\nMachine: {', '.join(dict.fromkeys([results.machine, *software]))}."]
+    parts += _section(
+        "Sustained load",
+        "Ratios are to the best of the other queues in each column.",
+        [table(results, sustained_columns(engine), f"On {title}") for engine, title in ENGINES.items()],
+    )
+    parts += _section(
+        "Cost of a task", f"These figures are from one round. Ratios are to {BASELINE}.", [cost_table(results)]
+    )
+    parts += _section(
+        "Draining and enqueueing",
+        f"Ratios are to {BASELINE}.",
+        [table(results, columns) for columns in (EXECUTION, ENQUEUEING, SCENARIOS)],
+    )
     if results.delay_ms is not None:
         parts.append(f"Each round trip to the distant database took {results.delay_ms:.2f} ms longer.")
     if (spread := _largest_spread(results)) > 0:
@@ -63,22 +105,42 @@ def markdown(results: Results) -> str:
     return "\n\n".join(part for part in parts if part) + "\n"
 
 
-def table(results: Results, columns: Sequence[Column]) -> str:
+def table(results: Results, columns: Sequence[Column], heading: str = "System") -> str:
     """Return a table without the rows and columns that were not measured."""
     measured = [column for column in columns if _medians(results, column)]
     if not measured:
         return ""
-    rows = [["System", *(column.title for column in measured)], ["---"] + ["---:"] * len(measured)]
+    rows = [[heading, *(column.title for column in measured)], ["---"] + ["---:"] * len(measured)]
     for system in SYSTEMS.values():
-        cells = [_cell(_medians(results, column), system.name, column.decimals) for column in measured]
+        cells = [_cell(results, column, system.name) for column in measured]
         if any(cells):
             rows.append([system.title, *cells])
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+    return _joined(rows)
+
+
+def cost_table(results: Results) -> str:
+    """Return a table with a row for each figure, and a column for each system on each engine."""
+    columns = [
+        (f"{system.title} on {title}", system.name, f"cost-{engine}")
+        for engine, title in ENGINES.items()
+        for system in SYSTEMS.values()
+        if results.samples(system.name, f"cost-{engine}", "total_cpu_ms")
+    ]
+    if not columns:
+        return ""
+    backlog = WORKLOADS["cost-mariadb"].tasks_for(SYSTEMS[BASELINE], results.scale)
+    rows = [["Measure", *(heading for heading, _, _ in columns)], ["---"] + ["---:"] * len(columns)]
+    for title, figure, decimals in COSTS:
+        cells = [_cell(results, Column(title, workload, figure, decimals), system) for _, system, workload in columns]
+        rows.append([title.format(backlog=backlog, tenfold=10 * backlog), *cells])
+    return _joined(rows)
 
 
 def chart_panels(results: Results) -> list[dict[str, Any]]:
     """Return the input of programs/chart.py: one panel per measure, with one bar per system."""
-    systems = [system for system in SYSTEMS.values() if any(row.system == system.name for row in results.measured)]
+    systems = [
+        system for system in SYSTEMS.values() if any(system.name in _medians(results, column) for column in CHARTED)
+    ]
     return [
         {
             "title": f"{column.title}\n{'higher' if column.figure == 'rate' else 'lower'} is better",
@@ -96,8 +158,7 @@ def published(page: str, results: Results) -> str:
         f"{system.name} ({workload.name})"
         for system in SYSTEMS.values()
         for workload in WORKLOADS.values()
-        if workload.applies_to(system)
-        and sum((row.system, row.workload) == (system.name, workload.name) for row in results.measured) < results.rounds
+        if workload.applies_to(system) and results.missing_rounds(system.name, workload)
     ]
     if missing:
         raise ValueError(f"only a complete run can be published, and rounds are missing for {', '.join(missing)}")
@@ -112,13 +173,29 @@ def _medians(results: Results, column: Column) -> dict[str, float]:
     return {system: median for system, median in medians.items() if median is not None}
 
 
-def _cell(medians: dict[str, float], system: str, decimals: int) -> str:
+def _section(title: str, note: str, tables: Sequence[str]) -> list[str]:
+    return [f"### {title}", note, *tables] if any(tables) else []
+
+
+def _joined(rows: Sequence[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def _cell(results: Results, column: Column, system: str) -> str:
+    medians = _medians(results, column)
     if system not in medians:
         return ""
-    text = f"{medians[system]:,.{decimals}f}"
-    if system == BASELINE or not medians.get(BASELINE):
+    text, baseline = f"{medians[system]:,.{column.decimals}f}", _baseline(column, medians)
+    if system == baseline or not medians.get(baseline):
         return text
-    return f"{text} ({medians[system] / medians[BASELINE]:.2f}×)"
+    return f"{text} ({medians[system] / medians[baseline]:.2f}×)"
+
+
+def _baseline(column: Column, medians: dict[str, float]) -> str:
+    peers = sorted((system for system in medians if not SYSTEMS[system].is_orbit), key=lambda system: medians[system])
+    if WORKLOADS[column.workload].kind != "sustained" or not peers:
+        return BASELINE
+    return peers[-1] if column.figure == "rate" else peers[0]
 
 
 def _largest_spread(results: Results) -> float:

@@ -6,6 +6,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Self
 
+from bench.compare.workloads import Workload
+
 
 @dataclass(frozen=True)
 class Result:
@@ -20,6 +22,7 @@ class Results:
     commit: str
     machine: str
     rounds: int
+    scale: float = 1.0
     versions: dict[str, str] = field(default_factory=dict)
     delay_ms: float | None = None  # what the proxy was measured to add to a round trip
     seconds: float = 0
@@ -35,8 +38,14 @@ class Results:
         samples = self.samples(system, workload, figure)
         return statistics.median(samples) if samples else None
 
+    def missing_rounds(self, system: str, workload: Workload) -> set[int]:
+        taken = {row.round for row in self.measured if (row.system, row.workload) == (system, workload.name)}
+        return set(range(1, workload.rounds_of(self.rounds) + 1)) - taken
+
     def save(self, path: Path) -> None:
-        path.write_text(json.dumps(asdict(self), indent=1) + "\n")
+        unfinished = path.with_suffix(".tmp")  # An interruption must not damage the earlier results.
+        unfinished.write_text(json.dumps(asdict(self), indent=1) + "\n")
+        unfinished.replace(path)
 
     @classmethod
     def load(cls, path: Path) -> Self:

@@ -3,13 +3,15 @@
 import statistics
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, product
 
+from bench.compare import databases
 from bench.compare.measurement import Measurement
 from bench.compare.records import MeasurementFailed
 from bench.compare.results import Result, Results
 from bench.compare.servers import ServerUnavailable
-from bench.compare.systems import System
+from bench.compare.systems import ENGINES, System
 from bench.compare.testbed import Testbed, python_of
 from bench.compare.workloads import Workload
 from tests.support.mariadb import MariaDBUnavailable
@@ -18,30 +20,38 @@ from tests.support.project_environments import EnvironmentUnavailable
 from tools.steps import StepFailed
 
 UNAVAILABLE = (EnvironmentUnavailable, MariaDBUnavailable, PostgresUnavailable, ServerUnavailable)
+Turn = tuple[System, Workload]
 
 
-def prepare(testbed: Testbed, systems: Sequence[System], results: Results) -> list[System]:
-    """Return the systems that can run here. The reasons for skipping the others are added to the results."""
-    for system in systems:
+def prepare(testbed: Testbed, wanted: Iterable[Turn], results: Results) -> list[Turn]:
+    """Return the turns that can run here. The reasons for skipping the others are added to the results."""
+    available = []
+    unavailable: set[tuple[str, str, str]] = set()
+    for system, workload in wanted:
+        environment, server = workload.environment_of(system), workload.server_of(system)
+        if (system.name, environment, server) in unavailable:
+            continue
         try:
-            testbed.prepare(system)
+            testbed.prepare(system, workload)
         except UNAVAILABLE as reason:
-            results.skipped[system.name] = str(reason)
-            print(f"Skipping {system.name}: {reason}", flush=True)
+            unavailable.add((system.name, environment, server))
+            name = f"{system.name} on {ENGINES[server]}" if workload.engine else system.name
+            results.skipped[name] = str(reason)
+            print(f"Skipping {name}: {reason}", flush=True)
         else:
-            python = python_of(system.environment, testbed.directory)
-            results.versions[system.environment] = subprocess.check_output([python, "--version"], text=True).strip()
-            results.versions[system.server] = testbed.servers[system.server].version
-    return [system for system in systems if system.name not in results.skipped]
+            available.append((system, workload))
+            python = python_of(environment, testbed.directory)
+            results.versions[environment] = subprocess.check_output([python, "--version"], text=True).strip()
+            results.versions[server] = testbed.servers[server].version
+    return available
 
 
-def turns(systems: Sequence[System], workloads: Sequence[Workload]) -> Iterator[tuple[System, Workload]]:
-    """Yield one round. Delayed workloads come last, because the node must restart to connect through the proxy."""
-    for delayed in (False, True):
-        for system in systems:
-            for workload in workloads:
-                if workload.delayed == delayed and workload.applies_to(system):
-                    yield system, workload
+def turns(systems: Sequence[System], workloads: Sequence[Workload]) -> Iterator[Turn]:
+    """Yield one round. Workloads that need the node to restart, or another engine, form groups of their own."""
+    for _, grouped in groupby(workloads, lambda workload: (workload.delayed, workload.engine)):
+        for system, workload in product(systems, grouped):
+            if workload.applies_to(system):
+                yield system, workload
 
 
 def take(measurement: Measurement, round_number: int, results: Results) -> None:
@@ -50,11 +60,11 @@ def take(measurement: Measurement, round_number: int, results: Results) -> None:
     label, began = f"Round {round_number}, {system}, {workload}", time.monotonic()
     try:
         figures = measurement.take()
-    except (MeasurementFailed, StepFailed) as failure:
+    except (MeasurementFailed, StepFailed, OSError, *databases.ERRORS) as failure:
         results.failures.append(f"{label}: {failure}")
         print(f"{label}: FAILED: {failure}", flush=True)
         return
     results.measured.append(Result(round_number, system, workload, figures))
-    results.delay_ms = measurement.testbed.delay_ms
+    results.delay_ms = measurement.testbed.delay_ms or results.delay_ms
     medians = ", ".join(f"{name} {statistics.median(samples):.2f}" for name, samples in figures.items())
     print(f"{label}: {medians} ({time.monotonic() - began:.1f} s)", flush=True)

@@ -76,6 +76,7 @@ def postgres() -> Iterator[Server]:
             configuration.write(
                 f"listen_addresses = '127.0.0.1'\nport = {server.port}\nunix_socket_directories = ''\n"
                 "fsync = on\nsynchronous_commit = on\nshared_buffers = 512MB\n"
+                "shared_preload_libraries = 'pg_stat_statements'\npg_stat_statements.track = none\n"
             )
         server.run("pg_ctl", "start", f"--pgdata={data}", "--wait")
         try:
@@ -96,7 +97,7 @@ def delay_proxy(target_port: int, log: Path) -> Iterator[int]:
 
 def query(port: int, *statements: str) -> list[Any]:
     """Run statements on the private MariaDB, and return the rows of the last one."""
-    with closing(_connect(port)) as connection:
+    with closing(connect(port)) as connection:
         cursor = connection.cursor()
         for statement in statements:
             cursor.execute(statement)
@@ -106,7 +107,7 @@ def query(port: int, *statements: str) -> list[Any]:
 def round_trip_ms(port: int) -> float:
     """Return the median time of a ping to MariaDB."""
     samples = []
-    with closing(_connect(port)) as connection:
+    with closing(connect(port)) as connection:
         for _ in range(200):
             began = time.perf_counter()
             connection.ping()
@@ -114,7 +115,7 @@ def round_trip_ms(port: int) -> float:
     return statistics.median(samples) * 1000
 
 
-def _connect(port: int) -> Any:
+def connect(port: int) -> Any:
     return MySQLdb.connect(host="127.0.0.1", port=port, user="orbit", autocommit=True)
 
 

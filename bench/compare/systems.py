@@ -4,13 +4,28 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 PROGRAMS = "bench.compare.programs"
+ORBIT_APP = "orbit_sdk.contrib.django"
+ORBIT_TASK_TABLES = ("orbit_task", "orbit_event", "orbit_attempt", "orbit_idempotency_record", "orbit_audit_entry")
+ENGINES = {"mariadb": "MariaDB", "postgres": "PostgreSQL"}
+
+
+@dataclass(frozen=True)
+class Setup:
+    """How a system runs in the Django project of the sustained and cost workloads."""
+
+    app: str
+    worker: str  # the arguments of `python`
+    tables: str  # a regular expression for the tables that are emptied before a measurement
+    succeeded: str  # follows `SELECT COUNT(*) FROM`
+    module: str = "with_django"  # in PROGRAMS
+    engines: tuple[str, ...] = tuple(ENGINES)
 
 
 @dataclass(frozen=True)
 class System:
     name: str
     title: str
-    environment: Literal["django5", "django6"]  # a file in requirements/compare
+    environment: Literal["django5", "django6", "project"]  # a file in requirements/compare
     server: Literal["mariadb", "redis", "postgres"]
     module: str  # in PROGRAMS
     worker: str  # the arguments of `python`
@@ -20,6 +35,8 @@ class System:
     # The range of pauses between two latency samples. It spans the polling interval, so that samples hit every phase.
     pause_seconds: tuple[float, float] = (0.05, 0.15)
     backlog_max: int | None = None  # keeps the measurements of a slow system short
+    setup: Setup | None = None
+    task: str = "credit"  # for the sustained workload
 
     @property
     def is_orbit(self) -> bool:
@@ -36,15 +53,36 @@ _DJANGO = System(
     "mariadb",
     "with_django",
     "-m django orbit --concurrency {slots}",
-    django_app="orbit_sdk.contrib.django",
+    django_app=ORBIT_APP,
     bulk_size=100,
     pause_seconds=(0.05, 0.25),
+    setup=Setup(
+        ORBIT_APP,
+        "-m django orbit --concurrency {slots}",
+        tables="|".join([*ORBIT_TASK_TABLES, "orbit_outbox_outboxentry", "orbit_outbox_completionrecord"]),
+        succeeded="{orbit}.orbit_task WHERE state = 'SUCCEEDED'",
+    ),
+)
+_DBOS = Setup(
+    "dbos",
+    f"-m {PROGRAMS}.with_dbos",
+    tables="workflow_(status|input|output)",
+    succeeded="dbos.workflow_status WHERE status = 'SUCCESS'",
+    module="with_dbos",
+    engines=("postgres",),
 )
 _ALL = (
     _WORKER,
     replace(_WORKER, name="orbit-worker-retry", title="Orbit Worker, retry", retry=True),
     _DJANGO,
-    replace(_DJANGO, name="orbit-django-retry", title="Orbit Django, retry", retry=True),
+    replace(_DJANGO, name="orbit-django-retry", title="Orbit Django, retry", retry=True, task="credit_with_retry"),
+    replace(
+        _DJANGO,
+        name="orbit-django-atomic",
+        title="Orbit Django, atomic",
+        environment="project",
+        task="credit_atomically",
+    ),
     System(
         "dj_queue",
         "dj_queue",
@@ -55,6 +93,12 @@ _ALL = (
         django_app="dj_queue",
         bulk_size=100,
         pause_seconds=(0.05, 0.25),
+        setup=Setup(
+            "dj_queue",
+            "-m django dj_queue",
+            tables="dj_queue_.*",
+            succeeded="dj_queue_jobs WHERE finished_at IS NOT NULL",
+        ),
     ),
     System(
         "django-ox",
@@ -67,6 +111,12 @@ _ALL = (
         bulk_size=100,
         pause_seconds=(0.1, 1.3),
         backlog_max=250,
+        setup=Setup(
+            "django_ox",
+            "-m django ox_worker --concurrency {slots} --interval 0.1",
+            tables="django_ox_.*",
+            succeeded="django_ox_oxtask WHERE status = 'SUCCESSFUL'",
+        ),
     ),
     System(
         "django-q2",
@@ -77,6 +127,7 @@ _ALL = (
         "-m django qcluster",
         django_app="django_q",
         pause_seconds=(0.05, 0.45),
+        setup=Setup("django_q", "-m django qcluster", tables="django_q_.*", succeeded="django_q_task WHERE success"),
     ),
     System(
         "celery",
@@ -92,9 +143,18 @@ _ALL = (
         "django5",
         "postgres",
         "with_procrastinate",
-        f"-m procrastinate --app {PROGRAMS}.with_procrastinate.app worker --concurrency {{slots}}",
+        f"-m {PROGRAMS}.with_procrastinate",
         bulk_size=100,
         backlog_max=800,
+        setup=Setup(
+            "procrastinate.contrib.django",
+            f"-m {PROGRAMS}.with_django_procrastinate",
+            tables="procrastinate_.*",
+            succeeded="procrastinate_jobs WHERE status = 'succeeded'",
+            module="with_django_procrastinate",
+            engines=("postgres",),
+        ),
     ),
+    System("dbos", "DBOS", "project", "postgres", _DBOS.module, _DBOS.worker, setup=_DBOS),
 )
 SYSTEMS = {system.name: system for system in _ALL}

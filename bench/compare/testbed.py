@@ -10,8 +10,10 @@ from functools import cached_property
 from pathlib import Path
 
 from bench.compare import servers
+from bench.compare.databases import MariaDB, PostgreSQL
+from bench.compare.deployment import SLOTS, Deployment
 from bench.compare.processes import Program, running
-from bench.compare.systems import PROGRAMS, System
+from bench.compare.systems import ORBIT_APP, ORBIT_TASK_TABLES, PROGRAMS, Setup, System
 from bench.compare.workloads import Workload
 from tests.support.project_environments import environment
 from tools.environment import clean_environ
@@ -19,7 +21,7 @@ from tools.node import Node, bootstrap_command, free_port, manage
 from tools.steps import ROOT
 
 REQUIREMENTS = ROOT / "requirements" / "compare"
-TASK_TABLES = ("orbit_task", "orbit_event", "orbit_attempt", "orbit_idempotency_record", "orbit_audit_entry")
+SDK_MIGRATIONS = "sdk/orbit_sdk/contrib/django/migrations/*.py"
 
 
 def python_of(name: str, directory: Path) -> Path:
@@ -39,27 +41,31 @@ class Testbed(ExitStack):
         self.node: Node | None = None
         self.delay_ms: float | None = None
         self._clients: dict[str, Program] = {}
+        self._deployments: dict[tuple[str, str], Deployment] = {}
         self._node_port = free_port()
         self._node_database_port: int | None = None
         self._node_stack = ExitStack()
         self._orbit_database = "orbit_" + _digest(checkout.glob("*/migrations/*.py"))
         self._credentials = directory / "mariadb" / f"{self._orbit_database}.json"
 
-    def prepare(self, system: System) -> None:
+    def prepare(self, system: System, workload: Workload) -> None:
         """Build the system's environment, start its server and its client, and create its tables."""
-        python = python_of(system.environment, self.directory)
-        if system.server not in self.servers:
-            self.servers[system.server] = self.enter_context(self._server(system.server))
-        if system.is_orbit:
-            self._create_once(self._orbit_database, self._migrate_orbit)
-        command = [str(python), "-m", f"{PROGRAMS}.client", f"{PROGRAMS}.{system.module}"]
-        environ = self._environ(system, self.servers[system.server].port)
-        client = self.enter_context(running(command, self.output / f"{system.name}.log", environ, piped=True))
-        self._clients[system.name] = client
-        if system.django_app:
-            self._create_once(self._project_database(system), lambda: client.call("migrate"))
-        elif system.server == "postgres":
-            client.call("migrate")
+        python, server = python_of(workload.environment_of(system), self.directory), workload.server_of(system)
+        if server not in self.servers:
+            self.servers[server] = self.enter_context(self._server(server))
+        if workload.engine is None and system.name not in self._clients:
+            self._start_client(system, python)
+
+    def deployment(self, system: System, workload: Workload) -> Deployment:
+        """Return the system's project on the workload's engine. The variants of Orbit share one."""
+        assert system.setup is not None and workload.engine is not None
+        key = (system.setup.app, workload.engine)
+        if key not in self._deployments:
+            self._deployments[key] = self._deploy(system.setup, workload.engine)
+        return self._deployments[key]
+
+    def stop_node(self) -> None:
+        self._switch_node(None)
 
     def reset(self, system: System, workload: Workload) -> Program:
         """Remove all tasks, and return the system's client. The node runs only while Orbit is measured."""
@@ -67,7 +73,7 @@ class Testbed(ExitStack):
         self.records.write_bytes(b"")
         if system.is_orbit:
             self.query_orbit(
-                *(f"TRUNCATE {table}" for table in TASK_TABLES),
+                *(f"TRUNCATE {table}" for table in ORBIT_TASK_TABLES),
                 "UPDATE orbit_queue SET unfinished = 0, running = 0",
                 "UPDATE orbit_application SET unfinished = 0, running = 0",
             )
@@ -86,6 +92,49 @@ class Testbed(ExitStack):
 
     def query_orbit(self, *statements: str) -> list[tuple[int, ...]]:
         return servers.query(self.servers["mariadb"].port, f"USE {self._orbit_database}", *statements)
+
+    def _deploy(self, setup: Setup, engine: str) -> Deployment:
+        package, sources = setup.app.partition(".")[0], [REQUIREMENTS / "project.txt"]
+        if setup.app == ORBIT_APP:
+            sources += [*self.checkout.glob("*/migrations/*.py"), *self.checkout.glob(SDK_MIGRATIONS)]
+        name, port = f"{package}_{_digest(sources)}", self.servers[engine].port
+        database = MariaDB(port, name) if engine == "mariadb" else PostgreSQL(port, name)
+        self.callback(database.close)
+        environ = clean_environ(
+            # The programs are found in the working directory, which Orbit's node ignores.
+            PYTHONPATH=os.pathsep.join([str(self.checkout / "sdk"), str(self.checkout)]),
+            PYTHONDONTWRITEBYTECODE="",
+            DJANGO_SETTINGS_MODULE=f"{PROGRAMS}.project.settings",
+            COMPARE_APP=setup.app,
+            COMPARE_DATABASE=name,
+            COMPARE_DUE_TIMES=str(self.output / "due.bin"),
+            COMPARE_ENGINE=engine,
+            COMPARE_MODULE=f"{PROGRAMS}.{setup.module}",
+            COMPARE_PORT=str(port),
+            COMPARE_RECORDS=str(self.records),
+            COMPARE_RETRY="",
+            COMPARE_SLOTS=str(SLOTS),
+        )
+        python = python_of("project", self.directory)
+        deployment = Deployment(setup, database, python, environ, self.output / f"{package}-{engine}.log")
+        self.callback(deployment.stop_producers)
+        if engine == "mariadb":
+            self._create_once(name, deployment.migrate)
+        else:
+            deployment.migrate()
+        return deployment
+
+    def _start_client(self, system: System, python: Path) -> None:
+        if system.is_orbit:
+            self._create_once(self._orbit_database, self._migrate_orbit)
+        command = [str(python), "-m", f"{PROGRAMS}.client", f"{PROGRAMS}.{system.module}"]
+        environ = self._environ(system, self.servers[system.server].port)
+        client = self.enter_context(running(command, self.output / f"{system.name}.log", environ, piped=True))
+        self._clients[system.name] = client
+        if system.django_app:
+            self._create_once(self._project_database(system), lambda: client.call("migrate"))
+        elif system.server == "postgres":
+            client.call("migrate")
 
     @contextmanager
     def _server(self, name: str) -> Iterator[servers.Server]:
@@ -144,7 +193,7 @@ class Testbed(ExitStack):
     def _project_database(self, system: System) -> str:
         """The name changes with the migrations, so that checkouts with different tables can share a server."""
         if system.is_orbit:
-            migrations = self.checkout.glob("sdk/orbit_sdk/contrib/django/migrations/*.py")
+            migrations = self.checkout.glob(SDK_MIGRATIONS)
             return f"{self._orbit_database}_project_{_digest(migrations)}"
         return f"{system.django_app}_{_digest([REQUIREMENTS / f'{system.environment}.txt'])}"
 

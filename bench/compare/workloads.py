@@ -1,22 +1,39 @@
-"""The workloads. Each is sized to take at most about three seconds on two cores."""
+"""The workloads. All but `cost` are sized to take a few seconds on two cores."""
 
 from dataclasses import dataclass
 from typing import Literal
 
-from bench.compare.systems import System
+from bench.compare.systems import ENGINES, System
 
 
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal["backlog", "latency", "bulk", "single"]
-    tasks: int  # for "latency", the smallest number of samples
+    kind: Literal["backlog", "latency", "bulk", "single", "sustained", "cost"]
+    tasks: int  # for "latency", the smallest number of samples; "sustained" runs for a fixed time instead
     task_ms: int = 0
     slots: int = 10
     delayed: bool = False  # The worker and the node reach the database through the delaying proxy.
     peers: tuple[str, ...] | None = None  # None means all.
+    engine: str | None = None  # With an engine, each system runs in one Django project, as its `setup` says.
+
+    def rounds_of(self, rounds: int) -> int:
+        """`cost` takes over a minute per system, and measures no rate that a slow minute would distort."""
+        return 1 if self.kind == "cost" else rounds
+
+    def server_of(self, system: System) -> str:
+        return self.engine or system.server
+
+    def environment_of(self, system: System) -> str:
+        return "project" if self.engine else system.environment
 
     def applies_to(self, system: System) -> bool:
+        if self.kind == "cost":
+            return system.name in ("orbit-django", "dj_queue")
+        if self.kind == "sustained":
+            return system.setup is not None and self.engine in system.setup.engines
+        if system.environment == "project":
+            return False
         if system.retry and self.kind != "backlog":
             return False  # The retry policy matters when slots are busy. Leaving these out shortens the run.
         if self.kind == "bulk":
@@ -38,5 +55,7 @@ _ALL = (
     Workload("single", "single", 300),
     Workload("100slots", "backlog", 1200, task_ms=100, slots=100, peers=("dj_queue",)),
     Workload("delay", "backlog", 500, task_ms=20, delayed=True, peers=("dj_queue",)),
+    *(Workload(f"sustained-{engine}", "sustained", 0, engine=engine) for engine in ENGINES),
+    *(Workload(f"cost-{engine}", "cost", 1000, engine=engine) for engine in ENGINES),
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

@@ -14,6 +14,7 @@ django.setup()
 if QUEUE_APP == "django_q":
     from django_q.tasks import async_task
 else:
+    from bench.compare.programs.project import tasks
     from bench.compare.programs.project.tasks import work
 
 
@@ -22,6 +23,13 @@ def enqueue(number: int) -> None:
         async_task("bench.compare.programs.work.perform", number)
     else:
         work.enqueue(number)
+
+
+def enqueue_task(name: str, number: int) -> None:
+    if QUEUE_APP == "django_q":
+        async_task(f"bench.compare.programs.project.accounts.{name}", number)
+    else:
+        getattr(tasks, name).enqueue(number)
 
 
 def enqueue_many(numbers: Sequence[int]) -> None:

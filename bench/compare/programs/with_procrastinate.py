@@ -1,5 +1,6 @@
-"""procrastinate on PostgreSQL, with a synchronous task."""
+"""procrastinate on PostgreSQL, with a synchronous task. As a program, this module is the worker."""
 
+import asyncio
 import functools
 import os
 from collections.abc import Sequence
@@ -8,6 +9,7 @@ from typing import Any
 import procrastinate
 import psycopg
 
+from bench.compare.programs.procrastinate_worker import run_worker
 from bench.compare.programs.work import perform
 
 DATABASE = f"host=127.0.0.1 port={os.environ['COMPARE_PORT']} user=orbit dbname=postgres"
@@ -42,3 +44,7 @@ def clear() -> None:
 def _deferrer() -> Any:
     app.open()
     return app.configure_task("work")
+
+
+if __name__ == "__main__":
+    asyncio.run(run_worker(app))

@@ -6,16 +6,29 @@ import struct
 import time
 
 RECORD = struct.Struct("<qdd")  # the task's number, its start on the monotonic clock, and the seconds that it sleeps
+DUE = struct.Struct("<d")  # when a producer was to enqueue a task, on the same clock
+ACCOUNTS = 1000
+CREDIT_SECONDS = 0.02
 MEAN_SECONDS = float(os.environ.get("COMPARE_TASK_MS", "0")) / 1000
 GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 
 def perform(number: int) -> None:
-    seconds = MEAN_SECONDS * relative_length(number)
+    if seconds := record_start(number, MEAN_SECONDS):
+        time.sleep(seconds)
+
+
+def record_start(number: int, mean_seconds: float) -> float:
+    """Return how long the task must sleep."""
+    seconds = mean_seconds * relative_length(number)
     started = time.monotonic()
     os.write(_records(), RECORD.pack(number, started, seconds))
-    if seconds:
-        time.sleep(seconds)
+    return seconds
+
+
+def credit_of(number: int) -> tuple[int, int]:
+    """Return the account that a task of the sustained workload updates, and the amount that it adds."""
+    return number % ACCOUNTS + 1, number + 1
 
 
 def relative_length(number: int) -> float:

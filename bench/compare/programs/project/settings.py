@@ -4,20 +4,22 @@ import os
 
 QUEUE_APP = os.environ["COMPARE_APP"]
 SLOTS = int(os.environ["COMPARE_SLOTS"])
+ENGINE = os.environ.get("COMPARE_ENGINE")  # only set for the workloads that run on both engines
+RUNS_NODE = ENGINE is not None and QUEUE_APP == "orbit_sdk.contrib.django"
 
-SECRET_KEY = "a-key-that-only-benchmarks-use"
+SECRET_KEY = "a-long-key-that-only-benchmarks-ever-use"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "bench.compare.programs.project", QUEUE_APP]
 DATABASES = {
     "default": {
-        "ENGINE": "django.db.backends.mysql",
+        "ENGINE": "django.db.backends.postgresql" if ENGINE == "postgres" else "django.db.backends.mysql",
         "NAME": os.environ["COMPARE_DATABASE"],
         "USER": "orbit",
         "HOST": "127.0.0.1",
         "PORT": os.environ["COMPARE_PORT"],
         "CONN_MAX_AGE": 600,
-        "OPTIONS": {"charset": "utf8mb4"},
+        "OPTIONS": {} if ENGINE == "postgres" else {"charset": "utf8mb4"},
     }
 }
 
@@ -49,5 +51,11 @@ if QUEUE_APP == "django_q":
         "max_attempts": 5,
         "log_level": "WARNING",
     }
-else:
+    if ENGINE:  # Like the others, it then keeps every result and its processes, and polls ten times a second.
+        Q_CLUSTER |= {"save_limit": 0, "recycle": 1_000_000, "poll": 0.1}
+elif RUNS_NODE:
+    TASKS: dict[str, object] = {
+        "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}}}
+    }
+elif QUEUE_APP in BACKENDS:
     TASKS = {"default": BACKENDS[QUEUE_APP]}

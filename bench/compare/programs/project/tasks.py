@@ -1,10 +1,31 @@
-"""The task for Django's Tasks framework."""
+"""The tasks for Django's Tasks framework."""
 
 from django.tasks import task
+from django.utils.module_loading import import_string
 
+from bench.compare.programs.project import accounts
+from bench.compare.programs.project.settings import RUNS_NODE
 from bench.compare.programs.work import perform
 
 
 @task
 def work(number: int) -> None:
     perform(number)
+
+
+@task
+def credit(number: int) -> None:
+    accounts.credit(number)
+
+
+if RUNS_NODE:
+    # An import statement would make mypy check the SDK's models against the server's settings.
+    orbit_task = import_string("orbit_sdk.contrib.django.task")
+
+    @orbit_task(retry=3)
+    def credit_with_retry(number: int) -> None:
+        accounts.credit(number)
+
+    @orbit_task(atomic=True)
+    def credit_atomically(number: int) -> None:
+        accounts.credit(number)

@@ -1,0 +1,181 @@
+"""Empties and inspects the database of a project, together with the one that Orbit derives from it."""
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any
+
+import MySQLdb
+import psycopg
+
+from bench.compare import servers
+
+ERRORS = (MySQLdb.Error, psycopg.Error)
+
+
+class Database(ABC):
+    orbit_schema: str
+
+    def __init__(self, port: int, name: str) -> None:
+        self.port, self.name = port, name
+
+    @abstractmethod
+    def query(self, *statements: str) -> list[Any]:
+        """Return the rows of the last statement."""
+
+    @abstractmethod
+    def create(self) -> None: ...
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    @abstractmethod
+    def tables(self) -> list[str]:
+        """Return names of the form `schema.table`."""
+
+    @abstractmethod
+    def truncate(self, tables: Sequence[str]) -> None: ...
+
+    @abstractmethod
+    def remove_dead_rows(self) -> None: ...
+
+    @abstractmethod
+    def used_bytes(self) -> int:
+        """Return the size of all tables, without the space that is reserved for their growth."""
+
+    @abstractmethod
+    def bytes_by_table(self) -> dict[str, int]:
+        """The sizes include indexes and free space."""
+
+    @abstractmethod
+    def connections(self) -> int:
+        """Count the connections of other processes."""
+
+    @abstractmethod
+    def count_statements(self, seconds: float) -> int:
+        """Wait, and return how many statements other processes sent meanwhile."""
+
+    def number(self, statement: str) -> int:
+        return int(self.query(statement)[0][-1])
+
+
+class MariaDB(Database):
+    def __init__(self, port: int, name: str) -> None:
+        super().__init__(port, name)
+        self.orbit_schema = f"{name}_orbit"
+        self._schemas = f"('{name}', '{self.orbit_schema}')"
+        self._connection = servers.connect(port)
+
+    def query(self, *statements: str) -> list[Any]:
+        self._connection.select_db(self.name)
+        cursor = self._connection.cursor()
+        for statement in statements:
+            cursor.execute(statement)
+        return list(cursor.fetchall())
+
+    def create(self) -> None:
+        drops = [f"DROP DATABASE IF EXISTS {name}" for name in (self.name, self.orbit_schema)]
+        servers.query(self.port, *drops, f"CREATE DATABASE {self.name} CHARACTER SET utf8mb4")
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def tables(self) -> list[str]:
+        listing = (
+            f"SELECT table_schema, table_name FROM information_schema.tables WHERE table_schema IN {self._schemas}"
+        )
+        return [".".join(row) for row in self.query(listing)]
+
+    def truncate(self, tables: Sequence[str]) -> None:
+        self.query("SET foreign_key_checks = 0", *(f"TRUNCATE {table}" for table in tables))
+
+    def remove_dead_rows(self) -> None:
+        self.query("SET GLOBAL innodb_max_purge_lag_wait = 0")
+
+    def used_bytes(self) -> int:
+        self._analyze()
+        return self.number(
+            "SELECT SUM(stat_value) * @@innodb_page_size FROM mysql.innodb_index_stats "
+            f"WHERE database_name IN {self._schemas} AND stat_name = 'n_leaf_pages'"
+        )
+
+    def bytes_by_table(self) -> dict[str, int]:
+        self._analyze()
+        rows = self.query(
+            "SELECT table_name, SUM(data_length + index_length) FROM information_schema.tables "
+            f"WHERE table_schema IN {self._schemas} GROUP BY table_name"
+        )
+        return {table: int(size) for table, size in rows}
+
+    def connections(self) -> int:
+        return self.number(f"SELECT COUNT(*) FROM information_schema.processlist WHERE db IN {self._schemas}") - 1
+
+    def count_statements(self, seconds: float) -> int:
+        questions_of_others = (
+            "SELECT everyone.variable_value - own.variable_value FROM information_schema.global_status everyone "
+            "JOIN information_schema.session_status own USING (variable_name) WHERE variable_name = 'QUESTIONS'"
+        )
+        before = self.number(questions_of_others)
+        time.sleep(seconds)
+        return self.number(questions_of_others) - before
+
+    def _analyze(self) -> None:
+        self.query(f"ANALYZE TABLE {', '.join(self.tables())}")
+
+
+class PostgreSQL(Database):
+    orbit_schema = "orbit"
+
+    def __init__(self, port: int, name: str) -> None:
+        super().__init__(port, name)
+        self._connection = self._connect("postgres")
+
+    def query(self, *statements: str) -> list[Any]:
+        cursor = self._connection.cursor()
+        for statement in statements:
+            cursor.execute(statement)
+        return cursor.fetchall() if cursor.description else []
+
+    def create(self) -> None:
+        self.query(f"DROP DATABASE IF EXISTS {self.name} WITH (FORCE)", f"CREATE DATABASE {self.name}")
+        # The user has the name of Orbit's schema, which the default path would therefore include.
+        self.query(f"ALTER ROLE orbit IN DATABASE {self.name} SET search_path = public")
+        self._connection.close()
+        self._connection = self._connect(self.name)
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def tables(self) -> list[str]:
+        return [".".join(row) for row in self.query("SELECT schemaname, relname FROM pg_stat_user_tables")]
+
+    def truncate(self, tables: Sequence[str]) -> None:
+        self.query(f"TRUNCATE {', '.join(tables)} CASCADE")
+
+    def remove_dead_rows(self) -> None:
+        self.query(f"VACUUM FULL {', '.join(self.tables())}")
+
+    def used_bytes(self) -> int:
+        return sum(self.bytes_by_table().values())
+
+    def bytes_by_table(self) -> dict[str, int]:
+        rows = self.query("SELECT relname, SUM(pg_total_relation_size(relid)) FROM pg_stat_user_tables GROUP BY 1")
+        return {table: int(size) for table, size in rows}
+
+    def connections(self) -> int:
+        clients = "datname = current_database() AND backend_type = 'client backend'"
+        return self.number(f"SELECT COUNT(*) FROM pg_stat_activity WHERE {clients}") - 1
+
+    def count_statements(self, seconds: float) -> int:
+        """Statements are tracked only here, because tracking costs CPU time."""
+        self.query("SET pg_stat_statements.track = 'none'", "CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+        self.query("ALTER SYSTEM SET pg_stat_statements.track = 'top'", "SELECT pg_reload_conf()")
+        try:
+            self.query("SELECT pg_stat_statements_reset()")
+            time.sleep(seconds)
+            return self.number("SELECT COALESCE(SUM(calls), 0) FROM pg_stat_statements")
+        finally:
+            self.query("ALTER SYSTEM RESET pg_stat_statements.track", "SELECT pg_reload_conf()")
+
+    def _connect(self, name: str) -> psycopg.Connection[tuple[Any, ...]]:
+        return psycopg.connect(host="127.0.0.1", port=self.port, user="orbit", dbname=name, autocommit=True)

@@ -1,0 +1,96 @@
+"""A Django project with one queue on one engine: its database, its producers and its worker."""
+
+import re
+import signal
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.compare.databases import Database
+from bench.compare.processes import Program, running
+from bench.compare.programs.work import ACCOUNTS
+from bench.compare.records import count_starts, read_due_times
+from bench.compare.systems import ORBIT_APP, PROGRAMS, Setup
+
+PRODUCERS = 2
+SLOTS = 10
+START_SECONDS_MAX = 300  # Orbit's node migrates when it first starts.
+
+
+@dataclass
+class Deployment:
+    setup: Setup
+    database: Database
+    python: Path
+    environ: Mapping[str, str]
+    log: Path
+
+    def __post_init__(self) -> None:
+        self.starts, self.due_times = Path(self.environ["COMPARE_RECORDS"]), Path(self.environ["COMPARE_DUE_TIMES"])
+        self._producers: list[Program] = []
+        self._producer_stack = ExitStack()
+
+    @property
+    def producers(self) -> list[Program]:
+        """The producers outlive a measurement, unless it fails."""
+        command = [str(self.python), "-m", f"{PROGRAMS}.client", f"{PROGRAMS}.producer"]
+        while len(self._producers) < PRODUCERS:
+            producer = running(command, self.log, self.environ, piped=True)
+            self._producers.append(self._producer_stack.enter_context(producer))
+        return self._producers
+
+    def stop_producers(self) -> None:
+        self._producers = []
+        self._producer_stack.close()
+
+    def migrate(self) -> None:
+        self.database.create()
+        self.producers[0].call("migrate")
+        if self.setup.app == ORBIT_APP:  # A node that has migrated uses more memory, so it must not be measured.
+            self._empty_tables()
+            with self.worker("work"):
+                pass
+
+    def reset(self) -> None:
+        """Remove all tasks, and set all balances to zero."""
+        self._empty_tables()
+        if self.setup.app == ORBIT_APP:
+            for table in ("orbit_queue", "orbit_application"):
+                self.database.query(f"UPDATE {self.database.orbit_schema}.{table} SET unfinished = 0, running = 0")
+
+    @contextmanager
+    def worker(self, task: str) -> Iterator[Program]:
+        """Run a worker that has finished a few tasks, so that its imports are done and its connections open."""
+        command = [str(self.python), *self.setup.worker.format(slots=SLOTS).split()]
+        stop_signal = signal.SIGTERM if self.setup.app == ORBIT_APP else signal.SIGKILL
+        with running(command, self.log, self.environ, stop_signal=stop_signal, stop_seconds=60) as worker:
+            try:
+                for producer in self.producers:
+                    producer.call("enqueue_singly", task, SLOTS)
+                self.await_results(worker, START_SECONDS_MAX)
+                yield worker
+            except BaseException:
+                self.stop_producers()  # They may have died, or may still be enqueueing.
+                raise
+
+    def enqueued(self) -> int:
+        return len(read_due_times(self.due_times))
+
+    def await_results(self, worker: Program, seconds: float) -> None:
+        """The database is only asked when all tasks have started, because its CPU time is measured."""
+        tasks = self.enqueued()
+        worker.wait_until(lambda: count_starts(self.starts) >= tasks, f"{tasks} tasks to start", seconds)
+        succeeded = f"SELECT COUNT(*) FROM {self.setup.succeeded.format(orbit=self.database.orbit_schema)}"
+        worker.wait_until(lambda: self.database.number(succeeded) == tasks, f"{tasks} tasks to succeed")
+
+    def balances(self) -> dict[int, int]:
+        return dict(self.database.query("SELECT id, balance FROM project_account"))
+
+    def _empty_tables(self) -> None:
+        self.starts.write_bytes(b"")
+        self.due_times.write_bytes(b"")
+        tables = [table for table in self.database.tables() if re.fullmatch(self.setup.tables, table.partition(".")[2])]
+        self.database.truncate([*tables, "project_account"])
+        rows = ", ".join(f"({account}, 0)" for account in range(1, ACCOUNTS + 1))
+        self.database.query(f"INSERT INTO project_account (id, balance) VALUES {rows}")

@@ -1,0 +1,65 @@
+"""The actions of a client that enqueues while a worker runs. Several producers share one sequence of task numbers."""
+
+import functools
+import importlib
+import os
+import time
+from pathlib import Path
+
+from django.core.management import call_command
+from django.db import transaction
+
+from bench.compare.programs.work import DUE, RECORD
+
+WAITING_MAX = 200
+BULK_SIZE = 100
+STARTS = Path(os.environ["COMPARE_RECORDS"])
+
+system = importlib.import_module(os.environ["COMPARE_MODULE"])
+
+
+def migrate() -> None:
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    if hasattr(system, "migrate"):
+        system.migrate()
+
+
+def saturate(task: str, until: float) -> None:
+    """Enqueue as fast as the worker starts tasks, staying WAITING_MAX tasks ahead of it."""
+    while (now := time.monotonic()) < until:
+        waiting = os.fstat(_due_times()).st_size // DUE.size - STARTS.stat().st_size // RECORD.size
+        if waiting < WAITING_MAX:
+            system.enqueue_task(task, _next_number(now))
+        else:
+            time.sleep(0.01)
+
+
+def pace(task: str, due_times: list[float]) -> None:
+    """Enqueue a task at each time. If the producer falls behind, the delay is part of the task's wait."""
+    for due in due_times:
+        time.sleep(max(0, due - time.monotonic()))
+        system.enqueue_task(task, _next_number(due))
+
+
+def enqueue_singly(task: str, count: int) -> None:
+    for _ in range(count):
+        system.enqueue_task(task, _next_number(time.monotonic()))
+
+
+def enqueue_backlog(count: int) -> None:
+    """Enqueue empty tasks in one transaction, so that a running worker finds all of them at once."""
+    numbers = [_next_number(time.monotonic()) for _ in range(count)]
+    with transaction.atomic():
+        for first in range(0, count, BULK_SIZE):
+            system.enqueue_many(numbers[first : first + BULK_SIZE])
+
+
+def _next_number(due: float) -> int:
+    """Appending is atomic, so the record's position is a number that no other producer gets."""
+    os.write(_due_times(), DUE.pack(due))
+    return os.lseek(_due_times(), 0, os.SEEK_CUR) // DUE.size - 1
+
+
+@functools.cache
+def _due_times() -> int:
+    return os.open(os.environ["COMPARE_DUE_TIMES"], os.O_WRONLY | os.O_APPEND)

@@ -1,0 +1,140 @@
+"""Takes one measurement of a Django project whose producers enqueue while its worker runs."""
+
+import statistics
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from bench.compare import records
+from bench.compare.deployment import PRODUCERS, Deployment
+from bench.compare.measurement import Figures, Measurement
+from bench.compare.processes import Program, cpu_seconds, find_child, memory_mib
+
+RAMP_SECONDS = 2.0  # Until enough tasks wait, the producers take more than their share of the CPU.
+SATURATED_SECONDS = 3.0
+PACED_SECONDS = 3.0
+BACK_OFF_SECONDS = 15.0
+IDLE_SECONDS = 10.0
+CPU_SAMPLES = 3
+
+
+class ProjectMeasurement(Measurement):
+    def take(self) -> Figures:
+        """Raises MeasurementFailed."""
+        self.testbed.stop_node()
+        self._project.reset()
+        return self._sustained() if self.workload.kind == "sustained" else self._cost()
+
+    @property
+    def _project(self) -> Deployment:
+        return self.testbed.deployment(self.system, self.workload)
+
+    def _sustained(self) -> Figures:
+        project, figures = self._project, Figures()
+        with project.worker(self.system.task) as worker:
+            with self._charging(figures, worker), self._saturating(SATURATED_SECONDS * self.scale) as (began, ended):
+                pass
+            rate = records.rate_between(records.read_starts(project.starts), began, ended)
+            waits = self._waits_ms(worker, rate / 2)
+        self._verify(first_credit=0)
+        percentiles = statistics.quantiles(waits, n=100, method="inclusive")
+        return {"rate": [rate], "wait_p50_ms": [percentiles[49]], "wait_p99_ms": [percentiles[98]], **figures}
+
+    def _cost(self) -> Figures:
+        project, figures = self._project, Figures()
+        backlog = self.workload.tasks_for(self.system, self.scale)
+        empty, used_when_empty = project.database.bytes_by_table(), project.database.used_bytes()
+        with project.worker("work") as worker:
+            for _ in range(CPU_SAMPLES):
+                with self._charging(figures, worker):
+                    project.producers[0].call("enqueue_singly", "work", backlog // 2)
+            figures |= self._idle(worker)
+            for prefix, tasks in (("backlog_", backlog), ("tenfold_backlog_", 10 * backlog)):
+                with self._charging(figures, worker, prefix):
+                    project.producers[0].call("enqueue_backlog", tasks)
+            first_credit = project.enqueued()
+            figures["busy_connections"] = [self._busy_connections()]
+            self._finish(worker)
+        self._verify(first_credit)
+        figures |= self._growth(empty)
+        project.database.remove_dead_rows()
+        return figures | {"used_bytes": [(project.database.used_bytes() - used_when_empty) / project.enqueued()]}
+
+    def _waits_ms(self, worker: Program, rate: float) -> list[float]:
+        project = self._project
+        first, began = project.enqueued(), time.monotonic() + 0.1
+        schedule = [began + index / rate for index in range(max(2, round(rate * PACED_SECONDS * self.scale)))]
+        for index, producer in enumerate(project.producers):
+            producer.send("pace", self.system.task, schedule[index::PRODUCERS])
+        for producer in project.producers:
+            producer.receive("pace")
+        self._finish(worker)
+        starts, due = records.read_starts(project.starts), records.read_due_times(project.due_times)
+        return [(start.at - due[start.number]) * 1000 for start in starts if start.number >= first]
+
+    def _idle(self, worker: Program) -> Figures:
+        database, seconds = self._project.database, IDLE_SECONDS * self.scale
+        time.sleep(BACK_OFF_SECONDS)
+        return {
+            "idle_statements": [database.count_statements(seconds) / seconds],
+            "idle_memory_mib": [memory_mib(worker.process.pid)],
+            "idle_connections": [database.connections() - PRODUCERS],
+        }
+
+    def _busy_connections(self) -> int:
+        """The tasks use the ORM, because an empty task may not need a connection."""
+        counts = []
+        with self._saturating(0):
+            for _ in range(10):
+                time.sleep(RAMP_SECONDS / 10)
+                counts.append(self._project.database.connections())
+        return max(counts) - PRODUCERS
+
+    def _growth(self, empty: dict[str, int]) -> Figures:
+        database, tasks = self._project.database, self._project.enqueued()
+        sizes = database.bytes_by_table()
+        del sizes["project_account"]
+        growth = {table: (size - empty[table]) / tasks for table, size in sizes.items() if size > empty[table]}
+        return {"bytes": [sum(growth.values())], **{f"bytes.{table}": [size] for table, size in growth.items()}}
+
+    @contextmanager
+    def _saturating(self, seconds: float) -> Iterator[tuple[float, float]]:
+        """Keep the worker busy, and yield the period that follows the ramp-up. The block ends with that period."""
+        began = time.monotonic() + RAMP_SECONDS
+        for producer in self._project.producers:
+            producer.send("saturate", self.system.task, began + seconds)
+        yield began, began + seconds
+        for producer in self._project.producers:
+            producer.receive("saturate")
+
+    @contextmanager
+    def _charging(self, figures: Figures, worker: Program, prefix: str = "") -> Iterator[None]:
+        """Add the CPU time per task that the block enqueues, up to the last result, to the figures."""
+        with self._profiling({"worker": worker.process.pid}):
+            first, before = self._project.enqueued(), self._cpu_seconds(worker)
+            yield
+            self._finish(worker)
+            tasks, after = self._project.enqueued() - first, self._cpu_seconds(worker)
+        if tasks == 0:
+            raise records.MeasurementFailed("the producers enqueued nothing")
+        for role, seconds in after.items():
+            figures.setdefault(f"{prefix}{role}_cpu_ms", []).append((seconds - before[role]) * 1000 / tasks)
+
+    def _cpu_seconds(self, worker: Program) -> dict[str, float]:
+        seconds = {
+            "producer": sum(cpu_seconds(producer.process.pid) for producer in self._project.producers),
+            "worker": cpu_seconds(worker.process.pid),
+            "database": cpu_seconds(self.testbed.servers[self.workload.server_of(self.system)].pid),
+        }
+        if self.system.is_orbit:
+            seconds["node"] = cpu_seconds(find_child(worker.process.pid, "orbit_embedded"))
+            seconds["worker"] -= seconds["node"]
+        return {"total": sum(seconds.values()), **seconds}
+
+    def _finish(self, worker: Program) -> None:
+        self._project.await_results(worker, 60 + self._project.enqueued() / 50)
+
+    def _verify(self, first_credit: int) -> None:
+        tasks = self._project.enqueued()
+        records.verify(records.read_starts(self._project.starts), tasks)
+        records.verify_balances(self._project.balances(), range(first_credit, tasks))

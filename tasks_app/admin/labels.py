@@ -161,9 +161,12 @@ def _object_name(row: models.Model) -> str:
 def _label(declared: object, replacement: str | None) -> Any:
     if isinstance(declared, Promise) and replacement is None:
         return declared
-    return lazy(_translate, str)(declared, replacement or re.sub(r"\bid(s?)$", r"ID\1", str(declared)))
+    return _translate_lazy(declared, replacement or re.sub(r"\bid(s?)$", r"ID\1", str(declared)))
 
 
 def _translate(declared: object, label: str) -> str:
     """Migration commands run without an active language. They get the declared name, and so detect no change."""
     return str(declared) if get_language() is None else gettext(label)
+
+
+_translate_lazy = lazy(_translate, str)  # Each call of `lazy` creates a large class, so all labels share this one.

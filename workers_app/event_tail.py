@@ -56,17 +56,16 @@ class EventTail:
             while now - next(iter(self._own.values())) >= OWN_SECONDS:
                 self._own.popitem(last=False)
 
-    def read(self) -> tuple[list[TailEvent], int]:
-        """Returns the events since the last read (none on the first read) and the database's clock.
+    def read(self, now_us: int) -> list[TailEvent]:
+        """Returns the events since the last read (none on the first read). `now_us` estimates the database's clock.
 
         If there are more than `ROWS_MAX`, the oldest are skipped: a node that busy is claiming anyway.
         """
+        floor = ids.id_floor(now_us - (OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US))
         with reading() as tx:
-            now_us = tx.now_us
-            floor = ids.id_floor(now_us - (OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US))
             if self._after is None:
-                self._after = ids.id_floor(now_us)
-                return [], now_us
+                self._after = ids.id_floor(tx.now_us)
+                return []
             rows = tx.rows(
                 "SELECT event_id, namespace_id, queue_id, task_id, type, state,"
                 " (SELECT n.application_id FROM orbit_namespace n WHERE n.namespace_id = e.namespace_id)"
@@ -76,7 +75,7 @@ class EventTail:
         events = [TailEvent(*row) for row in reversed(rows)]
         if events:
             self._after = max(self._after, events[-1].event_id)
-        return events, now_us
+        return events
 
     def to_hints(self, events: Iterable[TailEvent]) -> list[Hint]:
         """Returns the hints for those events, once per event."""

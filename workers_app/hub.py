@@ -251,8 +251,7 @@ class WorkersHub:
         telemetry.RUNNING.labels(state="running").set(running)
         telemetry.RUNNING.labels(state="reserved").set(reserved)
         if self._connections:
-            events, read_at = await self.watch_pool.run(self._tail.read)
-            self.clock.sync(read_at)
+            events = await self.watch_pool.run(lambda: self._tail.read(now_us))
             for hint in self._tail.to_hints(events):
                 self._relay.dispatch(hint, exclude=self._on_local_hint)
                 self._handle_hint(hint)

@@ -52,6 +52,7 @@ class NodeGateway:
         self._identified: dict[str, tuple[Connected, NodeConnection]] = {}  # by storage node
         self._buffered: dict[NodeConnection, int] = {}  # bytes of incomplete frames
         self._held_bytes = 0
+        self._has_admitted = False  # Until then, the database lists no connection for this process.
         self._stopping = threading.Event()
 
     def open(self) -> None:
@@ -90,6 +91,7 @@ class NodeGateway:
                 if anonymous is not None:
                     anonymous.close(CloseReason.TRY_LATER, "closed to make room for a newer connection")
             self._open[connection] = None
+            self._has_admitted = True
             return True
 
     def _by_namespace(self) -> dict[str, list[NodeConnection]]:
@@ -160,7 +162,7 @@ class NodeGateway:
             try:
                 with watchdog.watched():
                     close_old_connections()
-                    if time.monotonic() - checked_at >= CHECK_SECONDS:
+                    if self._has_admitted and time.monotonic() - checked_at >= CHECK_SECONDS:
                         checked_at = time.monotonic()
                         self._close_invalid()
                     self.deliver_once()

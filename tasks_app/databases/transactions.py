@@ -85,6 +85,13 @@ class Tx:
         if again or self._now_us is None:
             self._now_us = max(int(now_us), self._now_us or 0)
 
+    def has_due(self, table: str, column: str) -> bool:
+        """Whether any time in this indexed column has passed. The same statement reads the clock for `now_us`."""
+        earliest = f"SELECT MIN({column}) FROM {table} WHERE {column} IS NOT NULL"
+        ((now_us, due_at),) = self.rows(f"SELECT {self.now_sql}, ({earliest})")
+        self.set_now(now_us)
+        return due_at is not None and int(due_at) <= self.now_us
+
     def execute(self, sql: str, params: Sequence[Any] = ()) -> int:
         """Executes a statement and returns the number of rows matched."""
         return self._one(sql, params, lambda: self._cursor.rowcount)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tasks_app.databases.transactions import database_now_us
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 from tasks_app.runtime.overload import Load
 from tasks_app.states import TaskState
@@ -14,13 +15,12 @@ from workers_app.event_tail import EventTail
 def tail(tenant: Tenant) -> EventTail:
     """A tail that has looked once."""
     made = EventTail()
-    assert made.read()[0] == []
+    assert made.read(database_now_us()) == []
     return made
 
 
 def news(tail: EventTail) -> list[tuple[HintKind, str]]:
-    events, now_us = tail.read()
-    assert now_us > 0
+    events = tail.read(database_now_us())
     return [(hint.kind, hint.task_id) for hint in tail.to_hints(events)]
 
 
@@ -46,7 +46,7 @@ def test_an_overloaded_node_still_sees_an_event_that_was_committed_late(tenant: 
     (event,) = factories.rows_of("orbit_event")
     monkeypatch.setattr("tasks_app.databases.transactions.Tx.now_us", event.created_at + 500_000)
     tail = EventTail(Load(is_heavy=is_overloaded))
-    tail.read()
+    tail.read(database_now_us())
     assert bool(news(tail)) is is_overloaded
 
 
@@ -75,7 +75,7 @@ def test_immediate_retry_elsewhere_frees_permits(tail: EventTail, tenant: Tenant
 
 def test_permit_that_was_freed_elsewhere_names_its_application(tail: EventTail, tenant: Tenant) -> None:
     factories.finish(factories.running(tenant))
-    freed = [hint for hint in tail.to_hints(tail.read()[0]) if hint.kind is HintKind.PERMIT_FREED]
+    freed = [hint for hint in tail.to_hints(tail.read(database_now_us())) if hint.kind is HintKind.PERMIT_FREED]
     assert [hint.application_id for hint in freed] == [tenant.application_id]
 
 
@@ -104,7 +104,7 @@ def test_reservation_that_was_canceled_elsewhere_is_reported_with_its_reason(tai
     factories.claim_one(tenant)
     tail.record_local(Hint(HintKind.WORK_ADDED, task_id=task_id))
     factories.cancel(tenant, task_id)
-    events, _ = tail.read()
+    events = tail.read(database_now_us())
     revoked = [hint.detail for hint in tail.to_hints(events) if hint.kind is HintKind.ATTEMPT_REVOKED]
     assert revoked == ["CANCELED"]
 

@@ -148,6 +148,8 @@ def _next_due(excluded: Collection[str], limit: int, load: Load) -> tuple[int, S
     """Returns (now, rows) for due plans not in `excluded`: each application's first, then its second, and so on."""
     exclusion = f" AND p.plan_id NOT IN ({dialect.placeholders(excluded)})" if excluded else ""
     with reading() as tx:
+        if not tx.has_due("orbit_plan", "next_fire_at"):
+            return tx.now_us, []
         now = tx.now_us
         rows = tx.rows(
             "SELECT place, application_id, p.plan_id, p.namespace_id, p.active_version, p.activated_at, p.next_fire_at,"

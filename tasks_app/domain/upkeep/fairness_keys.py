@@ -13,7 +13,7 @@ from typing import Any, Final
 from django.db.models import Exists, OuterRef, QuerySet
 
 from tasks_app.databases.index_hints import using_index, with_ids
-from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.models import FairnessKey, KeyBacklog, Queue, ResourceKey, Task
@@ -110,7 +110,10 @@ class KeyUpkeep:
 
 def _expired_keys() -> dict[str, list[int]]:
     """Returns, by queue, the rows that hold no settings and whose start rate has refilled."""
-    rows = FairnessKey.objects.filter(expires_at__lte=database_now_us()).values_list("queue_id", "key_ref")
+    with reading() as tx:
+        if not tx.has_due("orbit_fairness_key", "expires_at"):
+            return {}
+        rows = FairnessKey.objects.filter(expires_at__lte=tx.now_us).values_list("queue_id", "key_ref")
     expired: dict[str, list[int]] = defaultdict(list)
     for queue_id, key_ref in rows[:EXPIRED_BATCH]:
         expired[queue_id].append(key_ref)

@@ -5,7 +5,7 @@ Every node does this periodically. Each key has its own transaction, and a key t
 
 from functools import partial
 
-from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import resource_keys
@@ -20,7 +20,10 @@ _failing_keys: FailureBackoff[int] = FailureBackoff("resource_key")
 def recheck_resource_keys() -> int:
     """Rechecks one batch of the keys that are due, and returns how many."""
     skipped = _failing_keys.skipped()
-    due = ResourceKey.objects.filter(recheck_at__lte=database_now_us()).order_by("recheck_at")
+    with reading() as tx:
+        if not tx.has_due("orbit_resource_key", "recheck_at"):
+            return 0
+        due = ResourceKey.objects.filter(recheck_at__lte=tx.now_us).order_by("recheck_at")
     refs = [ref for ref in due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
     for ref in refs:
         try:

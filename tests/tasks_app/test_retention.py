@@ -148,6 +148,14 @@ def test_submissions_from_before_the_upgrade_keep_the_period_of_the_audit_log(te
         assert list(checks.run_check("receipts")) == []
 
 
+def test_a_longer_period_does_not_turn_deleted_entries_into_faults(tenant: Tenant, in_days, settings: Any) -> None:
+    finished(tenant, Report.FAILED)
+    in_days(31)
+    assert prune("tasks", "submission audit") == {"tasks": 0, "submission audit": 1}
+    settings.ORBIT = dataclasses.replace(settings.ORBIT, retain_submission_audit_days=400)
+    assert list(checks.run_check("receipts")) == []
+
+
 def test_interrupted_runs_miss_no_submission_and_reread_no_kept_entry(database: None, in_days, monkeypatch) -> None:
     (kind,) = [kind for kind in retention.kinds() if kind.name == "submission audit"]
     write_entries(*[(ActorKind.SYSTEM, "task.submit"), (ActorKind.USER, "task.cancel")] * 12)

@@ -239,7 +239,7 @@ def _find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
 
     No entry is read twice, so that of an unfinished task stays as long as the rest of the audit log.
     """
-    after = after or AuditPosition.objects.values_list("audit_id", flat=True).first() or ""
+    after = after or _audit_position()
     rows, _ = _oldest(tx, "orbit_audit_entry", "audit_id", "object_id, actor_kind, action", after, cutoff, size)
     submissions = [
         (audit_id, task_id)
@@ -247,6 +247,17 @@ def _find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
         if actor_kind in _SUBMISSION_ACTORS and action in _SUBMISSION_ACTIONS
     ]
     return _of_ended_tasks(submissions), rows[-1][0] if rows else None
+
+
+def submissions_audited_from() -> int:
+    """The time after which every submission has its audit entry, even if the period used to be shorter."""
+    position = _audit_position()
+    searched_until = ids.time_of(position) + US_PER_MS if position else 0
+    return max(searched_until, cutoff_of(settings.ORBIT.retain_submission_audit_days))
+
+
+def _audit_position() -> str:
+    return AuditPosition.objects.values_list("audit_id", flat=True).first() or ""
 
 
 def _save_audit_position(audit_id: str) -> None:

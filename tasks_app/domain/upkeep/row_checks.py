@@ -10,7 +10,7 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.upkeep.checks import Finding, register, sql_list, walk, walk_resource_keys
-from tasks_app.domain.upkeep.retention import cutoff_of
+from tasks_app.domain.upkeep.retention import cutoff_of, submissions_audited_from
 from tasks_app.instants import US_PER_MS
 from tasks_app.states import EVENTS_WITHOUT_REVISION, AttemptState, EventType, Lane, TaskState
 
@@ -139,7 +139,7 @@ def receipts() -> Iterator[Finding]:
     """Every receipt has its task, with its first event and its audit entry, or is older than retention."""
     tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
     events_from = cutoff_of(settings.ORBIT.retain_events_days)
-    audit_from = cutoff_of(settings.ORBIT.retain_submission_audit_days)
+    audit_from = submissions_audited_from()
     rows = walk(
         "SELECT r.idempotency_key, r.created_at, r.task_id, t.task_id,"
         " CASE WHEN t.namespace_id = r.namespace_id AND t.queue_id = r.queue_id THEN 1 ELSE 0 END,"

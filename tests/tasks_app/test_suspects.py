@@ -3,6 +3,8 @@
 from dataclasses import replace
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from tasks_app import ids
 from tasks_app.rules.retries import RetryPolicy
@@ -61,6 +63,31 @@ def test_other_tasks_fill_the_slots_beside_a_last_attempt(tenant: Tenant):
 
     assert first in suspects
     assert sorted(rest) == sorted(others)
+
+
+@pytest.mark.parametrize(
+    ("policy", "fields"), [("AGED", {}), ("STRICT", {"priority": 1}), ("AGED", {"fairness_key": "k"})]
+)
+@pytest.mark.usefixtures("database")
+def test_a_claim_for_one_slot_postpones_the_suspects_in_its_way_in_batches(policy: str, fields: dict[str, object]):
+    tenant = f.make_tenant(policy=policy)
+    suspects = [task for _ in range(3) for task in f.submit_many(tenant, 24, retry=retry(2), **fields)]
+    while offers := f.run_all(tenant, 24):
+        for offer in offers:
+            f.expire_lease(offer)
+    while f.rows_of("orbit_task", "state = 'RUNNING'"):
+        f.sweep()
+    f.claim_one(tenant)
+    others = f.submit_many(tenant, 2, **fields)
+    last = f.rows_of("orbit_task", "state = 'READY' AND losses = 1")[0].task_id
+    f.set_columns(last, available_at=f.row(others[-1]).available_at + 1)
+
+    with CaptureQueriesContext(connection) as queries:
+        (claimed,) = f.claim_ids(tenant, limit=1)
+
+    assert claimed in others
+    assert len(queries) < len(suspects)
+    assert f.row(last).lane == Lane.OPEN
 
 
 def test_a_suspect_in_another_queue_of_the_session_is_left_to_other_workers(tenant: Tenant):

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from copy import deepcopy
 from typing import Any
 
 from tasks_app.databases import dialect
@@ -13,6 +14,8 @@ from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_urgent
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.states import Lane, TaskState
+
+_READ_AHEAD_TASKS = 32
 
 
 def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity, list[Candidate]]:
@@ -57,6 +60,15 @@ def read(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Colle
         bounds = tx.queries(*ready_index.bounds_queries(tx, ranges))
         seeks = ready_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
     return _read_seeks(ledger, seeks, capacity, tried)
+
+
+def read_ahead(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Like `read`, but may return more tasks than the claim has room for. Leaves `capacity` unchanged."""
+    wider = deepcopy(capacity)
+    wider.remaining = _READ_AHEAD_TASKS
+    if capacity.urgent_left > 0:
+        wider.urgent_left = _READ_AHEAD_TASKS
+    return read(ledger, request, wider, tried)[:_READ_AHEAD_TASKS]
 
 
 def _read_seeks(

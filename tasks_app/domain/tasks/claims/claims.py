@@ -63,6 +63,13 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: b
     offers: list[Offer] = []
     tried: set[str] = set()
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
+        if suspects.postponed_any:  # Hundreds may follow, and a claim for one slot would need a round for each.
+            refused = suspects.refuse_leading(claim_candidates.read_ahead(ledger, request, capacity, tried))
+            if refused:
+                tried.update(candidate.task_id for candidate in refused)
+                locked = reservation.lock_tasks(ledger.tx, request, refused)
+                reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Postpones them.
+                continue
         if round_number > 0:
             candidates = claim_candidates.read(ledger, request, capacity, tried)
         # By default, this takes the first candidates. With strict priorities, it shares them among queues by weight.

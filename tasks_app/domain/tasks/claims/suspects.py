@@ -5,11 +5,15 @@ would fail never shares a session with another suspect. Other tasks are not rest
 """
 
 import random
+from collections.abc import Sequence
 from functools import cached_property
+from itertools import takewhile
 
 from django.conf import settings
 
-from tasks_app.domain.tasks.rows import TaskRow, held_by_session
+from tasks_app.databases import dialect
+from tasks_app.domain.tasks.claims.values import Candidate
+from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns, held_by_session
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.rules.attempt_items import Claimant
@@ -24,11 +28,12 @@ class Suspects:
     def __init__(self, ledger: Ledger, claimant: Claimant) -> None:
         self._ledger = ledger
         self._claimant = claimant
+        self._refused: set[str] = set()
         self.postponed_any = False
 
     def admit(self, task: TaskRow) -> bool:
         """Returns whether the session may take this locked task. If not, hides the task from claims for a while."""
-        if not task.losses or not self._held or not any(map(_needs_separation, (task, *self._held))):
+        if task.task_id not in self._refused and not self._conflicts(task):
             return True
         now_us = self._ledger.tx.now_us
         # The delay grows with the wait, so that claims seldom meet the tasks that wait behind a long one.
@@ -37,9 +42,28 @@ class Suspects:
         self.postponed_any = True
         return False
 
+    def refuse_leading(self, candidates: Sequence[Candidate]) -> list[Candidate]:
+        """Returns the candidates before the first one that the session may take. `admit` will refuse them all.
+
+        It takes no locks, so other claims do not skip the tasks behind them.
+        """
+        if not candidates:
+            return []
+        tx = self._ledger.tx
+        rows = tx.rows(
+            f"SELECT {TASK_COLUMNS} FROM orbit_task{tx.dialect.force_primary_key()}"
+            f" WHERE task_id IN ({dialect.placeholders(candidates)})",
+            [candidate.task_id for candidate in candidates],
+        )
+        self._refused.update(task.task_id for task in map(from_columns, rows) if self._conflicts(task))
+        return list(takewhile(lambda candidate: candidate.task_id in self._refused, candidates))
+
     def note_assigned(self, task: TaskRow) -> None:
         if task.losses:
             self._held.append(task)
+
+    def _conflicts(self, task: TaskRow) -> bool:
+        return bool(task.losses and self._held) and any(map(_needs_separation, (task, *self._held)))
 
     @cached_property
     def _held(self) -> list[TaskRow]:

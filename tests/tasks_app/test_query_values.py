@@ -1,4 +1,4 @@
-"""The MySQL back end writes plain values into a statement itself; the server gets what the driver would have sent."""
+"""The backends write plain values into a statement themselves. The server gets what the driver would have sent."""
 
 from typing import Any
 
@@ -6,6 +6,9 @@ import pytest
 from django.db import connection
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
+
+from tasks_app.databases.plain_values import with_plain_values
+from tasks_app.databases.transactions import reading
 
 VALUES = st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.binary() | st.text() | st.text("a1'\\%s\n")
 
@@ -19,3 +22,17 @@ def test_a_statement_is_sent_as_the_driver_would_write_it(database: None, values
     with connection.cursor() as cursor:
         cursor.execute(sql, values)
         assert cursor._executed.endswith(cursor._mogrify(sql, values))
+
+
+@pytest.mark.usefixtures("database")
+def test_values_come_back_as_they_were_sent():
+    values = [None, 0, -1, 2**63 - 1, True, "READY", "007", "", "it's", "\\", "%s", "100%", "a; b", "任务"]
+
+    with reading() as tx:
+        assert tx.row("SELECT " + ", ".join(["%s"] * len(values)), values) == tuple(values)
+        assert tx.row("SELECT 5-%s, %s", [-2, "a"]) == (7, "a")
+        assert tx.row("SELECT '100%%', %s", [1]) == ("100%", 1)
+
+
+def test_the_driver_gets_only_the_values_that_may_need_escaping():
+    assert with_plain_values("%s, %s, %s, %s", [1, None, "it's", "READY"]) == ("1, NULL, %s, 'READY'", ["it's"])

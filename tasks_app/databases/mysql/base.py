@@ -37,6 +37,7 @@ from tasks_app.databases.mysql.dialect import MySQLDialect
 from tasks_app.databases.mysql.errors import LOST_CODES
 from tasks_app.databases.mysql.schema import DatabaseSchemaEditor
 from tasks_app.databases.mysql.upkeep import MySQLUpkeep
+from tasks_app.databases.plain_values import with_plain_values
 from tasks_app.databases.pooled_wrapper import PooledWrapper
 from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 
@@ -45,26 +46,6 @@ assert IDLE_SECONDS_BEFORE_PING < time_limits.NEXT_STATEMENT_SECONDS, "MySQL end
 
 
 _PLAIN_READ = re.compile(r"\s*\(?\s*SELECT\b(?!.*\bFOR\s+UPDATE\b)", re.IGNORECASE | re.DOTALL)
-
-
-def _with_plain_values(query: str, args: list[Any]) -> tuple[str, list[Any]]:
-    """The query with the values that need no escaping written into it, and the values that are left to the driver.
-
-    Nearly all are NULL, integers, ids and names of states. The driver takes four times as long for them.
-    """
-    written: list[object] = []
-    left = []
-    for value in args:
-        if type(value) is int:
-            written.append(value)
-        elif value is None:
-            written.append("NULL")
-        elif type(value) is str and value.isascii() and value.encode().isalnum():
-            written.append(f"'{value}'")
-        else:
-            written.append("%s")
-            left.append(value)
-    return query % tuple(written), left
 
 
 class CursorWrapper(mysql_base.CursorWrapper):
@@ -87,9 +68,7 @@ class CursorWrapper(mysql_base.CursorWrapper):
     def _execute(self, query: Any, args: Any) -> Any:
         preamble = self._connection.take_preamble()
         packet = "; ".join([*preamble, query]) if preamble else query
-        if type(args) is list and packet.count("%") == packet.count("%s") == len(args):
-            packet, args = _with_plain_values(packet, args)
-        self._call(self.cursor.execute, packet, args)
+        self._call(self.cursor.execute, *with_plain_values(packet, args))
         for _ in preamble:
             self.nextset()
         return self.cursor.rowcount

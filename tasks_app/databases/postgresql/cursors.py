@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 from django.db import OperationalError
 
+from tasks_app.databases.plain_values import Parameters, with_plain_values
 from tasks_app.databases.postgresql.drivers import IS_PSYCOPG2, Cursor
 
 if TYPE_CHECKING:
     from tasks_app.databases.postgresql.base import DatabaseWrapper
-
-Parameters: TypeAlias = Sequence[object] | Mapping[str, object] | None
 
 _FLAGS: Final = re.IGNORECASE | re.DOTALL
 _PLAIN_READ: Final = re.compile(r"[\s(]*SELECT\b(?!.*(\bFOR\s+(UPDATE|NO|KEY|SHARE)\b|;(?![\s(]*SELECT\b)))", _FLAGS)
@@ -40,6 +39,7 @@ class CursorWrapper:
 
     def execute(self, query: str, args: Parameters = None) -> None:
         """Retries a plain read outside a transaction on a new connection, if its connection was lost."""
+        query, args = with_plain_values(query, args)
         args = _searchable(query, args)
         try:
             return self._execute(query, args)

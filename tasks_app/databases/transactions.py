@@ -63,6 +63,19 @@ class Tx:
         self._sends_batches = backend.sends_batches
         self.dialect = backend.dialect
 
+    @contextmanager
+    def driver_cursor(self) -> Iterator[None]:
+        """Runs the block's statements on one cursor of the driver, where a pooled cursor would open one for each.
+
+        Later statements use the pooled cursor again, because another thread may have the connection by then.
+        """
+        pooled = self._cursor
+        try:
+            with self.connection.temporary_connection() as self._cursor:
+                yield
+        finally:
+            self._cursor = pooled
+
     @property
     def now_us(self) -> int:
         """The database's clock, read once per transaction (SQLite: the process's clock)."""
@@ -214,7 +227,8 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
                 require()
             with backend.writing(ends_at - time.monotonic()), transaction.atomic(using=DATABASE, durable=True):
                 tx = Tx()
-                result = fn(tx)
+                with tx.driver_cursor():
+                    result = fn(tx)
                 if tx._rolls_back:
                     transaction.set_rollback(True, using=DATABASE)
                     return result

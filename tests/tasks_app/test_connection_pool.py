@@ -246,3 +246,24 @@ def test_a_retry_does_not_take_another_dead_connection(proxy, pool):
     proxy.cut()
 
     assert run_transaction(lambda tx: names())
+
+
+def test_the_statements_of_a_transaction_share_a_cursor(pool, monkeypatch):
+    def run(tx):
+        with monkeypatch.context() as patch:
+            patch.setattr(tx.connection, "create_cursor", fail)
+            return [tx.row("SELECT %s", [number]) for number in range(2)]
+
+    assert run_transaction(run) == [(0,), (1,)]
+
+
+def test_closing_in_run_transaction_frees_its_place(pool):
+    def run(tx):
+        tx.row("SELECT 1")
+        connection.close()
+        raise LookupError
+
+    with pytest.raises(LookupError):
+        run_transaction(run)
+
+    assert len(names()) == 1

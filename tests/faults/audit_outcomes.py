@@ -1,6 +1,7 @@
-"""Compares the bookings and the bank's payments of `outcomes.py` with Orbit's tasks. Imports nothing of Orbit."""
+"""Compares the bookings and the bank's payments of `teller` with Orbit's tasks. Imports nothing of Orbit."""
 
 import json
+import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -10,6 +11,8 @@ from tests.faults.auditor import OPERATOR, Database, Report, decided_by
 # The last kind is a transfer with a single attempt. It may fail, but only if it was not booked.
 TRANSFER, CHARGE, LAST_TRY = "transfer", "charge", "last-try"
 EVERY = {TRANSFER: 1, CHARGE: 5, LAST_TRY: 10}  # There is one task of the kind for this many transfers.
+
+TASKS = "orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref WHERE h.handler LIKE '%.teller.tasks.%'"
 
 ROLLED_BACK = "bookings rolled back"
 FROM_RECORD = "transfers whose retry found them committed"
@@ -32,6 +35,7 @@ class Task(NamedTuple):
     result: object
     attempts: int
     decisions: list[tuple[str, str]]  # each with its source
+    losses: int = 0
 
 
 class Booking(NamedTuple):
@@ -51,8 +55,14 @@ class Evidence:
     history: list[dict[str, Any]]  # of the workers and the bank
 
 
-def audit_outcomes(evidence: Evidence, transfers: int) -> Report:
-    return Report(_each_happened_once(evidence, transfers) + _balances_match(evidence), _count_cases(evidence))
+def audit_outcomes(evidence: Evidence, transfers: int, losses_max: float = math.inf) -> Report:
+    """A transfer that was lost `losses_max` times has no further attempt, so it may fail if it was not booked."""
+    faults = _each_happened_once(evidence, transfers, losses_max) + _balances_match(evidence)
+    return Report(faults, _count_cases(evidence))
+
+
+def audited_task_ids(orbit: Database) -> set[str]:
+    return set(orbit.column(f"SELECT t.task_id FROM {TASKS}"))
 
 
 def references(kind: str, numbers: range) -> list[str]:
@@ -69,17 +79,18 @@ def read_evidence(orbit: Database, project: Database, history: list[dict[str, An
     decisions = defaultdict(list)
     for task_id, data in orbit.rows("SELECT task_id, data FROM orbit_event WHERE type = 'RECONCILED'"):
         decisions[task_id].append((json.loads(data)["decision"], decided_by(data)))
+    losses = Counter(orbit.column("SELECT task_id FROM orbit_attempt WHERE state IN ('LOST', 'UNKNOWN')"))
     tasks = [
-        Task(json.loads(payload)["args"][0], state, json.loads(result or "null"), attempts, decisions[task_id])
-        for task_id, payload, state, result, attempts in orbit.rows(
-            "SELECT task_id, payload, state, result, attempts FROM orbit_task"
+        Task(json.loads(payload)["args"][0], state, json.loads(result or "null"), attempts, decisions[pk], losses[pk])
+        for pk, payload, state, result, attempts in orbit.rows(
+            f"SELECT t.task_id, t.payload, t.state, t.result, t.attempts FROM {TASKS}"
         )
     ]
     bookings = [Booking(*row) for row in project.rows(f"SELECT {', '.join(Booking._fields)} FROM teller_booking")]
     return Evidence(tasks, bookings, dict(project.rows("SELECT id, balance FROM teller_account")), history)
 
 
-def _each_happened_once(evidence: Evidence, transfers: int) -> list[str]:
+def _each_happened_once(evidence: Evidence, transfers: int, losses_max: float) -> list[str]:
     """Every task succeeded without an operator, and its result is the id of its only booking or payment."""
     effects: dict[str, list[object]] = defaultdict(list)
     for booking in evidence.bookings:
@@ -94,7 +105,8 @@ def _each_happened_once(evidence: Evidence, transfers: int) -> list[str]:
         happened = effects[task.reference]
         if any(source == OPERATOR for _, source in task.decisions):
             faults.append(f"{task.reference} needed an operator")
-        if (_kind(task), task.state, happened) == (LAST_TRY, "FAILED", []):
+        may_fail = _kind(task) == LAST_TRY or (_kind(task) == TRANSFER and task.losses >= losses_max)
+        if may_fail and task.state == "FAILED" and not happened:
             continue
         if len(happened) != 1 or task.state != "SUCCEEDED":
             faults.append(f"{task.reference} happened {len(happened)} times and is {task.state}")

@@ -10,7 +10,7 @@ import os
 import sqlite3
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -65,8 +65,9 @@ class Books:
 
     DONE, VOID = "done", "void"
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, *, elsewhere: Container[str] = ()) -> None:
+        """`elsewhere`: the tasks whose work and failures another audit judges."""
+        self._folder, self.elsewhere = folder, elsewhere
 
     def act(self, task_id: str, attempt: int) -> None:
         """The work itself. FileExistsError: somebody looked before, and has said that it did not happen."""
@@ -236,10 +237,13 @@ def _identities_are_single(database: Database, history: list[dict[str, Any]]) ->
         if entry["event"] == "accepted":
             told[entry["key"]].add(entry["task_id"])
     faults = [f"key {key}: told several tasks {sorted(tasks)}" for key, tasks in told.items() if len(tasks) > 1]
-    recorded = database.column(  # a record without a task is the selection of a bulk replay
-        "SELECT task_id FROM orbit_idempotency_record WHERE task_id IS NOT NULL AND operation <> 'task.signal'"
+    records = database.rows(  # a record without a task is the selection of a bulk replay
+        "SELECT task_id, idempotency_key FROM orbit_idempotency_record"
+        " WHERE task_id IS NOT NULL AND operation <> 'task.signal'"
     )
-    if len(recorded) != len(set(recorded)):
+    recorded = Counter(task_id for task_id, _ in records)
+    may_share = {key for entry in history for key in entry.get("unique_keys", ())}
+    if any(recorded[task_id] > 1 and key not in may_share for task_id, key in records):
         faults.append("one task stands under several keys")
     tasks = set(database.column("SELECT task_id FROM orbit_task"))
     faults += [f"task {task_id} has no idempotency record" for task_id in tasks - set(recorded)]
@@ -523,6 +527,8 @@ def _once_is_once(database: Database, books: Books) -> list[str]:
         " FROM orbit_task t JOIN orbit_handler h"
         " ON h.handler_ref = t.handler_ref WHERE t.state = 'FAILED' OR h.handler IN ('once', 'order')"
     ):
+        if task_id in books.elsewhere:
+            continue
         if state == "SUCCEEDED" and not done[task_id]:
             faults.append(f"task {task_id} succeeded without its work")
         # An order may find no node for its children. That is retried, unless a cancellation was requested.
@@ -553,7 +559,7 @@ def audit_late_results(database: Database, books: Books | None) -> list[str]:
                 faults.append(f"task {task_id}: a late result changed it after {previous}")
             if (decision := json.loads(data)["decision"]) not in ("SUCCEEDED", "CONTINUE"):
                 faults.append(f"task {task_id}: a late result decided {decision}")
-            if books is not None and not books.happened(task_id, newest):
+            if books is not None and task_id not in books.elsewhere and not books.happened(task_id, newest):
                 faults.append(f"task {task_id}: the late result is not that of attempt {newest}")
         previous = kind
     return faults

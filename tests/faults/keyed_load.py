@@ -1,4 +1,4 @@
-"""The fairness keys and debounced bursts of the fault run: which tasks get them, and the operator who pauses keys."""
+"""The fault run's fairness, debounce and unique keys: which tasks get them, and the operator who pauses keys."""
 
 import itertools
 import random
@@ -27,6 +27,7 @@ BLOCKS = "flood", "metered", "paused 1", "flood", None, "single", "flood", "paus
 BLOCK_EVERY = 4  # the other blocks are left to the queues without key limits
 BURSTS = 4  # debounce keys of a tenant; few, so that clients meet
 WAIT_MS, MAX_WAIT_MS = 400, 1_500
+UNIQUE_KEYS = 3  # of a handler; few, so that clients meet
 
 
 def queue_defaults(tenant: int) -> dict[str, Any]:
@@ -50,6 +51,18 @@ def debounced(dice: random.Random) -> dict[str, Any]:
     burst = dice.randrange(BURSTS)
     debounce = {"key": f"burst {burst}", "wait_ms": WAIT_MS, **({"max_wait_ms": MAX_WAIT_MS} if burst % 2 else {})}
     return {"debounce": debounce, "payload": {"debounce": debounce}}
+
+
+def unique(dice: random.Random, retry: dict[str, Any]) -> dict[str, Any]:
+    """The members of a unique task. It may wait, be retried, become UNKNOWN, fail or expire while it holds its key."""
+    kinds: list[dict[str, Any]] = [
+        {"retry": retry},
+        {"retry": retry, "delay_ms": 500, "expires_in_ms": dice.randrange(501, 1_500)},
+        {"retry": {**retry, "max_attempts": 2}, "handler": "broken"},
+        {"handler": "once"},
+    ]
+    # The priority takes it past the backlog, so that keys often change hands.
+    return {"unique_key": f"unique {dice.randrange(UNIQUE_KEYS)}", "priority": 9, **dice.choice(kinds)}
 
 
 class KeyOperator:

@@ -27,7 +27,7 @@ from tests.support.api import Answer, Api
 from tests.support.python import PythonProcess
 
 BATCH = 32
-BURST_PAUSE_SECONDS = 0.5  # at most, between the requests of a client that sends only debounced tasks
+BURST_PAUSE_SECONDS = 0.5  # at most, between the requests of a client whose `debounced` is 1
 CONCURRENCY = 64
 FULL_SECONDS = 0.5  # a client's pause when its queue is full
 SAFE = {"mode": "SAFE", "max_attempts": 20, "initial_backoff_ms": 50, "max_backoff_ms": 500}
@@ -49,7 +49,8 @@ class Orders:
     folder: str
     concurrency: int = CONCURRENCY  # of a worker
     keyed_queues: Sequence[str] = ()  # the names of the queues in which a client uses fairness keys
-    debounced: float = 0.0  # the share of a client's tasks; a client with nothing else sends few at a time
+    debounced: float = 0.0  # the share of a client's tasks; with 1, it sends few at a time
+    unique: float = 0.0  # the share of a client's tasks that are unique instead of any other kind
     bulk_rate: float = 0.0  # tasks per second; such a client sends only full batches of tasks that end at once
     began_at: float = 0.0  # of the run; a bulk client that has fallen behind its rate catches up
 
@@ -67,6 +68,8 @@ def content(orders: Orders, number: int) -> dict[str, Any]:
     if orders.bulk_rate:
         key = {"fairness_key": "flood"} if "work" in orders.keyed_queues else {}
         return {"queue_id": orders.queues["work"], **HANDLER, "payload": number, "retry": SAFE, **key}
+    if dice.random() < orders.unique:
+        return {"queue_id": orders.queues["work"], **HANDLER, "payload": number, **keyed_load.unique(dice, SAFE)}
     soon = dice.randrange(1, 2_000)
     kinds: list[tuple[int, dict[str, Any]]] = [
         (26, {"retry": SAFE}),
@@ -169,8 +172,7 @@ def client(orders: Orders) -> None:
         count = _await_turn(orders, following, dice)
         numbers = range(following, following + count)
         following += count
-        fairness_keys = {key: body.get("fairness_key") for key, body in map(item, numbers)}
-        history.write("asked", keys=list(fairness_keys), fairness_keys=fairness_keys)
+        _note_asked(dict(map(item, numbers)), history)
         if dice.random() < 0.05:
             history.write("hung up", key=item(numbers[0])[0])
             with contextlib.suppress(httpx2.HTTPError):
@@ -192,6 +194,16 @@ def client(orders: Orders) -> None:
             with contextlib.suppress(httpx2.HTTPError):
                 answer = api.post("/v1/tasks", {**body, "payload_version": "another"}, key=key)
                 history.write("reused", key=key, code="ACCEPTED" if answer.status < 300 else answer.code)
+
+
+def _note_asked(bodies: dict[str, dict[str, Any]], history: History) -> None:
+    fairness_keys = {key: body.get("fairness_key") for key, body in bodies.items()}
+    unique_keys = {
+        key: (body["queue_id"], body["handler"], body["unique_key"])
+        for key, body in bodies.items()
+        if "unique_key" in body
+    }
+    history.write("asked", keys=list(bodies), fairness_keys=fairness_keys, unique_keys=unique_keys)
 
 
 def _await_turn(orders: Orders, following: int, dice: random.Random) -> int:

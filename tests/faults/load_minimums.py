@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+from tests.faults.audit_outcomes import CHARGE, FROM_RECORD, IN_FLIGHT, ROLLED_BACK, TRANSFER
+
 # How often the auditor must have seen each case in a run of 100,000 tasks.
 CASES_MIN = {
     "tasks with a fairness key": 20_000,
@@ -23,15 +25,29 @@ CASES_MIN = {
     "enqueues whose web process was killed": 50,
     "committed enqueues whose COMMIT was not answered": 15,
     "enqueues overtaken in the outbox": 200,
+    "unique tasks": 500,
+    "unique tasks with several attempts": 100,
+    "unique tasks shared by several clients": 100,
+    "unique calls that joined a task": 500,
+    "unique calls after the previous task was seen to end": 100,
+}
+OUTCOMES_MIN = {  # if the run has `atomic` and `reconcile` tasks
+    f"{TRANSFER}: SUCCEEDED": 2_000,
+    ROLLED_BACK: 30,
+    FROM_RECORD: 30,
+    f"{CHARGE}: SUCCEEDED": 400,
+    f"{CHARGE}: SUCCEEDED by INQUIRY": 20,
+    f"{CHARGE}: RETRY by INQUIRY": 10,
+    IN_FLIGHT: 10,
 }
 CASES_FROM_TASKS = 10_000  # in a smaller run, chance decides whether the rarer cases occur
 
 
-def too_rare(counts: Mapping[str, int], *, tasks: int, at_least: int) -> list[str]:
+def too_rare(counts: Mapping[str, int], minimums: Mapping[str, int], *, tasks: int, at_least: int) -> list[str]:
     """The cases that occurred too rarely for a run of `tasks` tasks, or fewer than `at_least` times."""
     scale = tasks / 100_000 if tasks >= CASES_FROM_TASKS else 0
     return [
         f"only {counts[case]:,} {case}, not {wanted:,}"
-        for case, minimum in CASES_MIN.items()
+        for case, minimum in minimums.items()
         if counts[case] < (wanted := max(at_least, int(minimum * scale)))
     ]

@@ -6,30 +6,25 @@ broken promise, or if a fault or a case occurred too rarely.
 """
 
 import itertools
-import os
 import random
 import signal
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from urllib.parse import urlsplit
 
 import MySQLdb
 import psycopg
 
-from tests.faults.acts import Act, freeze
+from tests.faults.acts import Act
 from tests.faults.audit_outcomes import EVERY, audit_outcomes, read_evidence, references, too_rare
-from tests.faults.auditor import ENDS, Database, History, audit
+from tests.faults.auditor import ENDS, History, audit
 from tests.faults.database_servers import DatabaseServer
+from tests.faults.projects import WORKER
 from tests.faults.stage import PROCESSES, Stage, argument_parser, run_and_report
-from tests.support.python import PythonProcess
-from tests.support.server import COMMAND_SECONDS_MAX, ROOT, bootstrap
+from tests.faults.teller_processes import WEB_NAME, Teller
 
-NAME = "teller"  # of the project's database and of its application
 NODES = 2
-WORKERS = "worker-0", "worker-1", "worker-2"
-WORKER_FROZEN_SECONDS = 6.0, 10.0  # longer than a lease
 SERVER_FAULTS, WORKER_FAULTS = 13, 25
 GAP_MIN = 150  # transfers between two faults of a series
 SETTINGS = {
@@ -48,40 +43,17 @@ class Outcomes(Stage):
         super().__init__(server.url, seed=seed, patience=patience, settings=[SETTINGS] * NODES)
         self.server, self.transfers = server, transfers
         self.tasks = sum(len(references(kind, range(transfers))) for kind in EVERY)
-        self.tenant = bootstrap(server.url, application=NAME, namespace="one")
-        self.project_url = urlsplit(server.url)._replace(path=f"/{NAME}").geturl()
-        server.create_database(NAME)
+        self.teller = Teller(server, self)
+        self.processes = self.teller.processes
 
     def start(self) -> list[Callable[[], None]]:
-        self._start("migrate", self.urls[0], "django", "migrate", "--run-syncdb")
-        self.await_exit("migrate", COMMAND_SECONDS_MAX)
-        assert not self.result.broken, self.result.broken
-        self._start("web", self.urls[0], "tests.faults.teller.web", str(self.transfers))
-        for name in WORKERS:
-            self._start_worker(name)
-        assert self._busy_worker(random.Random(self.seed)), "no worker ran a transfer"
+        self.teller.start(transfers=self.transfers, rate=100, workers=3, slots=32)
         return []
-
-    def _start_worker(self, name: str) -> None:
-        self._start(name, self.urls[WORKERS.index(name) % NODES], "django", "orbit", "--concurrency", "32")
-
-    def _start(self, name: str, url: str, *arguments: str) -> None:
-        environ = {
-            "PATH": os.environ["PATH"],
-            "PYTHONPATH": str(ROOT),
-            "DJANGO_SETTINGS_MODULE": "tests.faults.teller.settings",
-            "ORBIT_URL": url,
-            "ORBIT_CREDENTIALS_FILE": str(self.tenant.path),
-            "PROCESS_NAME": name,
-            "TELLER_DATABASE_URL": self.project_url,
-        }
-        log = self.folder / f"{name}.log"
-        self.processes[name] = PythonProcess(["-m", *arguments], env=environ, cwd=self.folder, stdout=log, stderr=log)
 
     def series(self) -> dict[str, dict[str, Act]]:
         of_database = {kind: self.server.faults()[kind] for kind in ("database killed", "database frozen")}
         of_servers = {"node killed": self.kill_node, "node frozen": self.freeze_node, **of_database}
-        of_workers = {"worker killed": self.kill_worker, "worker frozen": self.freeze_worker}
+        of_workers = {"worker killed": self.teller.kill_worker, "worker frozen": self.teller.freeze_worker}
         return {PROCESSES: self._paced(of_servers, SERVER_FAULTS), "workers": self._paced(of_workers, WORKER_FAULTS)}
 
     def _paced(self, faults: Mapping[str, Act], count: int) -> dict[str, Act]:
@@ -92,33 +64,11 @@ class Outcomes(Stage):
         def inject(fault: Act, dice: random.Random) -> int | None:
             milestone = next(milestones)
             while not self.stopped.wait(0.5):
-                histories = (self.folder / f"{name}.history" for name in WORKERS)
-                if sum(path.read_bytes().count(b'"transfer.') for path in histories if path.exists()) >= milestone:
+                if self.teller.transfers_begun() >= milestone:
                     return fault(dice)
             return 0
 
         return {kind: partial(inject, fault) for kind, fault in faults.items()}
-
-    def kill_worker(self, dice: random.Random) -> int:
-        if name := self._busy_worker(dice):
-            self.processes[name].kill()
-            self.processes[name].wait()
-            self._start_worker(name)
-        return int(name is not None)
-
-    def freeze_worker(self, dice: random.Random) -> int:
-        if name := self._busy_worker(dice):
-            freeze(self.processes[name].pid, dice, WORKER_FROZEN_SECONDS)
-        return int(name is not None)
-
-    def _busy_worker(self, dice: random.Random) -> str | None:
-        """Waits for a worker that is running transfers, because a fault of an idle one proves nothing."""
-        deadline = time.monotonic() + self.patience
-        while not self.stopped.wait(0.1) and time.monotonic() < deadline:
-            history = self.folder / f"{dice.choice(WORKERS)}.history"
-            if history.exists() and history.stat().st_mtime > time.time() - 1:
-                return history.stem
-        return None
 
     def missing(self, kinds: Sequence[str]) -> list[str]:
         try:
@@ -133,20 +83,21 @@ class Outcomes(Stage):
 
     def rest(self) -> None:
         (self.folder / "stop").touch()
-        self.await_exit("web", self.patience)
+        self.await_exit(WEB_NAME, self.patience)
         deadline = time.monotonic() + self.patience
         while self._count(f"state NOT IN {ENDS}") and time.monotonic() < deadline:  # The auditor says what is left.
             time.sleep(self.poll_seconds)
 
     def close(self) -> None:
-        for name in self.processes.keys() & WORKERS:
+        self.result.broken += self.teller.exits
+        for name in self.teller.names(WORKER):
             self.processes[name].send_signal(signal.SIGTERM)
             self.await_exit(name, self.patience)
-        self.stop_nodes([self.tenant.token])
+        self.stop_nodes([self.teller.tenant.token])
 
     def judge(self) -> None:
         history = History.read(self.folder.glob("*.history"))
-        with self.database() as database, Database(self.project_url) as project:
+        with self.database() as database, self.teller.database() as project:
             report = audit_outcomes(read_evidence(database, project, history), self.transfers)
             self.result.broken += report.faults + audit(database, []) + too_rare(report.counts, self.transfers)
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(report.counts.items())]

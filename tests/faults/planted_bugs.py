@@ -25,7 +25,7 @@ MINUTES, PATIENCE = "1", "20"
 WORKERS, FREEZES, COMMITS = "^worker", "^worker frozen", "database (killed|frozen)|COMMIT"
 OPERATIONS = "node killed|COMMIT.*(closed|reset)"
 OUTCOMES = "^worker killed"
-TORTURE = "tests.faults.torture", "--minutes", MINUTES, "--patience", PATIENCE
+TORTURE = "tests.faults.torture", "--minutes", MINUTES, "--patience", PATIENCE, "--transfers", "0"
 OTHER_RUNS = {  # by their faults
     OPERATIONS: ("tests.faults.operations", "--minutes", MINUTES, "--patience", PATIENCE),
     OUTCOMES: ("tests.faults.outcomes", "--transfers", "1000"),
@@ -397,6 +397,25 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "lifecycle_app/domain/recovery.py",
                 "        if intent.state == IntentState.RESERVED:\n",
                 "        if intent.state in _OPEN:\n",
+            ),
+        ],
+    ),
+    (
+        WORKERS,
+        [
+            Bug(
+                "a unique key is free while its task runs",
+                "both unfinished with one unique key",
+                f"{TASKS}/submission/unique_keys.py",
+                "state in UNFINISHED",
+                'state in UNFINISHED and state != "RUNNING"',
+            ),
+            Bug(
+                "a failed task keeps its unique key",
+                "had ended before the call",
+                f"{TASKS}/submission/unique_keys.py",
+                "created_at, deduplicated=True), ",
+                'created_at, deduplicated=True), state == "FAILED" or ',
             ),
         ],
     ),

@@ -43,6 +43,17 @@ def test_a_wrong_outcome_is_reported(changes: dict[str, Any], finding: str) -> N
     assert finding in audit_outcomes(replace(SOUND, **changes), transfers=1).faults
 
 
+@pytest.mark.parametrize(("losses", "bookings", "is_sound"), [(3, [], True), (2, [], False), (3, [BOOKING], False)])
+def test_a_transfer_may_fail_only_unbooked_after_its_last_loss(
+    losses: int, bookings: list[Booking], is_sound: bool
+) -> None:
+    evidence = Evidence([TRANSFER._replace(state="FAILED", losses=losses), CHARGE, LAST_TRY], bookings, {}, [PAYMENT])
+
+    faults = audit_outcomes(evidence, transfers=1, losses_max=3).faults
+
+    assert faults == ([] if is_sound else [f"transfer.0 happened {len(bookings)} times and is FAILED"])
+
+
 @pytest.mark.parametrize(
     ("events", "finding"),
     [

@@ -1,8 +1,8 @@
 """Injects faults into nodes, workers, clients and the database under load, and audits every task from outside.
 
 `python -m tests.faults.torture --minutes 10 --seed 1` (or `make torture`) starts a private database, two nodes whose
-TLS connections to it can lose answers, clients and workers of two applications, and a Django project. Three series of
-faults, dealt from the seed, run side by side: for the database, for processes and for the project. At the end
+TLS connections to it can lose answers, clients and workers of two applications, and two Django projects. Four series of
+faults, dealt from the seed, run side by side: for the database, for processes and for each project. At the end
 everything is repaired, all work must end, and the auditor joins what everybody was told with the rows. Exits 1 on a
 broken promise, or if a kind of fault or of load occurred too rarely.
 """
@@ -29,7 +29,9 @@ from tests.faults import keyed_load
 from tests.faults.acts import Act, freeze
 from tests.faults.audit_bursts import audit_bursts
 from tests.faults.audit_keys import audit_key_rows, audit_keys
-from tests.faults.audit_outbox import audit_outbox
+from tests.faults.audit_outbox import LOSSES_MAX, audit_outbox
+from tests.faults.audit_outcomes import audit_outcomes, audited_task_ids, read_evidence
+from tests.faults.audit_unique import audit_unique, unique_tasks
 from tests.faults.auditor import (
     ENDS,
     Books,
@@ -44,9 +46,10 @@ from tests.faults.auditor import (
 )
 from tests.faults.database_servers import DatabaseServer
 from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
-from tests.faults.load_minimums import CASES_MIN, too_rare
+from tests.faults.load_minimums import CASES_MIN, OUTCOMES_MIN, too_rare
 from tests.faults.parties import ANSWER_SECONDS, HANDLER
-from tests.faults.shop_processes import WEB, WORKER, Shop
+from tests.faults.projects import WEB, WORKER, Project
+from tests.faults.shop_processes import Shop
 from tests.faults.stage import (
     DATABASES,
     PAUSE_SECONDS,
@@ -58,6 +61,7 @@ from tests.faults.stage import (
     listed,
     run_and_report,
 )
+from tests.faults.teller_processes import Teller
 from tests.support.database_proxy import CLEAR_TEXT
 from tests.support.server import ROOT, Credentials, bootstrap
 
@@ -80,6 +84,8 @@ UNFINISHED = f"SELECT COUNT(*) FROM orbit_task WHERE state NOT IN {ENDS}"
 DECISIONS = "SELECT data FROM orbit_event WHERE type = 'RECONCILED'"
 IDLE_KEYS = "SELECT COUNT(expires_at) + (SELECT COUNT(*) FROM orbit_key_backlog) FROM orbit_fairness_key"
 DEBOUNCED = 0.04  # the share of a client's tasks
+UNIQUE, UNIQUE_IN_BURSTS = 0.05, 0.3  # likewise
+TELLER_SLOTS = 8
 
 
 class Torture(Stage):
@@ -102,10 +108,12 @@ class Torture(Stage):
         clock_steps: bool = False,
         cases_min: int = 0,
         bulk: float = 0,
+        transfers: int = 0,
     ) -> None:
         """`tasks`: the run ends once so many were accepted. `beside`: a checkout of another version, which may not know
-        fairness keys and debounce, so the load then has neither. `cases_min`: of each kind of fault and each case in
-        `CASES_MIN`. `bulk`: further tasks per second that are cheap to run."""
+        fairness, debounce and unique keys, so the load then has none. `cases_min`: of each kind of fault and each case
+        in `load_minimums`. `bulk`: further tasks per second that are cheap to run. `transfers`: `atomic` tasks per
+        second. They come with `reconcile` tasks, whose waiting time can add a minute to the run."""
         checkouts = [ROOT] if beside is None else [ROOT, beside.resolve()]
         self.clocks = [WallClock(self.folder / f"{number}.clock") for number in range(NODES) if clock_steps]
         settings = [SETTINGS | clock.environ for clock in self.clocks] or [SETTINGS] * NODES
@@ -117,9 +125,12 @@ class Torture(Stage):
             settings[0] = settings[0] | self.shop.relay_in_node
         super().__init__(server.url, seed=seed, patience=patience, settings=settings, checkouts=checkouts, tls=tls)
         self.server, self.tasks, self.cases_min, self.bulk = server, tasks, cases_min, bulk
+        self.transfers = transfers
+        self.teller = Teller(server, self, tls) if transfers and beside is None else None
+        self.projects: list[Project] = [project for project in (self.shop, self.teller) if project]
         self.poll_seconds = max(2.0, tasks / 10_000)  # each poll scans the tasks
         if self.has_keys:
-            self.statements = (*self.statements, b"orbit_key_backlog", b"superseded_by =")
+            self.statements = (*self.statements, b"orbit_key_backlog", b"superseded_by =", b"orbit_unique_key")
         self.books = Books(self.folder)
         self.tenants = [
             bootstrap(server.url, application=f"tenant {number}", namespace="one") for number in range(TENANTS)
@@ -130,6 +141,8 @@ class Torture(Stage):
 
     def start(self) -> list[Callable[[], None]]:
         observers: list[Callable[[], None]] = [self.look]
+        if self.teller:  # Its tenant has no operator.
+            self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
         for number, tenant in enumerate(self.tenants):
             limits = {"work": {"max_unfinished": QUEUE_MAX}, "narrow": {"max_running": 4}, "brief": {}}
             if self.has_keys:
@@ -172,10 +185,11 @@ class Torture(Stage):
             self.parties[name] = role, orders
             self.processes[name] = orders.start(role)
 
-        debounced = DEBOUNCED if self.has_keys else 0
-        start("client", f"client-{number}", number, queues, 0, keyed_queues=keyed_queues, debounced=debounced)
-        if self.has_keys:  # at the other node, with the same debounce keys
-            start("client", f"bursts-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, debounced=1)
+        shares = {"debounced": DEBOUNCED, "unique": UNIQUE} if self.has_keys else {}
+        start("client", f"client-{number}", number, queues, 0, keyed_queues=keyed_queues, **shares)
+        if self.has_keys:  # at the other node, with the same debounce keys and unique keys
+            shares = {"debounced": 1, "unique": UNIQUE_IN_BURSTS}
+            start("client", f"bursts-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, **shares)
         if self.bulk:
             pace = {"bulk_rate": self.bulk / TENANTS, "began_at": time.time()}
             start("client", f"bulk-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, **pace)
@@ -252,6 +266,7 @@ class Torture(Stage):
                 **({"Django worker killed": partial(self.shop.kill, WORKER)} if self.shop else {}),
             },
             "project": self.shop.faults() if self.shop else {},
+            "teller": self.teller.faults() if self.teller else {},
         }
 
     # -- threads
@@ -268,7 +283,8 @@ class Torture(Stage):
                     continue
                 page = answer.expect(200).data
                 events = [(event["task_id"], event["type"], event["revision"]) for event in page["items"]]
-                history.write("read", namespace_id=tenant.namespace_id, events=events)
+                ended = [event["task_id"] for event in page["items"] if event["state"] in ENDS]
+                history.write("read", namespace_id=tenant.namespace_id, events=events, ended=ended)
                 # Before any other request can fail: the feed shows an event once, and its task holds a resource key.
                 unknown |= {event["task_id"] for event in page["items"] if event["type"] == "UNKNOWN"}
                 cursor, idle = page["next_cursor"], not page["items"]
@@ -358,8 +374,8 @@ class Torture(Stage):
         for name, (role, _) in self.parties.items():
             if role == "client":
                 self.await_exit(name, self.patience)
-        if self.shop:
-            self._empty_outbox(self.shop)
+        for project in self.projects:
+            self._empty_outbox(project)
         with self.database() as database:
             # Up to a fixed time, because a saturated machine may fire fewer than one task per second.
             now = int(time.time() * 1_000_000)
@@ -383,36 +399,38 @@ class Torture(Stage):
                 self.result.broken.append(f"no rest: {left:,} {what}, and no progress for {self.patience:.0f} s")
                 return
 
-    def _empty_outbox(self, shop: Shop) -> None:
-        self.processes |= shop.processes  # no fault replaces them any more
-        for name, role in shop.roles.items():
-            if role == WEB:
-                self.await_exit(name, self.patience)
-        with shop.database() as project:
+    def _empty_outbox(self, project: Project) -> None:
+        self.processes |= project.processes  # no fault replaces them any more
+        for name in project.names(WEB):
+            self.await_exit(name, self.patience)
+        with project.database() as database:
             pending = "SELECT COUNT(*) FROM orbit_outbox_outboxentry WHERE state = 'PENDING'"
-            self._await_none("entries in the outbox", project, pending)
+            self._await_none("entries in the outbox", database, pending)
 
     def close(self) -> None:
-        if self.shop:
-            self.processes |= self.shop.processes
-            self.result.broken += self.shop.exits
-            for name, process in self.shop.processes.items():
+        for project in self.projects:
+            self.processes |= project.processes
+            self.result.broken += project.exits
+            for name, process in project.processes.items():
                 process.send_signal(signal.SIGTERM)
                 self.await_exit(name, self.patience)
         for name, (role, _) in self.parties.items():
             if role == "worker":
                 self.processes[name].send_signal(signal.SIGTERM)
                 self.await_exit(name, self.patience)
-        self.stop_nodes([SECRET, *(tenant.token for tenant in self.tenants)])
-        if self.shop:
-            self.shop.proxy.close()
+        tenants = [*self.tenants, *(project.tenant for project in self.projects)]
+        self.stop_nodes({SECRET, *(tenant.token for tenant in tenants)})
+        for project in self.projects:
+            project.close()
 
     def judge(self) -> None:
         history = History.read(self.folder.glob("*.history"))
         with self.database() as database:
-            self.result.broken += audit(database, history, books=self.books)
+            books = Books(self.folder, elsewhere=audited_task_ids(database))
+            self.result.broken += audit(database, history, books=books)
             self.result.broken += leases_were_kept(database, lease_ms=int(SETTINGS["ORBIT_LEASE_MS"]))
             slots = {name: orders.concurrency for name, (_, orders) in self.parties.items()}
+            slots = defaultdict(lambda: TELLER_SLOTS, slots)  # A Django worker chooses its own name.
             self.result.broken += slots_were_free(database, slots)
             handed_over = starts_with_a_finish(database)
             accepted = database.value(ACCEPTED)
@@ -448,6 +466,8 @@ class Torture(Stage):
         self._judge_encryption()
         if self.shop:
             self._judge_keys_and_outbox(self.shop, history)
+        if self.teller:
+            self._judge_outcomes(self.teller, history)
         self._list_faults(history)
 
     def _judge_encryption(self) -> None:
@@ -463,12 +483,21 @@ class Torture(Stage):
             for report in (
                 audit_keys(database, history),
                 audit_bursts(database, history),
+                audit_unique(unique_tasks(database), history),
                 audit_outbox(database, project, history),
             ):
                 self.result.broken += report.faults
                 counts.update(report.counts)
         self.result.lines += [f"{case}: {count:,}" for case, count in counts.items()]
-        self.result.broken += too_rare(counts, tasks=self.tasks, at_least=self.cases_min)
+        self.result.broken += too_rare(counts, CASES_MIN, tasks=self.tasks, at_least=self.cases_min)
+
+    def _judge_outcomes(self, teller: Teller, history: list[dict[str, Any]]) -> None:
+        transfers = max(entry["transfers"] for entry in history if entry["event"] == "enqueued")
+        with self.database() as database, teller.database() as project:
+            report = audit_outcomes(read_evidence(database, project, history), transfers, LOSSES_MAX)
+        self.result.lines += [f"{case}: {count:,}" for case, count in sorted(report.counts.items())]
+        self.result.broken += report.faults
+        self.result.broken += too_rare(report.counts, OUTCOMES_MIN, tasks=self.tasks, at_least=self.cases_min)
 
     def _list_faults(self, history: list[dict[str, Any]]) -> None:
         accepted_at = sorted(entry["at"] for entry in history if entry["event"] == "accepted")
@@ -498,11 +527,13 @@ def main() -> int:
     parser.add_argument("--database", choices=DATABASES, default="mariadb", help="the last three are PostgreSQL")
     parser.add_argument("--tasks", type=int, default=0, help="stop after this many accepted tasks, or fail")
     parser.add_argument("--bulk", type=float, default=0, help="tasks per second to add in batches; they end at once")
+    parser.add_argument("--transfers", type=int, default=5, help="atomic tasks per second; 0 also omits reconcile")
     parser.add_argument("--beside", type=Path, help="a checkout of another version, for a rolling upgrade and back")
     parser.add_argument("--clock-steps", action="store_true", help="also step the clocks of nodes; needs libfaketime")
     parser.add_argument("--inputs", type=float, default=0, help="then run this fraction of the generated inputs")
     options = parser.parse_args()
-    own = {name: getattr(options, name) for name in ("seed", "tasks", "patience", "beside", "clock_steps", "bulk")}
+    names = "seed", "tasks", "patience", "beside", "clock_steps", "bulk", "transfers"
+    own = {name: getattr(options, name) for name in names}
     hits_min = options.tasks // 10_000 if options.tasks else max(1, int(options.minutes / 3))
     if run_and_report(
         options, partial(Torture, **own, cases_min=hits_min), hits_min=hits_min, database=options.database

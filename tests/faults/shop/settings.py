@@ -3,9 +3,9 @@
 import os
 from urllib.parse import parse_qsl, urlsplit
 
-_url = urlsplit(os.environ["SHOP_DATABASE_URL"])
+_url = urlsplit(os.environ["PROJECT_DATABASE_URL"])
 _query = dict(parse_qsl(_url.query))
-_options = {"ssl_mode": "VERIFY_IDENTITY", "ssl": {"ca": _query["ssl_ca"]}} if _url.scheme == "mysql" else _query
+_options = {"ssl_mode": "VERIFY_IDENTITY", "ssl": {"ca": _query["ssl_ca"]}} if "ssl_ca" in _query else _query
 
 SECRET_KEY = "only-for-tests"
 USE_TZ = True

@@ -36,7 +36,7 @@ def reindex(context: Any, label: str, customer: str, debounce: dict[str, Any]) -
 
 @functools.cache
 def history() -> History:
-    return History(Path(os.environ["SHOP_HISTORY"]))
+    return History(Path(os.environ["PROJECT_HISTORY"]))
 
 
 def _work(context: Any, label: str) -> None:

@@ -1,1 +1,1 @@
-"""The Django project that `outcomes.py` runs. Its files are in the working directory."""
+"""The Django project that `teller_processes.py` runs. Its files are in the working directory."""

@@ -31,7 +31,7 @@ def transfer(context: Any, reference: str) -> int:
     )
     with connection.cursor() as cursor:
         cursor.execute(MOVE, [payer, -cents, cents, payer, payee])
-    _history().write("booked", reference=reference, attempt=context.attempt)
+    history().write("booked", reference=reference, attempt=context.attempt)
     _pause()
     transaction.on_commit(_pause)
     return int(booking.pk)
@@ -59,5 +59,5 @@ def _pause() -> None:
 
 
 @functools.cache
-def _history() -> History:
-    return History(Path(f"{os.environ['PROCESS_NAME']}.history"))
+def history() -> History:
+    return History(Path(os.environ["PROJECT_HISTORY"]))

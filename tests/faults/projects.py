@@ -1,0 +1,88 @@
+"""Runs the processes of a Django project during a fault run."""
+
+import os
+import random
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from tests.faults.auditor import Database
+from tests.faults.database_servers import DatabaseServer
+from tests.faults.stage import Tls, lose_commits
+from tests.support.database_proxy import How, Loss, When
+from tests.support.python import PythonProcess, run_python
+from tests.support.server import COMMAND_SECONDS_MAX, ROOT, Credentials
+
+WEB, RELAY, WORKER = "web process", "relay", "Django worker"
+
+
+class Project:
+    """The project in the package `name`. It has its own database on Orbit's server, and with `tls` its own proxy."""
+
+    def __init__(self, name: str, tenant: Credentials, server: DatabaseServer, folder: Path, tls: Tls | None) -> None:
+        self._name, self.tenant, self._server, self._folder = name, tenant, server, folder
+        server.create_database(name)
+        self._proxy = tls.proxy(self._url) if tls else None
+        self._url_in_settings = tls.url(self._proxy, self._url) if tls and self._proxy else self._url
+        self.processes: dict[str, PythonProcess] = {}
+        self.roles: dict[str, str] = {}
+        self.exits: list[str] = []  # of processes that nobody had asked to end
+        self._commands: dict[str, tuple[str, Sequence[str]]] = {}  # by name: its node, its module and arguments
+        migrate = "-m", "django", "migrate", "--run-syncdb", "--skip-checks"
+        done = run_python(*migrate, env=self._environ("migrate"), cwd=folder, timeout=COMMAND_SECONDS_MAX)
+        assert done.returncode == 0, done.stderr
+
+    @property
+    def _url(self) -> str:
+        return urlsplit(self._server.url)._replace(path=f"/{self._name}").geturl()
+
+    def database(self) -> Database:
+        return Database(self._url)
+
+    def names(self, role: str) -> list[str]:
+        return [name for name, its in self.roles.items() if its == role]
+
+    def close(self) -> None:
+        if self._proxy:
+            self._proxy.close()
+
+    def _add(self, name: str, role: str, url: str, *arguments: str) -> None:
+        self.roles[name], self._commands[name] = role, (url, arguments)
+        self._start(name)
+
+    def _restart(self, name: str, dice: random.Random) -> None:
+        if (code := self.processes[name].poll()) is not None:
+            self.exits.append(f"{name} ended by itself with {code}: {self._log(name).read_text()[-1500:]}")
+        self.processes[name].kill()
+        self.processes[name].wait()
+        time.sleep(dice.uniform(0, 1))
+        self._start(name)
+
+    def _lose_commits(self, statements: Sequence[bytes], dice: random.Random) -> int:
+        """Never in silence: Django would wait for the answer forever."""
+        assert self._proxy is not None
+        loss = Loss(dice.choice(list(When)), dice.choice([How.CLOSE, How.RESET]))
+        saying = dice.choice(statements)
+        return lose_commits(self._proxy, loss, times=dice.randint(1, 3), saying=saying, autocommit=True)
+
+    def _start(self, name: str) -> None:
+        url, arguments = self._commands[name]
+        environ = self._environ(name) | {"ORBIT_URL": url, "ORBIT_CREDENTIALS_FILE": str(self.tenant.path)}
+        log = self._log(name)
+        self.processes[name] = PythonProcess(["-m", *arguments], env=environ, cwd=self._folder, stdout=log, stderr=log)
+
+    def _log(self, name: str) -> Path:
+        return self._folder / f"{name}.log"
+
+    def _history(self, name: str) -> Path:
+        return self._folder / f"{name}.history"
+
+    def _environ(self, name: str) -> dict[str, str]:
+        return {
+            "PATH": os.environ["PATH"],
+            "PYTHONPATH": str(ROOT),
+            "DJANGO_SETTINGS_MODULE": f"tests.faults.{self._name}.settings",
+            "PROJECT_DATABASE_URL": self._url_in_settings,
+            "PROJECT_HISTORY": str(self._history(name)),
+        }

@@ -33,7 +33,7 @@ def main() -> int:
             needed = [argument for group in TEST_GROUPS for argument in ("-r", f"requirements/{group}.txt")]
             for command in (
                 (sys.executable, "-m", "venv", folder),
-                (*pip, *needed),
+                (*pip, *needed, "--editable", "sdk"),
                 (*pip, "--upgrade", *versions),
                 (python, "-c", SHOW, *(re.split("[=<>]", version)[0] for version in versions)),
                 (python, "-m", "pytest", *TESTS),

@@ -1,6 +1,7 @@
 """A worker at the level of frames: every message is written and read by the test itself."""
 
 import contextlib
+import inspect
 import json
 import secrets
 import time
@@ -14,6 +15,8 @@ PATH = "/v1/workers/connect"
 SUBPROTOCOL = "orbit.worker.v1"
 TIMEOUT_SECONDS = 40.0
 CLOSE_SECONDS = 2.0  # a node that is frozen never says goodbye
+# Before version 15, this client neither uses proxies nor sends pings, and lacks these options.
+DIRECT_AND_SILENT = dict.fromkeys({"proxy", "ping_interval"} & inspect.signature(connect).parameters.keys())
 
 
 class WorkerSocket:
@@ -35,11 +38,10 @@ class WorkerSocket:
             subprotocols=[SUBPROTOCOL],  # type: ignore[list-item]
             additional_headers={**sent, **(headers or {})},
             compression=None,
-            proxy=None,
-            ping_interval=None,  # a test that wants to be silent is silent
             max_size=None,
             open_timeout=TIMEOUT_SECONDS,
             close_timeout=CLOSE_SECONDS,
+            **DIRECT_AND_SILENT,
         )
         self.connection: ClientConnection = self._open.enter_context(opening)
         self.inbox: list[dict[str, Any]] = []

@@ -94,7 +94,9 @@ def test_a_user_logs_in_once_and_replays_a_failed_task(project, browser, picture
         eventually(lambda: " SUCCEEDED " in log.read_text(), SECONDS, describe=log.read_text)
         assert (project.folder / "printer/invoice.txt").read_text() == "R-77"
         page.goto("/orbit/admin/tasks_app/auditentry/")
-        assert EMAIL in page.locator("#result_list tbody tr", has_text="The printer is back").inner_text()
+        of_replay, of_original = page.locator("#result_list tbody tr", has_text="The printer is back").all_inner_texts()
+        assert EMAIL in of_replay
+        assert EMAIL in of_original
         picture(page, "cookiecutter-audit")
         assert faults == []
     assert orbit.returncode == 0, log.read_text()

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from django.urls import clear_script_prefix
+from django.utils import timezone, translation
 
 from tests.support import engine, selection
 
@@ -85,3 +87,11 @@ def pytest_collection_finish() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     engine.is_expected = any(item.get_closest_marker(name) for name in ("database", "processes"))
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown() -> None:
+    """A request leaves its language, time zone and path prefix in the thread, where the next test would find them."""
+    translation.deactivate()
+    timezone.deactivate()
+    clear_script_prefix()

@@ -550,7 +550,7 @@ def audit_late_results(database: Database, books: Books | None) -> list[str]:
         f"SELECT task_id, type, data FROM orbit_event WHERE type NOT IN {(*NOTES, 'CANCEL_REQUESTED')}"
         " ORDER BY task_id, revision"
     ):
-        attempts[task_id] += kind == "STARTED"
+        attempts[task_id] += (kind == "STARTED") - _undoes_a_start(data)
         newest = attempts[task_id]
         if kind == "SUCCEEDED" and (task_id, newest) in lost:
             faults.append(f"task {task_id}: attempt {newest} succeeded without its lease")
@@ -563,6 +563,11 @@ def audit_late_results(database: Database, books: Books | None) -> list[str]:
                 faults.append(f"task {task_id}: the late result is not that of attempt {newest}")
         previous = kind
     return faults
+
+
+def _undoes_a_start(data: str | None) -> bool:
+    """Whether an event deleted an attempt that no worker ran. The next attempt has its number."""
+    return bool(data and json.loads(data).get("reason") == "NOT_DELIVERED")
 
 
 def decided_by(data: str) -> str:

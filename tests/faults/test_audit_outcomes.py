@@ -59,7 +59,9 @@ def test_a_transfer_may_fail_only_unbooked_after_its_last_loss(
     [
         ("STARTED UNKNOWN late:SUCCEEDED", None),
         ("STARTED UNKNOWN late:CONTINUE STARTED", None),
+        ("STARTED undone STARTED UNKNOWN late:CONTINUE", None),
         ("STARTED SUCCEEDED", "attempt 1 succeeded without its lease"),
+        ("STARTED undone STARTED SUCCEEDED", "attempt 1 succeeded without its lease"),
         ("STARTED UNKNOWN late:FAILED", "a late result decided FAILED"),
         ("STARTED UNKNOWN operator:RETRY late:SUCCEEDED", "a late result changed it after RECONCILED"),
         ("STARTED UNKNOWN operator:RETRY STARTED UNKNOWN late:SUCCEEDED", "the late result is not that of attempt 2"),
@@ -75,6 +77,8 @@ def test_a_late_result_may_settle_only_its_own_attempt(tmp_path: Path, events: s
             source, _, decision = event.partition(":")
             data = json.dumps({"decision": decision} | ({"source": LATE_RESULT} if source == "late" else {}))
             kind = "RECONCILED" if decision else event
+            if event == "undone":
+                kind, data = "RETRY_SCHEDULED", json.dumps({"reason": "NOT_DELIVERED"})
             database.rows(f"INSERT INTO orbit_event VALUES ('t', {revision}, '{kind}', '{data}')")
 
         assert audit_late_results(database, books) == ([f"task t: {finding}"] if finding else [])

@@ -7,6 +7,7 @@ everything is repaired, all work must end, and the auditor joins what everybody 
 broken promise, or if a kind of fault or of load occurred too rarely.
 """
 
+import math
 import random
 import signal
 import subprocess
@@ -25,6 +26,7 @@ from typing import Any
 import httpx2
 import psycopg
 
+from orbit_sdk.worker.session.reserve import FINISHES_MIN
 from tests.faults import keyed_load
 from tests.faults.acts import Act, freeze
 from tests.faults.audit_bursts import audit_bursts
@@ -69,7 +71,8 @@ NODES = 2
 QUEUE_MAX = 1_000  # so that the workers meet what was just accepted: to be canceled, or about to expire
 TENANTS = 2
 WORKERS = 2  # of a tenant: what one loses, the other goes on with
-BRIEF_SLOTS = 2  # of one more worker, which serves a queue of short tasks and so keeps a reserve
+# Of one more worker, which serves a queue of short tasks. One round of finishes earns it a reserve, on any machine.
+BRIEF_SLOTS = FINISHES_MIN
 SETTINGS = {"ORBIT_RESERVATION_MS": "3000", "ORBIT_LEASE_MS": "6000", "ORBIT_FINISH_GRACE_MS": "1000"}
 POOLED = {"ORBIT_DATABASE_CONNECTIONS": "6"}  # for one node; the other has a connection for each thread
 LOOK_SECONDS = 3.0  # between two audits of everything at work, or twenty times as long as one took
@@ -86,6 +89,7 @@ IDLE_KEYS = "SELECT COUNT(expires_at) + (SELECT COUNT(*) FROM orbit_key_backlog)
 DEBOUNCED = 0.04  # the share of a client's tasks
 UNIQUE, UNIQUE_IN_BURSTS = 0.05, 0.3  # likewise
 TELLER_SLOTS = 8
+BULK_RATE_MAX = 6  # tasks per second of one client, which spends most of its time waiting for a fault to end
 
 
 class Torture(Stage):
@@ -190,9 +194,10 @@ class Torture(Stage):
         if self.has_keys:  # at the other node, with the same debounce keys and unique keys
             shares = {"debounced": 1, "unique": UNIQUE_IN_BURSTS}
             start("client", f"bursts-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, **shares)
-        if self.bulk:
-            pace = {"bulk_rate": self.bulk / TENANTS, "began_at": time.time()}
-            start("client", f"bulk-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, **pace)
+        bulk_clients = math.ceil(self.bulk / TENANTS / BULK_RATE_MAX)
+        for one in range(bulk_clients):
+            pace = {"bulk_rate": self.bulk / TENANTS / bulk_clients, "began_at": time.time()}
+            start("client", f"bulk-{number}-{one}", number + one + 1, queues, 0, keyed_queues=keyed_queues, **pace)
         brief = {"brief": queues["brief"]}
         others = {name: queue_id for name, queue_id in queues.items() if name not in brief}
         for one in range(WORKERS):

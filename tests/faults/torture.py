@@ -89,7 +89,8 @@ IDLE_KEYS = "SELECT COUNT(expires_at) + (SELECT COUNT(*) FROM orbit_key_backlog)
 DEBOUNCED = 0.04  # the share of a client's tasks
 UNIQUE, UNIQUE_IN_BURSTS = 0.05, 0.3  # likewise
 TELLER_SLOTS = 8
-BULK_RATE_MAX = 6  # tasks per second of one client, which spends most of its time waiting for a fault to end
+BULK_SLOTS, BULK_QUEUE_MAX = 128, 5_000
+BULK_RATE_MAX = 12  # tasks per second of one client, which spends most of its time waiting for a fault to end
 
 
 class Torture(Stage):
@@ -158,6 +159,8 @@ class Torture(Stage):
                 observers.append(self._limit_keys(number, queues["limited"]))
             self._make_plan(tenant, queues["work"], {"fairness_key": "plan"} if "work" in keyed_queues else {})
             self._start_parties(number, queues, keyed_queues)
+        if self.bulk:
+            self.tenants.append(self._start_bulk())
         if self.shop:
             self.api(self.shop.tenant).make_queue(name="default")
             self.shop.start(self.urls)
@@ -178,26 +181,36 @@ class Torture(Stage):
                       "overlap": "ALLOW", "task": task}  # fmt: skip
         self.api(tenant).post("/v1/plans", {"name": "steady", "definition": definition}).expect(201)
 
+    def _start_party(
+        self, tenant: Credentials, role: str, name: str, node: int, served: dict[str, str], slots: int, **more: Any
+    ) -> None:
+        urls = self.urls[node % NODES :] + self.urls[: node % NODES]
+        orders = Orders(
+            name, self.seed, urls, tenant.token, tenant.application_id, served, str(self.folder), slots, **more
+        )
+        self.parties[name] = role, orders
+        self.processes[name] = orders.start(role)
+
+    def _start_bulk(self) -> Credentials:
+        """Returns the tenant of the bulk load, which would otherwise fill the queues and displace the other kinds."""
+        tenant = bootstrap(self.server.url, application="bulk", namespace="one")
+        queues = {"work": str(self.api(tenant).make_queue(max_unfinished=BULK_QUEUE_MAX)["queue_id"])}
+        clients = math.ceil(self.bulk / BULK_RATE_MAX)
+        pace = {"bulk_rate": self.bulk / clients, "began_at": time.time()}
+        for one in range(clients):
+            keyed_queues = ["work"] if self.has_keys and one == 0 else []
+            self._start_party(tenant, "client", f"bulk-{one}", one, queues, 0, keyed_queues=keyed_queues, **pace)
+        for one in range(WORKERS):
+            self._start_party(tenant, "worker", f"worker-bulk-{one}", one, queues, BULK_SLOTS)
+        return tenant
+
     def _start_parties(self, number: int, queues: dict[str, str], keyed_queues: list[str]) -> None:
-        tenant = self.tenants[number]
-
-        def start(role: str, name: str, node: int, served: dict[str, str], slots: int, **more: Any) -> None:
-            urls = self.urls[node % NODES :] + self.urls[: node % NODES]
-            orders = Orders(
-                name, self.seed, urls, tenant.token, tenant.application_id, served, str(self.folder), slots, **more
-            )
-            self.parties[name] = role, orders
-            self.processes[name] = orders.start(role)
-
+        start = partial(self._start_party, self.tenants[number])
         shares = {"debounced": DEBOUNCED, "unique": UNIQUE} if self.has_keys else {}
         start("client", f"client-{number}", number, queues, 0, keyed_queues=keyed_queues, **shares)
         if self.has_keys:  # at the other node, with the same debounce keys and unique keys
             shares = {"debounced": 1, "unique": UNIQUE_IN_BURSTS}
             start("client", f"bursts-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, **shares)
-        bulk_clients = math.ceil(self.bulk / TENANTS / BULK_RATE_MAX)
-        for one in range(bulk_clients):
-            pace = {"bulk_rate": self.bulk / TENANTS / bulk_clients, "began_at": time.time()}
-            start("client", f"bulk-{number}-{one}", number + one + 1, queues, 0, keyed_queues=keyed_queues, **pace)
         brief = {"brief": queues["brief"]}
         others = {name: queue_id for name, queue_id in queues.items() if name not in brief}
         for one in range(WORKERS):

@@ -29,6 +29,15 @@ CONDITIONS: Final = {
     "event_position_unique": "position IS NOT NULL",
 }
 
+# For `ORDER BY id LIMIT n`, the planner may prefer the primary key to these indexes, and read the whole table if the
+# matches are at its other end. Their hint adds a test that the index's condition implies, so only other plans pay.
+_IN_ID_ORDER: Final = {
+    "task_in_namespace": CONDITIONS["task_in_namespace"],
+    "task_needing_attention": CONDITIONS["task_needing_attention"],
+    "event_position_unique": "position IS NOT NULL OR position IS NULL",  # The latter rows are in `event_unsequenced`.
+}
+_SEEMS_EXPENSIVE: Final = "(SELECT COUNT(*) FROM generate_series(revision, 0)) >= 0"  # It expects 1,000 rows, not none.
+
 # Before PostgreSQL 17, `IN (…)` on a later column of an index may become a filter on all rows of the tenant or queue.
 FIRST_COLUMNS: Final = {
     "idempotency_key_unique": "idempotency_key",
@@ -53,5 +62,8 @@ ADDITIONAL: Final = {
 
 
 def hint(index: str) -> str:
-    """The SQL after a table's name that makes the index usable. The planner reduces the join to its condition."""
-    return f" JOIN (SELECT) AS {index} ON {_ON_REQUEST[index]}" if index in _ON_REQUEST else ""
+    """The SQL after a table's name that selects the index. The planner reduces the join to its conditions."""
+    conditions = [_ON_REQUEST[index]] if index in _ON_REQUEST else []
+    if index in _IN_ID_ORDER:
+        conditions.append(f"({_IN_ID_ORDER[index]} OR {_SEEMS_EXPENSIVE})")
+    return f" JOIN (SELECT) AS {index} ON {' AND '.join(conditions)}" if conditions else ""

@@ -258,11 +258,12 @@ def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
     is_truncated = False
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)
     with reading() as tx:
+        index = tx.dialect.force_index("task_needing_attention")
         for namespace_id, application, namespace in namespaces.values_list("namespace_id", "application__name", "name"):
             rows = tx.rows(
                 "SELECT t.queue_id, q.name, h.handler, t.error_code, COUNT(*), MIN(t.task_id),"
                 " MIN(t.finished_at), MAX(t.finished_at) FROM"
-                " (SELECT task_id, queue_id, handler_ref, error_code, finished_at FROM orbit_task"
+                f" (SELECT task_id, queue_id, handler_ref, error_code, finished_at FROM orbit_task{index}"
                 f" WHERE namespace_id = %s AND attention = 'DEAD' ORDER BY task_id LIMIT {GROUPED_MAX}) t"
                 " JOIN orbit_queue q ON q.queue_id = t.queue_id JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
                 " GROUP BY t.queue_id, q.name, h.handler, t.error_code",

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from tasks_app import errors, ids
 from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import (
     CommitOutcomeUnknown,
     Tx,
@@ -388,7 +389,7 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
         namespace_id=principal.namespace_id, queue_id=criteria.queue_id, replayed_as=None, dismissed_at=None
     )
     if criteria.states == {TaskState.FAILED}:
-        wanted = wanted.filter(attention="DEAD")  # the same rows, from an index that has them in order
+        wanted = using_index(wanted.filter(attention="DEAD"), "task_needing_attention")  # the same rows, in order
     else:
         wanted = wanted.filter(state__in=sorted(criteria.states), superseded_by=None)
     if criteria.handler is not None:

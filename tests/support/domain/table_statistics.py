@@ -37,13 +37,17 @@ def misleading_statistics(request: pytest.FixtureRequest, database: None) -> Ite
 def without_statistics() -> Iterator[None]:
     """Makes the tables like new ones, and keeps autovacuum from analyzing them."""
     f.execute("; ".join(f"ALTER TABLE {table} SET (autovacuum_enabled = off)" for table in GROWING_TABLES))
-    f.execute(f"TRUNCATE {', '.join(GROWING_TABLES)}")
-    with postgres_databases.connect(engine.postgres_admin_url(connection.settings_dict["NAME"])) as admin:
-        admin.execute("DELETE FROM pg_statistic WHERE starelid = ANY(%s::regclass[])", [GROWING_TABLES])
+    discard_rows_and_statistics()
     try:
         yield
     finally:
         f.execute("; ".join(f"ALTER TABLE {table} RESET (autovacuum_enabled)" for table in GROWING_TABLES))
+
+
+def discard_rows_and_statistics() -> None:
+    f.execute(f"TRUNCATE {', '.join(GROWING_TABLES)}")
+    with postgres_databases.connect(engine.postgres_admin_url(connection.settings_dict["NAME"])) as admin:
+        admin.execute("DELETE FROM pg_statistic WHERE starelid = ANY(%s::regclass[])", [GROWING_TABLES])
 
 
 def analyze_finished_tasks() -> None:

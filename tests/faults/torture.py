@@ -81,7 +81,7 @@ GIVEN_UP_SECONDS = 180  # by then a node knows of workers that died together wit
 DECISION_SECONDS = 2.0  # an operator is no machine
 KINDS_MIN = 10
 CLOCK_HOURS = -25, -1, 0, 1, 25
-PLAN_MS = 1_000
+PLAN_MS, PLAN_MS_WITH_BULK = 1_000, 4_000  # A plan that falls behind for a whole run prolongs its end.
 ACCEPTED = "SELECT COUNT(*) FROM orbit_task WHERE plan_id IS NULL AND parent_task_id IS NULL"
 UNFINISHED = f"SELECT COUNT(*) FROM orbit_task WHERE state NOT IN {ENDS}"
 DECISIONS = "SELECT data FROM orbit_event WHERE type = 'RECONCILED'"
@@ -131,6 +131,7 @@ class Torture(Stage):
         super().__init__(server.url, seed=seed, patience=patience, settings=settings, checkouts=checkouts, tls=tls)
         self.server, self.tasks, self.cases_min, self.bulk = server, tasks, cases_min, bulk
         self.transfers = transfers
+        self.plan_ms = PLAN_MS_WITH_BULK if bulk else PLAN_MS
         self.teller = Teller(server, self, tls) if transfers and beside is None else None
         self.projects: list[Project] = [project for project in (self.shop, self.teller) if project]
         self.poll_seconds = max(2.0, tasks / 10_000)  # each poll scans the tasks
@@ -177,7 +178,7 @@ class Torture(Stage):
 
     def _make_plan(self, tenant: Credentials, queue_id: str, more: dict[str, str]) -> None:
         task = {"queue_id": queue_id, **HANDLER, "payload": 0, "retry": SAFE, **more}
-        definition = {"schedule": {"interval_ms": PLAN_MS}, "misfire": "CATCH_UP", "catch_up_limit": 1_000,
+        definition = {"schedule": {"interval_ms": self.plan_ms}, "misfire": "CATCH_UP", "catch_up_limit": 1_000,
                       "overlap": "ALLOW", "task": task}  # fmt: skip
         self.api(tenant).post("/v1/plans", {"name": "steady", "definition": definition}).expect(201)
 
@@ -207,7 +208,8 @@ class Torture(Stage):
     def _start_parties(self, number: int, queues: dict[str, str], keyed_queues: list[str]) -> None:
         start = partial(self._start_party, self.tenants[number])
         shares = {"debounced": DEBOUNCED, "unique": UNIQUE} if self.has_keys else {}
-        start("client", f"client-{number}", number, queues, 0, keyed_queues=keyed_queues, **shares)
+        for one in range(NODES if self.bulk else 1):  # so that their tasks keep their share of the total
+            start("client", f"client-{number}-{one}", number + one, queues, 0, keyed_queues=keyed_queues, **shares)
         if self.has_keys:  # at the other node, with the same debounce keys and unique keys
             shares = {"debounced": 1, "unique": UNIQUE_IN_BURSTS}
             start("client", f"bursts-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, **shares)
@@ -397,7 +399,7 @@ class Torture(Stage):
         with self.database() as database:
             # Up to a fixed time, because a saturated machine may fire fewer than one task per second.
             now = int(time.time() * 1_000_000)
-            behind = f"SELECT SUM(GREATEST(0, CEIL(({now} - next_fire_at) / {PLAN_MS * 1000}.0))) FROM orbit_plan"
+            behind = f"SELECT SUM(GREATEST(0, CEIL(({now} - next_fire_at) / {self.plan_ms}000.0))) FROM orbit_plan"
             self._await_none("firings to catch up", database, behind)
             for tenant in self.tenants:
                 api = self.api(tenant)

@@ -89,7 +89,7 @@ IDLE_KEYS = "SELECT COUNT(expires_at) + (SELECT COUNT(*) FROM orbit_key_backlog)
 DEBOUNCED = 0.04  # the share of a client's tasks
 UNIQUE, UNIQUE_IN_BURSTS = 0.05, 0.3  # likewise
 TELLER_SLOTS = 8
-BULK_SLOTS, BULK_QUEUE_MAX = 128, 5_000
+BULK_SLOTS, BULK_QUEUE_MAX = 64, 5_000
 BULK_RATE_MAX = 12  # tasks per second of one client, which spends most of its time waiting for a fault to end
 
 

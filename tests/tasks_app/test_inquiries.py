@@ -6,6 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
@@ -389,6 +391,7 @@ def test_a_task_is_checked_while_another_holds_its_resource_key(tenant: Tenant, 
 
 
 def report_late(tenant: Tenant, task: Offer) -> Answer:
+    late_results.expire_leases([f.held(task)])
     return late_results.accept_success(f.report_of(task, result="7"), f.starter(tenant)).answer
 
 
@@ -400,6 +403,33 @@ def test_a_late_success_resolves_the_task(tenant: Tenant, declared: Declaration,
     lose(task)
     assert [report_late(tenant, task) for _ in range(2)] == [Answer.COMMITTED, Answer.ALREADY]
     assert (f.row(task).result, f.events_of(task)[-2:], worker.take()) == ("7", ["UNKNOWN", "RECONCILED"], None)
+
+
+@pytest.mark.parametrize("lose", [f.lose, f.expire_lease])
+def test_only_the_late_successes_of_unknown_tasks_need_a_decision(tenant: Tenant, lose: Callable):
+    unknown = [Worker(tenant, declared).run() for declared in (UNDECLARED, ATOMIC)]
+    retried = f.running(tenant, retry=SLOW_RETRY)
+    for task in (*unknown, retried):
+        lose(task)
+
+    decidable = late_results.expire_leases([f.held(task) for task in (*unknown, retried, retried)])
+
+    assert decidable == {task.task.task_id for task in unknown}
+    assert (f.state(retried), f.row(retried).losses) == (S.SCHEDULED, 1)
+
+
+@pytest.mark.server_only("SQLite has no round trips")
+def test_many_late_reports_take_as_many_round_trips_as_one(tenant: Tenant):
+    def round_trips(count: int) -> int:
+        tasks = [f.running(tenant, retry=SLOW_RETRY) for _ in range(count)]
+        for task in tasks:
+            f.expire_lease(task)
+        with CaptureQueriesContext(connection) as packets:
+            assert {result.answer for result in attempts.finish(list(map(f.report_of, tasks)))} == {Answer.LOST}
+            assert late_results.expire_leases(list(map(f.held, tasks))) == set()
+        return len(packets)
+
+    assert round_trips(10) == round_trips(1)
 
 
 def test_a_late_success_changes_no_task_with_a_decision_or_a_newer_attempt(tenant: Tenant, worker: Worker):

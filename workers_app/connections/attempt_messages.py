@@ -197,11 +197,20 @@ class AttemptMessages:
         return await self._accept_late(items, results)
 
     async def _accept_late(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
-        for number, (item, result) in enumerate(zip(items, results, strict=True)):
-            if self._is_late(item, result) and item.outcome is Report.SUCCEEDED:
+        late = {
+            number: item
+            for number, (item, result) in enumerate(zip(items, results, strict=True))
+            if self._is_late(item, result) and item.outcome is Report.SUCCEEDED
+        }
+        if not late:
+            return results
+        expire = partial(late_results.expire_leases, [item.held for item in late.values()])
+        decidable = await self.queues.pool.run(expire, key=self.principal.application_id)
+        for number, item in late.items():
+            if item.held.task_id in decidable:
                 accept = partial(late_results.accept_success, item, self.starter)
                 accepted = await self.queues.pool.run(accept, key=self.principal.application_id)
-                results[number] = replace(accepted, next=result.next)
+                results[number] = replace(accepted, next=results[number].next)
         return results
 
     async def _start_remaining(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:

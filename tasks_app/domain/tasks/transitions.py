@@ -59,6 +59,7 @@ class Ledger:
 
     def __init__(self, tx: Tx, *, checks_limits: bool = True) -> None:
         self.tx = tx
+        self.retry_priorities: dict[str, str | None] = {}  # by queue, as far as they have been read
         self._checks_limits = checks_limits
         self._queues: dict[str, tuple[int, int]] = {}  # change of unfinished and of running tasks
         self._applications: dict[str, tuple[int, int]] = {}

@@ -5,9 +5,9 @@
 
 import json
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from django.conf import settings
@@ -33,12 +33,14 @@ _ERROR_MESSAGES = {
 _RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
 _MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
 
+# The fencing token and the digest of the accepted report, by the IDs of the attempt and its task.
+_StoredAttempts = dict[tuple[str, str], tuple[int, bytes | None]]
+
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
     """Records each report. A repeated report is answered ALREADY, and a late one LOST."""
-    may_retry = any(item.outcome not in (Report.SUCCEEDED, Report.WAITING) for item in items)
-    queue_ids = {row.queue_id for row in tasks.rows.values()}
-    lowering = _queues_lowering_priority(ledger.tx, queue_ids) if may_retry else set()
+    # This is read at the first late report. After an outage, all of them are late.
+    stored = cache(partial(_stored_attempts, ledger.tx, items))
     results: list[Result] = []
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
     for item in items:
@@ -48,16 +50,16 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
         elif (first := committed.get((item.held.attempt_id, digest))) is not None:
             result = replace(first, answer=Answer.ALREADY)
         elif (row := tasks.running(item.held)) is None:
-            result = _finish_late(ledger, item, digest, tasks.rows.get(item.held.task_id))
+            result = _finish_late(ledger, item, digest, tasks.rows.get(item.held.task_id), stored())
         else:
-            result = _finish_running(ledger, item, digest, row, lower_priority=row.queue_id in lowering)
+            result = _finish_running(ledger, item, digest, row)
         if result.answer is Answer.COMMITTED:
             committed[item.held.attempt_id, digest] = result
         results.append(result)
     return results
 
 
-def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, *, lower_priority: bool) -> Result:
+def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow) -> Result:
     tx, attempt_id = ledger.tx, item.held.attempt_id
     ending = _decide_ending(tx, row, item.outcome, retryable=item.retryable, retry_after_ms=item.retry_after_ms)
     if message := _validation_error(tx, item, ending):
@@ -68,7 +70,7 @@ def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRo
     if item.wait is not None and ending.event is EventType.WAITING:
         waits.suspend(ledger, row, item.wait)
     else:
-        _apply_ending(ledger, row, ending, item, lower_priority=lower_priority)
+        _apply_ending(ledger, row, ending, item)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 
@@ -83,11 +85,21 @@ def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
     return None
 
 
-def _finish_late(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow | None) -> Result:
+def _stored_attempts(tx: Tx, items: Sequence[FinishItem]) -> _StoredAttempts:
+    rows = tx.rows(
+        f"SELECT attempt_id, task_id, fencing_token, report_digest FROM orbit_attempt{tx.dialect.force_primary_key()}"
+        f" WHERE attempt_id IN ({dialect.placeholders(items)})",
+        [item.held.attempt_id for item in items],
+    )
+    return {(attempt_id, task_id): (token, digest) for attempt_id, task_id, token, digest in rows}
+
+
+def _finish_late(
+    ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow | None, stored: _StoredAttempts
+) -> Result:
     """Handles a report for an attempt that has already ended. The first late report is stored for operators."""
     tx, held = ledger.tx, item.held
-    sql = "SELECT fencing_token, report_digest FROM orbit_attempt WHERE attempt_id = %s AND task_id = %s"
-    token, accepted = tx.row(sql, [held.attempt_id, held.task_id]) or (None, None)
+    token, accepted = stored.get((held.attempt_id, held.task_id), (None, None))
     if row is None or row.namespace_id != held.namespace_id or token != held.fencing_token:
         return Result(held.attempt_id, Answer.LOST)
     if accepted is not None and bytes(accepted) == digest:
@@ -107,7 +119,7 @@ def expire_lease(ledger: Ledger, row: TaskRow) -> None:
     assert row.attempt_id is not None
     ledger.end_attempt(row.attempt_id, AttemptState.LOST)
     ending = _decide_ending(tx, row, Report.LEASE_ENDED)
-    _apply_ending(ledger, row, ending, None, lower_priority=bool(_queues_lowering_priority(tx, [row.queue_id])))
+    _apply_ending(ledger, row, ending, None)
     tx.after_commit(telemetry.LEASES_LOST.inc)
 
 
@@ -115,7 +127,8 @@ def _decide_ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending
     """Returns how the attempt ends. For an unknown outcome, also opens the inquiry that its worker asked for."""
     jitter, max_losses = random.random(), settings.ORBIT.max_losses  # noqa: S311 - jitter
     running = row.as_running()
-    if row.attempts > 1 and report in _MAY_RETRY:  # A first attempt has had no wait, which saves the query.
+    may_have_waited = row.attempts > row.losses + 1  # Not all earlier attempts were lost.
+    if may_have_waited and report in _MAY_RETRY:
         running = replace(running, waits=waits.count(tx, row.task_id))
     look_up = partial(ending_of, report=report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
     ending = look_up(running=running)
@@ -126,9 +139,7 @@ def _decide_ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending
     return look_up(running=replace(running, is_atomic=True)) if declared.is_atomic else ending
 
 
-def _apply_ending(
-    ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None, *, lower_priority: bool
-) -> None:
+def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
     """Moves a RUNNING task to the state in `ending`. `item` is the worker's report, if there is one."""
     error, error_code = _error_to_store(row, ending, item)
     changes: dict[str, Any] = {"losses": ending.losses, "error": error, "error_code": error_code}
@@ -137,7 +148,7 @@ def _apply_ending(
         changes |= {"result": result or "null", "error": None, "error_code": None}
     elif ending.retry_at is not None:
         changes |= {"available_at": ending.retry_at, "cancel_requested_at": None}
-        if lower_priority:
+        if _retry_priority(ledger, row.queue_id) == RetryPriority.LOWER:
             changes |= _one_priority_lower(row)
     data: dict[str, Any] = {"attempt": row.attempts}
     if error_code is not None:
@@ -167,10 +178,9 @@ def _one_priority_lower(row: TaskRow) -> dict[str, int]:
     return {"priority": priority, "tier": -priority}
 
 
-def _queues_lowering_priority(tx: Tx, queue_ids: Collection[str]) -> set[str]:
-    """Returns the queues in which a retry lowers the priority. Only STRICT namespaces have such queues."""
-    if not queue_ids:
-        return set()
-    marks = dialect.placeholders(queue_ids)
-    sql = f"SELECT queue_id FROM orbit_queue WHERE queue_id IN ({marks}) AND retry_priority = %s"
-    return {queue_id for (queue_id,) in tx.rows(sql, [*sorted(queue_ids), RetryPriority.LOWER.value])}
+def _retry_priority(ledger: Ledger, queue_id: str) -> str | None:
+    """Returns the queue's setting, which is read once per batch. It can be LOWER only in a STRICT namespace."""
+    if queue_id not in ledger.retry_priorities:
+        sql = "SELECT queue_id, retry_priority FROM orbit_queue WHERE queue_id = %s"
+        ledger.retry_priorities.update(ledger.tx.rows(sql, [queue_id]))
+    return ledger.retry_priorities[queue_id]

@@ -4,6 +4,8 @@ This runs after the report was answered LOST, in transactions of its own, so tim
 worker gets its reply only afterwards, and sends the report again if the node fails in between.
 """
 
+from collections.abc import Sequence
+
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
@@ -16,9 +18,33 @@ from tasks_app.models import ActorKind, Attempt
 from tasks_app.rules.attempt_items import Answer, AttemptRef, FinishItem, Result, Starter, StepItem
 from tasks_app.states import Steps, TaskState
 
+_DECIDABLE = (TaskState.UNKNOWN, TaskState.SUCCEEDED)  # A copy of the report may just have decided its task.
+
+
+def expire_leases(attempts: Sequence[AttemptRef]) -> set[str]:
+    """Ends the expired leases that no sweep has reached yet. Returns the tasks for which a late success may count.
+
+    After an outage, all reports of a worker are late. Those of tasks that will be retried cost only this transaction.
+    """
+
+    def run(tx: Tx) -> set[str]:
+        rows, ledger = lock(tx, {held.task_id for held in attempts}), Ledger(tx)
+        for held in attempts:
+            row = rows.get(held.task_id)
+            if row is not None and row.is_held_by(held, TaskState.RUNNING) and not row.has_lease(tx.now_us):
+                expire_lease(ledger, row)
+        ledger.flush()
+        newest = {(row.task_id, row.fencing_token) for row in rows.values() if row.state in _DECIDABLE}
+        return {held.task_id for held in attempts if (held.task_id, held.fencing_token) in newest}
+
+    return run_idempotent_transaction(run)
+
 
 def accept_success(item: FinishItem, worker: Starter) -> Result:
-    """Returns COMMITTED if the report decided the task, ALREADY if it had done so before, and otherwise LOST."""
+    """Returns COMMITTED if the report decided the task, ALREADY if it had done so before, and otherwise LOST.
+
+    Call `expire_leases` first.
+    """
     held = item.held
     attempt = Attempt.objects.filter(pk=held.attempt_id)
 
@@ -32,7 +58,6 @@ def accept_success(item: FinishItem, worker: Starter) -> Result:
         _decide(tx, row, worker, item.result)
         return Result(held.attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
-    run_idempotent_transaction(lambda tx: _expire_if_due(tx, held))
     return run_idempotent_transaction(run)
 
 
@@ -50,17 +75,8 @@ def accept_step(item: StepItem, worker: Starter) -> bool:
             return False  # The result exceeds the limits on steps. As after a timely report, the step stays open.
         return True
 
-    run_idempotent_transaction(lambda tx: _expire_if_due(tx, item.held))
+    expire_leases([item.held])
     return run_idempotent_transaction(run)
-
-
-def _expire_if_due(tx: Tx, held: AttemptRef) -> None:
-    """Ends an expired lease that no sweep has reached yet."""
-    row = lock(tx, [held.task_id]).get(held.task_id)
-    if row is not None and row.is_held_by(held, TaskState.RUNNING) and not row.has_lease(tx.now_us):
-        ledger = Ledger(tx)
-        expire_lease(ledger, row)
-        ledger.flush()
 
 
 def _lock_if_newest(tx: Tx, held: AttemptRef) -> TaskRow | None:

@@ -7,6 +7,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app import ids
+from tasks_app.domain.tasks.claims import claims
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Lane, TaskState
 from tests.tasks_app import factories as f
@@ -88,6 +89,20 @@ def test_a_claim_for_one_slot_postpones_the_suspects_in_its_way_in_batches(polic
     assert claimed in others
     assert len(queries) < len(suspects)
     assert f.row(last).lane == Lane.OPEN
+
+
+@pytest.mark.parametrize("fields", [{}, {"fairness_key": "k"}])
+def test_a_slow_claim_returns_what_it_has_and_later_claims_continue(tenant: Tenant, monkeypatch, fields):
+    suspects = f.submit_many(tenant, 10, retry=retry(2), **fields)
+    kill_worker(tenant)
+    other = f.submit(tenant, **fields)
+    monkeypatch.setattr(claims, "_RESERVATION_SHARE_MAX", 0)
+
+    outcomes = [f.claim(tenant, limit=2) for _ in range(3)]
+
+    (first,), second, third = ([offer.task.task_id for offer in outcome.offers] for outcome in outcomes)
+    assert (first in suspects, second, third) == (True, [], [other])
+    assert outcomes[0].may_have_more and outcomes[1].may_have_more
 
 
 def test_a_suspect_in_another_queue_of_the_session_is_left_to_other_workers(tenant: Tenant):

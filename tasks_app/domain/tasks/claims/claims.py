@@ -8,7 +8,10 @@ The worker receives each claimed task as an `Offer`. The task is RESERVED until 
 RUNNING if it is safe to retry and the worker will run it without asking.
 """
 
+import time
 from collections.abc import Sequence
+
+from django.conf import settings
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
@@ -36,6 +39,8 @@ __all__ = [
 ]
 
 _ROUNDS_MAX = 64  # how often one transaction may choose among candidates
+# Leases count from the start of the claim, so it stops choosing after this share of a reservation's time.
+_RESERVATION_SHARE_MAX = 0.1
 _TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last place under a concurrency limit
 
 
@@ -54,6 +59,7 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: b
     A resource key limits how many tasks use one resource at once. If another transaction has locked a task's key, the
     claim waits for it, or skips the task if `wait_for_resource_keys` is False.
     """
+    ends_at = time.monotonic() + _RESERVATION_SHARE_MAX * settings.ORBIT.reservation_ms / 1000
     capacity, candidates = claim_candidates.read_with_capacity(ledger, request)
     if capacity.remaining < 1:  # The queues are paused, or at a concurrency or rate limit.
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
@@ -63,6 +69,9 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: b
     offers: list[Offer] = []
     tried: set[str] = set()
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
+        if (offers or round_number > 1) and time.monotonic() >= ends_at:
+            capacity.may_have_more = True
+            break
         if suspects.postponed_any:  # Hundreds may follow, and a claim for one slot would need a round for each.
             refused = suspects.refuse_leading(claim_candidates.read_ahead(ledger, request, capacity, tried))
             if refused:

@@ -22,7 +22,8 @@ def rows(url, query):
 
 
 def schema(url):
-    tables = [create.splitlines() for create, *_ in Copy.of(url).tables]
+    # MySQL shows the literals of a CHECK in the character set of either the connection or the column.
+    tables = [create.replace("_utf8mb4'", "_ascii'").splitlines() for create, *_ in Copy.of(url).tables]
     return {(name, line.rstrip(",")) for name, *lines, _options in tables for line in lines}
 
 

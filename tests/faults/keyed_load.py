@@ -27,7 +27,8 @@ BLOCKS = "flood", "metered", "paused 1", "flood", None, "single", "flood", "paus
 BLOCK_EVERY = 4  # the other blocks are left to the queues without key limits
 BURSTS = 4  # debounce keys of a tenant; few, so that clients meet
 WAIT_MS, MAX_WAIT_MS = 400, 1_500
-UNIQUE_KEYS = 3  # of a handler; few, so that clients meet
+# How many unique keys a call chooses from. Clients meet at the few, and the many are free even behind a backlog.
+UNIQUE_KEYS = 3, 3, 100
 
 
 def queue_defaults(tenant: int) -> dict[str, Any]:
@@ -62,7 +63,7 @@ def unique(dice: random.Random, retry: dict[str, Any]) -> dict[str, Any]:
         {"handler": "once"},
     ]
     # The priority takes it past the backlog, so that keys often change hands.
-    return {"unique_key": f"unique {dice.randrange(UNIQUE_KEYS)}", "priority": 9, **dice.choice(kinds)}
+    return {"unique_key": f"unique {dice.randrange(dice.choice(UNIQUE_KEYS))}", "priority": 9, **dice.choice(kinds)}
 
 
 class KeyOperator:

@@ -25,9 +25,10 @@ class Shop(Project):
         """The setting with which a node sends the outbox too."""
         return {"ORBIT_OUTBOXES": f"{NAME}/one={self._url_in_settings}"}
 
-    def start(self, urls: Sequence[str]) -> None:
+    def start(self, urls: Sequence[str], *, pause: float) -> None:
+        """`pause`: seconds at most between two requests of a web process."""
         for role, count, arguments in (
-            (WEB, EACH, ["check_out", str(self._folder / "stop")]),
+            (WEB, EACH, ["check_out", str(self._folder / "stop"), str(pause)]),
             (RELAY, EACH, ["orbit_outbox_relay"]),
             (WORKER, 1, ["orbit", "--no-relay"]),
         ):

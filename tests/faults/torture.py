@@ -82,12 +82,13 @@ DECISION_SECONDS = 2.0  # an operator is no machine
 KINDS_MIN = 10
 CLOCK_HOURS = -25, -1, 0, 1, 25
 PLAN_MS, PLAN_MS_WITH_BULK = 1_000, 4_000  # A plan that falls behind for a whole run prolongs its end.
+SHOP_PAUSE_SECONDS, SHOP_PAUSE_SECONDS_WITH_BULK = 0.3, 3.0  # So does a backlog in the shop.
 ACCEPTED = "SELECT COUNT(*) FROM orbit_task WHERE plan_id IS NULL AND parent_task_id IS NULL"
 UNFINISHED = f"SELECT COUNT(*) FROM orbit_task WHERE state NOT IN {ENDS}"
 DECISIONS = "SELECT data FROM orbit_event WHERE type = 'RECONCILED'"
 IDLE_KEYS = "SELECT COUNT(expires_at) + (SELECT COUNT(*) FROM orbit_key_backlog) FROM orbit_fairness_key"
 DEBOUNCED = 0.04  # the share of a client's tasks
-UNIQUE, UNIQUE_IN_BURSTS = 0.05, 0.3  # likewise
+UNIQUE, UNIQUE_IN_BURSTS = 0.08, 0.4  # likewise
 TELLER_SLOTS = 8
 BULK_SLOTS, BULK_QUEUE_MAX = 64, 5_000
 BULK_RATE_MAX = 12  # tasks per second of one client, which spends most of its time waiting for a fault to end
@@ -164,7 +165,7 @@ class Torture(Stage):
             self.tenants.append(self._start_bulk())
         if self.shop:
             self.api(self.shop.tenant).make_queue(name="default")
-            self.shop.start(self.urls)
+            self.shop.start(self.urls, pause=SHOP_PAUSE_SECONDS_WITH_BULK if self.bulk else SHOP_PAUSE_SECONDS)
             self.tenants.append(self.shop.tenant)
             observers.append(self.look_at_keys)
         return [*observers, *(partial(self.operate, number) for number in range(len(self.tenants)))]

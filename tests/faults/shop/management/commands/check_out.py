@@ -14,7 +14,6 @@ from django.db import Error, connection, transaction
 from tests.faults.shop import tasks
 from tests.faults.shop.models import Order
 
-PAUSE_SECONDS = 0.3  # at most, between two requests
 WORK_SECONDS = 0.4  # at most, between the enqueues and the end of the transaction; a kill often falls in it
 BURST_SECONDS = 4  # then the debounce keys change, so that many bursts have a last enqueue
 FLOOD = 40
@@ -35,8 +34,9 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("stop", type=Path, help="the process ends when this file exists")
+        parser.add_argument("pause", type=float, help="seconds at most between two requests")
 
-    def handle(self, *args: Any, stop: Path, **options: Any) -> None:
+    def handle(self, *args: Any, stop: Path, pause: float, **options: Any) -> None:
         dice, process = random.Random(), secrets.token_hex(4)
         for number in itertools.count():
             if stop.exists():
@@ -53,7 +53,7 @@ class Command(BaseCommand):
                 connection.close()
             else:
                 tasks.history().write("checked out", request=request)
-            time.sleep(dice.uniform(0, PAUSE_SECONDS))
+            time.sleep(dice.uniform(0, pause))
 
 
 def _plan(request: str, dice: random.Random) -> list[Enqueue]:

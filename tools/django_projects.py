@@ -15,7 +15,7 @@ from tools.steps import ROOT, StepFailed, Steps, run_main
 
 # The tests that depend most on Django's ORM, schema editor and database backends.
 DATABASE_TESTS = tuple(
-    f"tests/tasks_app/test_{name}.py" for name in ("schema", "constraints", "json_fields", "transactions")
+    f"tests/tasks_app/{path}" for path in ("models", "wire/test_json_fields.py", "databases/test_transactions.py")
 )
 PAGE_TESTS = (
     "tests/admin/test_pages.py::TestEveryPage::test_every_list_and_every_row_opens",
@@ -31,9 +31,9 @@ LIBRARY_TESTS = (
     "tests/admin/test_second_factor.py",
     "tests/tasks_app/api/test_openapi.py",
     "--deselect=tests/tasks_app/api/test_openapi.py::test_the_document_is_openapi_3_1_and_valid",
-    "tests/tasks_app/test_cron_syntax.py",
-    "tests/tasks_app/test_webhooks.py",
-    "--deselect=tests/tasks_app/test_webhooks.py::test_a_killed_node_loses_nothing",
+    "tests/tasks_app/domain/plans/test_cron_syntax.py",
+    "tests/tasks_app/domain/test_webhooks.py",
+    "--deselect=tests/tasks_app/domain/test_webhooks.py::test_a_killed_node_loses_nothing",
     "tests/test_metrics.py",
     "tests/test_traces.py::test_submit_claim_and_run_are_one_trace",
 )

@@ -8,7 +8,7 @@ from tests.support.server import ROOT
 
 
 def test_the_outbox_works_on_postgresql() -> None:
-    program = ROOT / "tests" / "sdk" / "contrib" / "database_program.py"
+    program = ROOT / "tests/sdk/contrib/django/programs/database_program.py"
     with private_postgres() as postgres:
         command = [python_of("django-6.1"), "-P", str(program), postgres.create_database("outbox", icu_locale="da-DK")]
         done = subprocess.run(

@@ -15,7 +15,13 @@ LEVELS = [""] if engine.chosen_engine() == engine.SQLITE else ["read committed",
 def test_a_project_with_a_routed_outbox(isolation_level: str) -> None:
     with private_database("routed") as url:
         done = run_python(
-            "-m", "tests.sdk.contrib.database_program", url, isolation_level, env={}, cwd=ROOT, timeout=180
+            "-m",
+            "tests.sdk.contrib.django.programs.database_program",
+            url,
+            isolation_level,
+            env={},
+            cwd=ROOT,
+            timeout=180,
         )
 
     assert done.returncode == 0, done.stderr

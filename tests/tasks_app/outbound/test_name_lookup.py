@@ -22,7 +22,7 @@ from tests.support.lifecycle.raw_upstream import Answering, answer_of
 from tests.support.waiting import eventually
 
 NAME = "upstream.example"
-REPOSITORY = Path(__file__).parents[2]
+REPOSITORY = Path(__file__).parents[3]
 SILENT_NAME_SERVER = """
 import socket
 from tasks_app.outbound.http_call import call_once

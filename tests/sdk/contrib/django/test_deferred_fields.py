@@ -10,6 +10,8 @@ from tests.support.server import ROOT
 @pytest.mark.database
 def test_deferred_fields() -> None:
     with private_database("deferred") as url:
-        done = run_python("-m", "tests.sdk.contrib.deferred_program", url, env={}, cwd=ROOT, timeout=120)
+        done = run_python(
+            "-m", "tests.sdk.contrib.django.programs.deferred_program", url, env={}, cwd=ROOT, timeout=120
+        )
 
     assert done.returncode == 0, done.stderr

@@ -10,6 +10,6 @@ from tests.support.server import ROOT
 @pytest.mark.database
 def test_queries_and_connections_of_tasks() -> None:
     with private_database("costs") as url:
-        done = run_python("-m", "tests.sdk.contrib.cost_program", url, env={}, cwd=ROOT, timeout=120)
+        done = run_python("-m", "tests.sdk.contrib.django.programs.cost_program", url, env={}, cwd=ROOT, timeout=120)
 
     assert done.returncode == 0, done.stderr

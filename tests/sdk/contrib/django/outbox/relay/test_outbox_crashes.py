@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from orbit_sdk import OrbitClient
-from tests.sdk.contrib.relay_program import ENTRIES
+from tests.sdk.contrib.django.programs.relay_program import ENTRIES
 from tests.support.databases import private_database
 from tests.support.fixtures import RunningOrbit
 from tests.support.python import PythonProcess, run_python
@@ -21,7 +21,7 @@ from tests.support.server import ROOT
 from tests.support.signals import signal_another_thread
 from tests.support.waiting import eventually
 
-PROGRAM = ("-m", "tests.sdk.contrib.relay_program")
+PROGRAM = ("-m", "tests.sdk.contrib.django.programs.relay_program")
 
 
 @pytest.fixture

@@ -8,12 +8,21 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.releases.archive import HERE, RECORDED, ROOT, schema_digest, unpack
+import pytest
+
+from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, schema_digest, unpack
 from tests.support import engine
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
 
 SECONDS_MAX = 240.0
+WITHOUT_POSTGRESQL = ("ec88f9b", "5c42f5a", "8bdc928")
+# These come first, because the quick suite runs only the first case of a test.
+WITH_POSTGRESQL = [release for release in RELEASES if release not in WITHOUT_POSTGRESQL]
+not_on_postgresql = pytest.mark.skipif(
+    engine.chosen_engine() == engine.POSTGRESQL, reason="this release's server does not support PostgreSQL"
+)
+RELEASED_SERVERS = [*WITH_POSTGRESQL, *(pytest.param(one, marks=not_on_postgresql) for one in WITHOUT_POSTGRESQL)]
 
 
 def features(release: str) -> list[str]:
@@ -33,6 +42,7 @@ class Programs:
         self.checkout = checkout
         self.folder = folder
         self.python = Path(sys.executable)
+        self.includes_server = False
         self.environ = {"PYTHONUTF8": "1", "ORBIT_URL": url, "ORBIT_CREDENTIALS_FILE": str(credentials)}
 
     def run(self, *arguments: str) -> str:
@@ -63,7 +73,8 @@ class Programs:
                     raise
 
     def _environ(self) -> dict[str, str]:
-        return {**self.environ, "PYTHONPATH": os.pathsep.join([str(self.checkout / "sdk"), str(HERE / "programs")])}
+        folders = [self.checkout / "sdk", HERE / "programs", *([self.checkout] if self.includes_server else [])]
+        return {**self.environ, "PYTHONPATH": os.pathsep.join(map(str, folders))}
 
 
 class Deployment:

@@ -11,13 +11,13 @@ import httpx2
 import pytest
 
 from orbit_sdk import OrbitClient
-from tests.releases.deployment import Programs, deployed
+from tests.releases.deployment import Programs, deployed, not_on_postgresql
 from tests.support.deadlines import end_current_leases
 from tests.support.ports import free_port
 from tests.support.project_environments import python_of
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900), not_on_postgresql]
 
 # One task at a time: on SQLite, two of Wagtail's search index tasks for one new object can both insert its entry.
 WORKER = ("-m", "django", "orbit", "--concurrency", "1")

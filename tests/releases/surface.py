@@ -25,11 +25,13 @@ Entry = tuple[str, Iterable[str]]
 PACKAGES = ("orbit_sdk", "orbit_sdk.app", "orbit_sdk.models", "orbit_sdk.testing", "orbit_sdk.worker")
 # Names that the documentation uses and no package exports. A release is recorded with those that it has.
 DOCUMENTED = {
-    "orbit_sdk.contrib.django": ["OrbitBackend", "task"],
+    "orbit_sdk.contrib.django": ["OrbitBackend", "Task", "TaskContext", "TaskResult", "task"],
     "orbit_sdk.contrib.django.backend": ["OrbitBackend", "OrbitTaskCanceled", "OrbitTaskExpired", "OrbitTaskFailed"],
     "orbit_sdk.contrib.django.models": ["OutboxEntry"],
     "orbit_sdk.contrib.django.outbox": ["OutboxConflict", "retry", "submit"],
     "orbit_sdk.contrib.django.relay": ["Relay"],
+    "orbit_sdk.contrib.django.tasks": ["OrbitTask", "OrbitTaskCanceled", "OrbitTaskExpired", "OrbitTaskFailed"],
+    "orbit_sdk.contrib.django.urls": ["urlpatterns"],
     "orbit_sdk.errors": ["ApiError"],
     "orbit_sdk.testing": ["orbit_in_memory"],
 }

@@ -1,11 +1,10 @@
 """Tasks with fairness keys survive a rollback to a release without them, and the next upgrade."""
 
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
-from tests.releases.archive import unpack
+from tests.releases.deployment import checkout_of, not_on_postgresql
 from tests.support.api import Api
 from tests.support.databases import connect
 from tests.support.fixtures import Site
@@ -13,9 +12,9 @@ from tests.support.server import ServerProcess, manage
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import WorkerSocket
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, not_on_postgresql]
 
-RELEASE_WITHOUT_KEYS = "9a6fab0"
+RELEASE_WITHOUT_KEYS = "5c42f5a"
 HOUR_MS = 3_600_000
 
 
@@ -32,11 +31,11 @@ def run_tasks(node: ServerProcess, token: str, queue_id: str, handler: str, coun
     return ran
 
 
-def test_keyed_tasks_run_after_a_rollback_and_after_the_next_upgrade(fresh_site: Site, tmp_path: Path) -> None:
+def test_keyed_tasks_run_after_a_rollback_and_after_the_next_upgrade(fresh_site: Site) -> None:
     url, token = fresh_site.database_url, fresh_site.aged.token
     current = ServerProcess(url)
     released = ServerProcess(url, port=current.port)
-    released.checkout = unpack(RELEASE_WITHOUT_KEYS, tmp_path)
+    released.checkout = checkout_of(RELEASE_WITHOUT_KEYS)
     api = Api(current.url, token)
 
     def submit(**fields: object) -> str:

@@ -2,10 +2,7 @@
 
 An exception is recorded when the task continues with a step, a wait or a child. Later attempts get it instead of
 running the step. If it ends the attempt after all, as after a cleanup step, a second record releases it, and a retry
-runs the step again:
-
-    exception N of step DIGEST            {"step": NAME, "exception": ...}; a loop can make one step raise many times
-    exception N of step DIGEST:released
+runs the step again.
 """
 
 import re
@@ -16,9 +13,9 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
+from orbit_sdk.worker.handling import step_codec
 from orbit_sdk.worker.handling.branches import current_task, sibling_tasks
 from orbit_sdk.worker.handling.exception_records import is_faithful, rebuilt, record_of
-from orbit_sdk.worker.handling.fingerprints import digest
 
 
 @dataclass(eq=False)
@@ -51,8 +48,8 @@ class CaughtExceptions:
         with self._lock:
             while (name := self._next_name(step)) in self._done:
                 self._numbers[step] += 1
-                if f"{name}:released" not in self._done:
-                    record = self._done[name]["exception"]
+                if step_codec.release_name(name) not in self._done:
+                    record = step_codec.decode_exception(self._done[name])
                     error = rebuilt(record)
                     # That of a branch may have been recorded only because another branch continued.
                     may_diverge = not is_faithful(error, record) and not in_branch()
@@ -79,7 +76,9 @@ class CaughtExceptions:
                 one.led_to_other_work |= not is_sleep and step != one.step
                 one.led_to_sleep |= is_sleep and not one.led_to_other_work
                 if not one.is_recorded:
-                    one.commit = self._write(one.record_name, {"step": one.step, "exception": record_of(one.error)})
+                    one.commit = self._write(
+                        one.record_name, step_codec.encode_exception(one.step, record_of(one.error))
+                    )
                     one.is_recorded = True
             return [one.commit for one in seen if one.commit and (not one.commit.done() or one.commit.exception())]
 
@@ -102,14 +101,14 @@ class CaughtExceptions:
                 or (not one.led_to_other_work and (one.step in gave_up or id(one.error) in handled))
             ]
             self._raised = [one for one in self._raised if one not in released]
-            return [self._write(f"{one.record_name}:released", None) for one in released if one.is_recorded]
+            return [self._write(step_codec.release_name(one.record_name), None) for one in released if one.is_recorded]
 
     def _add(self, raised: _Raised) -> None:
         self._raised.append(raised)
         self._failures_in_a_row.append(raised)
 
     def _next_name(self, step: str) -> str:
-        return f"exception {self._numbers[step] + 1} of step {digest([step])}"
+        return step_codec.exception_name(step, self._numbers[step] + 1)
 
 
 def _retried_steps(failures: list[_Raised]) -> set[str]:

@@ -25,11 +25,15 @@ from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.children import ChildOptions as ChildOptions
 from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_child
 from orbit_sdk.worker.handling.fingerprints import call_site, digest
+from orbit_sdk.worker.handling.gathering import Gather
+from orbit_sdk.worker.handling.journal import STEP_CHANGED
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.step_options import StepFunction, take_atomic, take_reconcile
 from orbit_sdk.worker.handling.step_types import step_method
-from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
+from orbit_sdk.worker.handling.steps import Steps, aperform, perform
+from orbit_sdk.worker.handling.waits import NO_DEFAULT
+from orbit_sdk.worker.handling.work import Work
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
 
 T = TypeVar("T")

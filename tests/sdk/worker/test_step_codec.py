@@ -1,0 +1,107 @@
+"""The stored formats of steps. Workers of other releases read and write these literal values."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from orbit_sdk.worker.handling import step_codec
+from orbit_sdk.worker.handling.exception_records import record_of
+from orbit_sdk.worker.handling.fingerprints import Fingerprint
+from orbit_sdk.worker.handling.publishing import ChildOutcome
+from orbit_sdk.worker.handling.step_codec import Deadline, GatherPart, GatherRecord, WaitKind, WrongFormat
+
+MIDNIGHT = datetime(2027, 1, 1, tzinfo=UTC)
+PARENT = "0123456789abcdef0123456789abcdef"
+CHILDREN = ["0" * 32, "f" * 32, "1" * 32]
+PACKED = "AAAAAAAAAAAAAAAAAAAAAP////////////////////8RERERERERERERERERERER"
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [(WaitKind.SLEEP, "2027-01-01T00:00:00.000000-00:00"), (WaitKind.SIGNAL, "2026-12-31T23:59:00.000000-00:01")],
+)
+def test_a_deadline_keeps_its_kind_and_instant(kind: WaitKind, text: str) -> None:
+    assert Deadline.of(kind, MIDNIGHT).encode() == {"until": text}
+    assert Deadline.decode({"until": text}) == Deadline(kind, MIDNIGHT, text)
+
+
+@pytest.mark.parametrize("text", ["2027-01-01T00:00:00.000000Z", "2027-01-01T00:00:00Z"])
+def test_a_deadline_of_an_early_release_has_no_kind(text: str) -> None:
+    assert Deadline.decode({"until": text}) == Deadline(None, MIDNIGHT, text)
+
+
+@pytest.mark.parametrize("record", [Deadline, GatherRecord])
+@pytest.mark.parametrize(
+    "value", [None, {"until": "soon"}, {"until": "2027-01-01T00:00:00Z", "more": 1}, {"parent": PARENT}]
+)
+def test_other_values_are_refused(record: type[Deadline | GatherRecord], value: object) -> None:
+    with pytest.raises(WrongFormat):
+        record.decode(value)
+
+
+@pytest.mark.parametrize(
+    ("fingerprint", "parent"), [(str(Fingerprint("a", "b", "c", 17)), f"{PARENT} a b c 17"), ("", PARENT)]
+)
+def test_the_fingerprint_of_a_gather_follows_its_parent(fingerprint: str, parent: str) -> None:
+    record, stored = GatherRecord(PARENT, fingerprint, CHILDREN), {"parent": parent, "children": PACKED}
+    assert record.encode() == stored
+    assert GatherRecord.decode(stored) == record
+    assert step_codec.is_gather_without_fingerprint(stored) == (not fingerprint)
+
+
+def test_a_part_stores_positions_as_ranges() -> None:
+    part = GatherPart(PARENT, "a", dict(zip([0, 1, 5], CHILDREN, strict=True)))
+    stored = {"task": PARENT, "order": "a", "positions": [[0, 2], [5, 6]], "ids": PACKED}
+    assert part.encode() == stored
+    assert GatherPart.decode(stored) == part
+
+
+def test_an_outcome_stores_all_of_its_members() -> None:
+    outcome = ChildOutcome(CHILDREN[0], "SUCCEEDED", 7)
+    stored = {"task_id": CHILDREN[0], "state": "SUCCEEDED", "result": 7, "error": None}
+    assert step_codec.encode_outcome(outcome) == stored
+    assert step_codec.decode_outcome(stored) == outcome
+
+
+def test_an_exception_is_stored_with_its_step() -> None:
+    exception = {
+        "classes": ["builtins.ValueError", "builtins.Exception"],
+        "message": "no",
+        "args": ["no"],
+        "attributes": {},
+        "objects": {},
+        "members": [],
+        "is_complete": True,
+    }
+    stored = {"step": "pay", "exception": exception}
+    assert step_codec.encode_exception("pay", record_of(ValueError("no"))) == stored
+    assert step_codec.decode_exception(stored) == exception
+
+
+@pytest.mark.parametrize(
+    ("value", "is_wait", "needs_marker"),
+    [
+        ({"until": "2027-01-01T00:00:00.000000Z"}, True, True),
+        ({"until": "2027-01-01T00:00:00.000000-00:01"}, True, True),
+        ({"until": "2027-01-01T00:00:00Z"}, False, True),
+        ({"parent": PARENT, "children": PACKED}, True, True),
+        ({"parent": "Ann", "children": 2}, False, False),
+        (["until"], False, False),
+    ],
+)
+def test_a_result_that_looks_like_a_wait_needs_a_marker(value: object, is_wait: bool, needs_marker: bool) -> None:
+    assert step_codec.is_wait_record(value) == is_wait
+    assert step_codec.needs_result_marker(value) == needs_marker
+
+
+def test_records_keep_their_names() -> None:
+    assert step_codec.result_marker_name("pay") == "result of step 57930e29493528db"
+    assert step_codec.signal_name("pay") == "signal:pay"
+    assert step_codec.timeout_name("pay") == "pay:over"
+    assert step_codec.gather_name(2) == "gather 2"
+    assert step_codec.gather_name(2, "pay") == "gather 2 in step 57930e29493528db"
+    assert step_codec.part_name("pay", 2) == "part 2 of gather 57930e29493528db"
+    assert step_codec.outcomes_name("pay") == "pay:ended"
+    assert step_codec.loose_match_name("pay") == "loose match of gather 57930e29493528db"
+    assert step_codec.exception_name("pay", 2) == "exception 2 of step 57930e29493528db"
+    assert step_codec.release_name("exception 2 of step 5793") == "exception 2 of step 5793:released"

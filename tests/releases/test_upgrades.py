@@ -1,46 +1,58 @@
 """Data of each release works with the current code. The releases' own code writes the data."""
 
 import json
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from orbit_project.config.database_urls import parse_database_url
-from tests.releases.archive import RELEASES
-from tests.releases.deployment import deployed, features
+from tests.releases.archive import ROOT, version_of
+from tests.releases.deployment import RELEASED_SERVERS, WITH_POSTGRESQL, Programs, checkout_of, deployed, features
 from tests.support.databases import private_database
 from tests.support.deadlines import end_current_leases
+from tests.support.ports import free_port
+from tests.support.sdk.node_project import nodes_of
 from tests.support.server import manage
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 # Options of the TASKS backend that a release documents, and that change how tasks are enqueued.
 BACKEND_OPTIONS = {"ec88f9b": {"SUBMIT_SECONDS": 30}}
 TASKS_WORKER = ("-m", "django", "orbit_tasks_worker", "--concurrency", "2")
+PRINT_VERSION = "from tasks_app.shared.version import VERSION; print(VERSION)"
+ORBIT = ("-m", "django", "orbit", "--concurrency", "2")
 
 
 @pytest.fixture
-def shop_database() -> Iterator[dict[str, object]]:
-    """The Django project's entry in DATABASES, on the engine of this run."""
+def project_database() -> Iterator[str]:
     with private_database("shop") as url:
-        place = parse_database_url(url)
-        login = {"HOST": place.host, "PORT": place.port, "USER": place.user, "PASSWORD": place.password}
-        options = {"timeout": 30} if place.engine == "sqlite" else {"charset": "utf8mb4", **place.option}
-        engine = "sqlite3" if place.engine == "sqlite" else "mysql"
-        yield {"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login}
+        yield url
 
 
+def database_setting(url: str) -> str:
+    """A Django project's entry in DATABASES, as JSON."""
+    place = parse_database_url(url)
+    login = {"HOST": place.host, "PORT": place.port, "USER": place.user, "PASSWORD": place.password}
+    defaults: dict[str, dict[str, object]] = {"sqlite": {"timeout": 30}, "mysql": {"charset": "utf8mb4"}}
+    options = {**defaults.get(place.engine, {}), **place.option}
+    engine = "sqlite3" if place.engine == "sqlite" else place.engine
+    return json.dumps({"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login})
+
+
+@pytest.mark.parametrize("release", RELEASED_SERVERS)
 @pytest.mark.each_engine
 @pytest.mark.smoke
 def test_work_stored_by_a_release_is_finished_after_an_upgrade(
-    release: str, shop_database: dict[str, object], tmp_path: Path
+    release: str, project_database: str, tmp_path: Path
 ) -> None:
     with deployed(release, tmp_path) as deployment:
         programs = deployment.programs
         programs.environ |= {
             "DJANGO_SETTINGS_MODULE": "shop.settings",
-            "SHOP_DATABASE": json.dumps(shop_database),
+            "SHOP_DATABASE": database_setting(project_database),
             "SHOP_OPTIONS": "{}",
         }
         programs.run("-m", "shop.phases", "migrate")
@@ -61,3 +73,33 @@ def test_work_stored_by_a_release_is_finished_after_an_upgrade(
                 programs.run("-m", "django", "check", "--fail-level", "WARNING")
                 programs.run("-m", "shop.phases", "check_results")
         manage(deployment.database_url, "orbit_check")
+
+
+@pytest.mark.parametrize("release", WITH_POSTGRESQL)
+@pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
+def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
+    release: str, project_database: str, tmp_path: Path
+) -> None:
+    programs = Programs(checkout_of(release), tmp_path, url="", credentials=tmp_path / "unused")
+    programs.includes_server = True
+    programs.environ |= {
+        "DJANGO_SETTINGS_MODULE": "bank.settings",
+        "BANK_DATABASE": database_setting(project_database),
+        "BANK_BIND": f"127.0.0.1:{free_port()}",
+    }
+    programs.run("-m", "django", "migrate", "--run-syncdb")
+    assert version_of(release) in programs.run("-m", "django", "orbit_server", "shell", "--command", PRINT_VERSION)
+    with programs.running(*ORBIT) as service:
+        programs.run("-m", "bank.phases", "leave_tasks")
+        (node,) = nodes_of(service.pid)
+        service.kill()
+        os.kill(node, signal.SIGKILL)
+    programs.run("-m", "bank.phases", "leave_outbox_entries")
+
+    programs.checkout = ROOT
+    end_current_leases(project_database)
+    programs.run("-m", "django", "migrate")
+
+    with programs.running(*ORBIT):
+        programs.run("-m", "bank.phases", "check_tasks")
+    programs.run("-m", "django", "orbit_server", "orbit_check")

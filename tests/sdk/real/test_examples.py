@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import socket
 import subprocess
 from pathlib import Path
 
@@ -106,7 +107,14 @@ def test_the_shop_that_moved_from_celery_runs(orbit_server: RunningOrbit, tmp_pa
     "name", ["priority.py", "batch.py", "curl.sh", "outbox.py", "plans.py", "from_celery/after.py"]
 )
 def test_an_example_without_a_server_ends_with_a_failure(name: str, tmp_path: Path) -> None:
-    shell = Shell(tmp_path, "http://127.0.0.1:1", "credentials.json")
-    shell.write("credentials.json", '{"token": "t", "queues": {}}')
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        port = refusing.getsockname()[1]
+        shell = Shell(tmp_path, f"http://127.0.0.1:{port}", "credentials.json")
+        shell.write("credentials.json", '{"token": "t", "queues": {}}')
 
-    assert run(shell, name).returncode != 0
+        done = run(shell, name)
+
+    message = "Failed to connect to" if name == "curl.sh" else "no response from"
+    assert done.returncode != 0
+    assert re.search(rf"{message} .*127\.0\.0\.1\D+{port}", done.stderr.splitlines()[-1]), done.stderr

@@ -35,7 +35,7 @@ def _rows(text: str, heading: str) -> list[list[str]]:
 def test_documentation_has_no_broken_links():
     broken = [
         f"{page.relative_to(ROOT)}: {link}"
-        for page in (ROOT / "README.md", *DOCS.rglob("*.md"))
+        for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))
         for link in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", page.read_text())
         if "://" not in link and not (page.parent / link).exists()
     ]
@@ -56,6 +56,18 @@ def test_links_to_sections_name_a_heading():
     ]
 
     assert broken == []
+
+
+def test_the_manual_cites_only_versions_that_the_changelog_has():
+    versions = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    unknown = [
+        f"{page.relative_to(ROOT)}: {version}"
+        for page in (ROOT / "README.md", *DOCS.rglob("*.md"))
+        for version in re.findall(r"(?:Orbit|(?:server|SDK) is older than) (\d+(?:\.\d+)+)", page.read_text())
+        if version not in versions
+    ]
+
+    assert unknown == []
 
 
 def test_http_api_page_lists_every_endpoint():

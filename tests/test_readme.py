@@ -9,13 +9,9 @@ from tests.support.doc_examples import MANAGE
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT
 
-BASE_SETTINGS = """
-SECRET_KEY = "test"
-DEBUG = True
-INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "shop"]
-ROOT_URLCONF = "urls"
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
-"""
+
+def append(path: Path, code: str) -> None:
+    path.write_text(f"{path.read_text()}\n{textwrap.dedent(code)}")
 
 
 def test_the_first_task_returns_its_result(orbit_server: RunningOrbit, tmp_path: Path) -> None:
@@ -23,12 +19,13 @@ def test_the_first_task_returns_its_result(orbit_server: RunningOrbit, tmp_path:
         r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL
     )
     shell = Shell.in_new_namespace(tmp_path, orbit_server, "default", policy="AGED")
-    shell.environ["DJANGO_SETTINGS_MODULE"] = "settings"
-    (tmp_path / "shop").mkdir()
-    shell.write("shop/__init__.py", "")
+    shell.python("-m", "django", "startproject", "mysite", ".")
+    shell.python("-m", "django", "startapp", "shop")
+    append(tmp_path / "mysite/settings.py", 'INSTALLED_APPS += ["shop"]')
+    append(tmp_path / "mysite/settings.py", settings)
+    append(tmp_path / "mysite/urls.py", route)
     shell.write("shop/tasks.py", "\n".join([tasks, *more_tasks]))
-    shell.write("settings.py", BASE_SETTINGS + textwrap.dedent(settings))
-    shell.write("urls.py", f"from django.urls import include, path\nurlpatterns = [{route}]")
+    shell.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
     manage = shell.write("manage.py", MANAGE)
 
     shell.python(manage, "migrate")

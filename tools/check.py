@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from tools.environment import PYTHON, VENV, clean_environ, ensure_step
 from tools.node import CHECKOUT, Command
 from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, explain, run_main, run_program
-from tools.suite import prepare
+from tools.suite.preparation import prepare
 
 
 @dataclass(frozen=True)

@@ -20,11 +20,12 @@ from functools import partial
 from pathlib import Path
 
 from tests.support import postgres
-from tools import environment, suite
+from tools import environment
 from tools.demo import EXAMPLE_SECONDS_MAX, EXPECTED_PRIORITY
 from tools.environment import PYTHON, clean_environ
 from tools.node import Node, bootstrap_command, debug_environ, manage
 from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, relative, run_main, run_program
+from tools.suite.preparation import chromium
 
 DIST = ROOT / "dist"
 LOG = LOGS / "dist.txt"
@@ -143,7 +144,7 @@ def try_installation(steps: Steps, source: Source, folder: Path) -> None:
 
 def try_in_browser(way: str) -> str:
     """Somebody who only wants the wheels need not install a browser and a database server."""
-    if suite.chromium() is None or postgres.find_programs() is None:
+    if chromium() is None or postgres.find_programs() is None:
         return "SKIPPED: it needs Chromium and PostgreSQL"
     environment.ensure([*environment.TEST_GROUPS, environment.BROWSER_GROUP])
     _run([PYTHON, "-m", "pytest", f"{BROWSER_TEST}[{way}]"])

@@ -13,6 +13,8 @@ from tasks_app.models import AuditEntry, Namespace, Task
 from tests.admin.world import World, url
 from tests.support.sdk.relays import collected_database
 
+pytestmark = pytest.mark.each_engine
+
 
 @pytest.fixture(autouse=True)
 def emptied_outbox(world: World) -> Iterator[None]:

@@ -27,6 +27,8 @@ from tests.tasks_app.factories import (
     submit,
 )
 
+pytestmark = pytest.mark.each_engine
+
 
 class TestPages:
     @pytest.fixture(autouse=True)

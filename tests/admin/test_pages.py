@@ -45,6 +45,7 @@ def undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class TestEveryPage:
+    @pytest.mark.each_engine
     def test_every_list_and_every_row_opens(self, world: World, client_of):
         """In Chinese; the other tests open enough of them in English."""
         world.unknown(), world.failed(), world.plan(), world.credential(), world.ready(resource_key="k")

@@ -14,6 +14,8 @@ from tasks_app.models import AuditEntry, Event, IdempotencyRecord
 from tests.admin.world import World, url
 from tests.tasks_app.factories import make_tenant, submit
 
+pytestmark = pytest.mark.each_engine
+
 
 def tie(client: Any, *worlds: World) -> None:
     applications = frozenset(world.tenant.application_id for world in worlds)

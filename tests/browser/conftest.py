@@ -15,7 +15,7 @@ from pytest_django.live_server_helper import LiveServer
 
 from tests.admin.world import World
 from tests.tasks_app.factories import Tenant
-from tools.suite import chromium
+from tools.suite.preparation import chromium
 
 CHROMIUM = chromium()
 FLAGS = [

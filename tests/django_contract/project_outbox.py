@@ -1,4 +1,4 @@
-"""The outbox's own checks on PostgreSQL, which the server's test suite does not use; see `database_program`."""
+"""The outbox's own checks on PostgreSQL and the newest Django; see `database_program`."""
 
 import subprocess
 

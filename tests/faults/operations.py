@@ -14,6 +14,7 @@ import contextlib
 import json
 import random
 import sys
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -62,7 +63,7 @@ _TO_DO = f"""
     SELECT i.gid, i.operation_id, i.state, t.status, n.name FROM orbit_operation_intent i
     JOIN orbit_lifecycle_task t ON t.task_id = i.task_id
     LEFT JOIN orbit_storage_node n ON n.storage_node_id = t.storage_node_id
-    WHERE (i.state = 'UNKNOWN' AND i.updated_at < 1000000 * UNIX_TIMESTAMP(NOW(6)) - {SETTLED_US})
+    WHERE (i.state = 'UNKNOWN' AND i.updated_at < {{now_us}} - {SETTLED_US})
     OR i.state = 'DELETE_PENDING' OR (i.state = 'SUBMITTED' AND (t.status <> 'COMPLETE' OR {_TIDIED_UP}))
 """  # noqa: S608
 _UNFINISHED = f"""
@@ -123,7 +124,7 @@ class Site(Stage):
             while not self.finished.is_set():
                 self.look(database)
                 lost = {path.stem for path in self.folder.glob("*.lost")}
-                rows = database.rows(_TO_DO)
+                rows = database.rows(_TO_DO.format(now_us=time.time_ns() // 1000))
                 parts = [rows[first::OPERATORS] for first in range(OPERATORS)]
                 list(pool.map(self.settle, apis, parts, [lost] * OPERATORS))
                 self.finished.wait(0.3)

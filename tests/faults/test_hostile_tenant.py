@@ -10,7 +10,7 @@ from tests.support.fixtures import migrated_database
 @pytest.mark.serial
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-@pytest.mark.mariadb_only("several nodes share one server database")
+@pytest.mark.postgresql_only("several nodes need a database server, and one engine is enough")
 def test_nothing_of_the_quiet_is_lost_or_doubled_alongside_a_hostile_tenant_and_a_frozen_node() -> None:
     """How late and how slow depends on the machine: the command judges it."""
     course = Course(alone_seconds=2, attack_seconds=35, frozen_seconds=25, tenants=3, due_at_once=5_000, force=0.2)

@@ -25,7 +25,6 @@ def test_frames_are_found_however_the_bytes_are_cut() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-@pytest.mark.mariadb_only("the parser and the sockets know no database")
 def test_a_node_refuses_all_of_it_and_keeps_nothing() -> None:
     with migrated_database("inputs") as url:
         _, broken = try_node(url, SHARE, random.Random(1))

@@ -8,7 +8,7 @@ import pytest
 from tests.faults.rolling_restarts import STOPS, Deployment
 from tests.support.fixtures import migrated_database
 
-pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.processes, pytest.mark.one_engine]
+pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.processes]
 
 
 @pytest.mark.timeout(900)

@@ -4,10 +4,12 @@ import pytest
 
 from tests.faults.database_servers import mariadb_server
 from tests.faults.planted_bugs import misplaced
+from tests.faults.postgres_servers import PostgresServer
 from tests.faults.torture import Torture
+from tests.support import engine
 from tests.support.fixtures import copy_schema
 
-TASKS = 2_000
+TASKS = {engine.POSTGRESQL: 2_000, engine.MYSQL: 1_000}
 SECONDS_MAX = 600  # The run ends as soon as it has had enough tasks and faults.
 
 
@@ -15,11 +17,12 @@ SECONDS_MAX = 600  # The run ends as soon as it has had enough tasks and faults.
 @pytest.mark.serial
 @pytest.mark.processes
 @pytest.mark.timeout(1200)
-@pytest.mark.mariadb_only("an embedded database is not killed apart from its node")
+@pytest.mark.server_only("an embedded database is not killed apart from its node")
 def test_nothing_is_lost_or_doubled_whatever_is_killed_frozen_or_cut() -> None:
-    with mariadb_server("256M") as server:
+    chosen = engine.chosen_engine()
+    with PostgresServer.running() if chosen == engine.POSTGRESQL else mariadb_server("256M") as server:
         copy_schema(server.url)
-        result = Torture(server, seed=1, tasks=TASKS).run(seconds=SECONDS_MAX)
+        result = Torture(server, seed=1, tasks=TASKS[chosen]).run(seconds=SECONDS_MAX)
     print(*result.lines, sep="\n")  # shown when it fails
     assert result.broken == [], "\n".join(result.broken)
 

@@ -7,6 +7,8 @@ from django.db import connection
 from tests.support import engine
 from tests.support.fixtures import Site
 
+pytestmark = pytest.mark.each_engine
+
 
 def ask(statement: str) -> object:
     with connection.cursor() as cursor:

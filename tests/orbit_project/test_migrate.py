@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from tests.support.databases import Copy, connect, private_database
+from tests.support.databases import Copy, connect, list_tables_sql, private_database
 from tests.support.fixtures import migrated_database
 from tests.support.mariadb import start_private_mariadb
 from tests.support.python import PythonProcess, run_python
@@ -148,9 +148,4 @@ def test_a_run_that_only_reports_creates_no_table(option, status):
         done = manage(url, "migrate", option, check=False)
 
         assert (done.returncode, done.stderr) == (status, "")
-        tables = {
-            "mysql": "SHOW TABLES",
-            "postgresql": "SELECT tablename FROM pg_tables WHERE tableowner = current_user",
-            "sqlite": "SELECT name FROM sqlite_master",
-        }
-        assert rows(url, tables[url.partition(":")[0]]) == []
+        assert rows(url, list_tables_sql()) == []

@@ -11,7 +11,7 @@ from tests.support.sdk.relays import QUEUE_LIMIT, Crash, SendBatch, outbox_state
 from tests.support.sdk.relays import send as send
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.database
+pytestmark = [pytest.mark.database, pytest.mark.each_engine]
 WAIT_SECONDS = 30
 
 

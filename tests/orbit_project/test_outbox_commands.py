@@ -28,7 +28,7 @@ from tests.support.sdk.backend import fresh_tasks, settings_of
 from tests.support.sdk.relays import collected_database
 from tests.tasks_app.factories import make_tenant
 
-pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.database, pytest.mark.usefixtures("transactional_db"), pytest.mark.each_engine]
 
 
 @dataclass

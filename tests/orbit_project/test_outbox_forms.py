@@ -11,9 +11,11 @@ from tasks_app.models import Namespace, Task
 from tests.support.sdk.relays import collected_database
 from tests.tasks_app.factories import make_tenant
 
+pytestmark = pytest.mark.each_engine
+
 
 @pytest.mark.database
-@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("transactional_db")
 def test_an_earlier_key_is_accepted_for_the_same_call_only() -> None:
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
     node = Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database()))

@@ -33,7 +33,7 @@ from tasks_app.shared.outbox import bursts as outbox_bursts
 from tests.support.sdk.relays import Crash, collected_database, outbox_statements
 from tests.tasks_app.factories import make_tenant
 
-pytestmark = pytest.mark.database
+pytestmark = [pytest.mark.database, pytest.mark.each_engine]
 Hook = Callable[[], object]
 
 

@@ -25,7 +25,7 @@ from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, outcomes
 from tests.support.sdk.relays import send as send
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.database
+pytestmark = [pytest.mark.database, pytest.mark.each_engine]
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tasks_app.models import Namespace, Task
 from tests.support.sdk.relays import collected_database
 from tests.tasks_app.factories import make_tenant
 
-pytestmark = pytest.mark.database
+pytestmark = [pytest.mark.database, pytest.mark.each_engine]
 
 
 @contextmanager

@@ -26,11 +26,13 @@ from tests.support.sdk.relays import collected_database
 from tests.support.sdk.relays import node as node
 from tests.tasks_app.factories import make_tenant
 
+pytestmark = pytest.mark.each_engine
+
 PLACE = "mysql://shop:hunter2@db/shop"
 
 
 @pytest.mark.database
-@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("transactional_db")
 def test_what_a_project_committed_becomes_one_task_and_what_cannot_be_is_refused() -> None:
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
     place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())

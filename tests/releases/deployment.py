@@ -10,19 +10,26 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, schema_digest, unpack
+from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, latest, schema_digest, unpack
 from tests.support import engine
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
 
 SECONDS_MAX = 240.0
 WITHOUT_POSTGRESQL = ("ec88f9b", "5c42f5a", "8bdc928")
-# These come first, because the quick suite runs only the first case of a test.
-WITH_POSTGRESQL = [release for release in RELEASES if release not in WITHOUT_POSTGRESQL]
 not_on_postgresql = pytest.mark.skipif(
     engine.chosen_engine() == engine.POSTGRESQL, reason="this release's server does not support PostgreSQL"
 )
-RELEASED_SERVERS = [*WITH_POSTGRESQL, *(pytest.param(one, marks=not_on_postgresql) for one in WITHOUT_POSTGRESQL)]
+LATEST = latest()
+
+
+def _case(release: str, *marks: pytest.MarkDecorator) -> object:
+    return pytest.param(release, marks=marks if release == LATEST else (*marks, pytest.mark.old_release))
+
+
+EACH_RELEASE = [_case(release) for release in RELEASES]
+WITH_POSTGRESQL = [_case(release) for release in RELEASES if release not in WITHOUT_POSTGRESQL]
+RELEASED_SERVERS = [*WITH_POSTGRESQL, *(_case(release, not_on_postgresql) for release in WITHOUT_POSTGRESQL)]
 
 
 def features(release: str) -> list[str]:

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from orbit_sdk import OrbitClient, SubmitTask, errors
-from tests.releases.archive import RELEASES, ROOT
-from tests.releases.deployment import Programs, checkout_of, deployed, features
+from tests.releases.archive import ROOT
+from tests.releases.deployment import EACH_RELEASE, Programs, checkout_of, deployed, features
 from tests.support.fixtures import RunningOrbit
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", EACH_RELEASE)]
 
 
 def run_everyday_program(programs: Programs, release: str) -> None:
@@ -26,7 +26,6 @@ def test_a_released_sdk_works_with_the_current_node(release: str, orbit_server: 
 
 
 @pytest.mark.sqlite_only("the current code does not touch the database, and SQLite migrates fastest")
-@pytest.mark.each_engine
 def test_the_current_sdk_works_with_a_released_node(release: str, tmp_path: Path) -> None:
     with deployed(release, tmp_path) as deployment:
         run_everyday_program(Programs(ROOT, tmp_path, deployment.node.url, deployment.credentials), release)

@@ -12,7 +12,13 @@ from tests.support.server import ServerProcess, manage
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import WorkerSocket
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, not_on_postgresql]
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.slow,
+    not_on_postgresql,
+    pytest.mark.old_release,
+    pytest.mark.each_engine,
+]
 
 RELEASE_WITHOUT_KEYS = "5c42f5a"
 HOUR_MS = 3_600_000

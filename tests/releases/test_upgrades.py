@@ -44,7 +44,6 @@ def database_setting(url: str) -> str:
 
 @pytest.mark.parametrize("release", RELEASED_SERVERS)
 @pytest.mark.each_engine
-@pytest.mark.smoke
 def test_work_stored_by_a_release_is_finished_after_an_upgrade(
     release: str, project_database: str, tmp_path: Path
 ) -> None:

@@ -36,15 +36,17 @@ def once_for(files: Iterable[Path], name: str, make: Callable[[], T]) -> T:
     for file in sorted({Path(__file__), *files}):
         seen.update(f"{file.relative_to(ROOT)}\n".encode() + file.read_bytes())
     kept = KEPT / f"{name}-{seen.hexdigest()[:32]}.pickle"
-    if not kept.exists():
-        made = pickle.dumps(make())
-        KEPT.mkdir(parents=True, exist_ok=True)
-        for old in KEPT.glob(f"{name}-*"):
-            old.unlink(missing_ok=True)
-        partial = kept.with_suffix(f".{os.getpid()}")
-        partial.write_bytes(made)
-        partial.rename(kept)  # another run may write the same at this moment
-    found: T = pickle.loads(kept.read_bytes())
+    KEPT.mkdir(parents=True, exist_ok=True)
+    with (KEPT / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not kept.exists():
+            made = pickle.dumps(make())
+            for old in KEPT.glob(f"{name}-*.pickle"):
+                old.unlink()
+            partial = kept.with_suffix(".partial")
+            partial.write_bytes(made)
+            partial.rename(kept)
+        found: T = pickle.loads(kept.read_bytes())
     return found
 
 
@@ -81,6 +83,14 @@ def connect(url: str) -> Any:
     if read.engine == engine.POSTGRESQL:
         return postgres_databases.connect(url)
     return _connect_mysql(read, read.name)
+
+
+def list_tables_sql() -> str:
+    return {
+        engine.MYSQL: "SHOW TABLES",
+        engine.POSTGRESQL: "SELECT tablename FROM pg_tables WHERE tableowner = current_user",
+        engine.SQLITE: "SELECT name FROM sqlite_master",
+    }[engine.chosen_engine()]
 
 
 @dataclass(frozen=True)

@@ -141,11 +141,11 @@ def django_db_setup(django_db_blocker: Any) -> Iterator[None]:
             connection.close()
 
 
-def empty_tables() -> None:
+def empty_tables(*other_apps: str) -> None:
     """Deletes the rows of every Orbit table that has any; far cheaper than truncating all tables."""
     names = [
         model._meta.db_table
-        for app in ("tasks_app", "workers_app", "lifecycle_app")
+        for app in ("tasks_app", "workers_app", "lifecycle_app", *other_apps)
         for model in apps.get_app_config(app).get_models()
     ]
     with transaction.atomic(), connection.cursor() as cursor:
@@ -177,6 +177,16 @@ def database(django_db_setup: None, django_db_blocker: Any) -> Iterator[None]:
         finally:
             empty_tables()
             _delete_users_and_logins()
+
+
+@pytest.fixture
+def transactional_db(django_db_setup: None, django_db_blocker: Any) -> Iterator[None]:
+    """Replaces pytest-django's fixture, which truncates every table and recreates the permissions after each test."""
+    with django_db_blocker.unblock():
+        yield
+        connection.close()
+        empty_tables("orbit_outbox")
+        _delete_users_and_logins()
 
 
 @pytest.fixture

@@ -30,10 +30,6 @@ class EnvironmentUnavailable(Exception):
     """An environment could not be built."""
 
 
-def names() -> list[str]:
-    return sorted(path.stem for path in REQUIREMENTS.glob("*.txt") if path.stem != "common")
-
-
 def django_versions() -> list[str]:
     return sorted(path.stem for path in SERVER_REQUIREMENTS.glob("*.txt"))
 

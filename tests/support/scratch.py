@@ -26,10 +26,7 @@ def scratch_directory(purpose: str) -> Path:
 
 
 def one_run() -> dict[str, str]:
-    """Variables that make several runs of pytest on one engine a single one: what one has made, the others find.
-
-    The caller removes the directory.
-    """
+    """The variables that the parallel processes of one pytest run share. The caller removes the directory."""
     return {"ORBIT_TEST_RUN_TOKEN": secrets.token_hex(4), "ORBIT_TEST_DIRECTORY": str(scratch_directory("test"))}
 
 

@@ -1,55 +1,94 @@
-"""Which tests run on PostgreSQL, and which tests `make test` leaves to `make test-all`."""
+"""Decides on which engines a test runs, and whether `make test` leaves it to `make test-all`."""
 
-from pathlib import Path
+from collections.abc import Set
 
 import pytest
 
-from tests.support.engine import POSTGRESQL, SQLITE
+from tests.support.engine import MYSQL, POSTGRESQL, SQLITE
 
-# Tests that `make test` runs on a database server. It runs the other database tests on SQLite, which is faster.
-ON_A_SERVER = frozenset({"processes", "one_engine", "mariadb_only", "server_only", "browser", "main_job"})
-TESTS = Path(__file__).parents[1]
-SERVER_PACKAGES = frozenset({"admin", "lifecycle_app", "orbit_project", "tasks_app", "workers_app"})
+EVERY_ENGINE = {SQLITE, MYSQL, POSTGRESQL}
+ONLY = {
+    "mariadb_only": {MYSQL},
+    "postgresql_only": {POSTGRESQL},
+    "sqlite_only": {SQLITE},
+    "server_only": {MYSQL, POSTGRESQL},
+}
+STARTING_PROCESSES = frozenset({"orbit_site", "fresh_site", "world_database", "start_node"})
+OPENING_DATABASES = frozenset({"db", "transactional_db", "django_db_setup", "_django_db_helper"})
+# Pages, requests, commands and the SDK. They leave their SQL to the domain, which is tested on every engine.
+ABOVE_THE_DOMAIN = tuple(
+    f"tests/{path}"
+    for path in (
+        *("admin/", "browser/", "lifecycle_app/api/", "lifecycle_app/test_admin.py", "orbit_project/", "sdk/"),
+        *("tasks_app/api/", "tasks_app/management/"),
+    )
+)
 
 
-def mark_on_postgresql(items: list[pytest.Item]) -> None:
-    """Marks the tests that ask for PostgreSQL, and the server's database tests that start no node.
-
-    Pages, requests and commands run only their first case, because the others rarely send different SQL.
-    """
-    seen: set[str] = set()
+def mark(items: list[pytest.Item], engine: str) -> None:
+    """Adds the markers by which `tools.suite` selects tests, and skips those that cannot run on this engine."""
+    covered: set[str] = set()
     for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
-        test = item.nodeid.partition("[")[0]
-        if markers & {"mariadb_only", "sqlite_only", "browser", "serial"}:
-            is_chosen = "postgresql_only" in markers
-        elif markers & {"postgresql_only", "server_only"} or markers >= {"main_job", "database"}:
-            is_chosen = True
-        else:
-            is_of_server = any(item.path.is_relative_to(TESTS / name) for name in SERVER_PACKAGES)
-            is_repeat = "one_engine" in markers and test in seen
-            is_chosen = is_of_server and "database" in markers and "processes" not in markers and not is_repeat
-        if is_chosen:
-            seen.add(test)
-            item.add_marker("on_postgresql")
-
-
-def mark_extended(items: list[pytest.Item], engine: str) -> None:
-    """Marks slow tests, repeats on a second engine, and on a database server all cases of a test but the first."""
-    quick = {"main_job", "postgresql_only"} if engine == POSTGRESQL else ON_A_SERVER
-    seen: set[tuple[str, bool]] = set()
-    for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
-        if "serial" in markers or ("slow" in markers and "smoke" not in markers):
-            is_extended = True
-        elif engine == SQLITE:
-            is_extended = "processes" in markers and "sqlite_only" not in markers
-        elif markers & quick:
-            # A case that runs in memory does not stand in for one with a real node.
-            test = (item.nodeid.partition("[")[0], "processes" in markers)
-            is_extended = test in seen
-            seen.add(test)
-        else:
-            is_extended = True
-        if is_extended:
+        markers = _mark_requirements(item)
+        _skip_if_unsupported(item, markers, engine)
+        if engine not in engines_of(item.nodeid, markers):
+            item.add_marker("other_engine")
+            continue
+        feature = quick_feature(item.nodeid, markers, engine)
+        if feature is None or feature in covered:
             item.add_marker("extended")
+        else:
+            covered.add(feature)
+
+
+def engines_of(test: str, markers: Set[str]) -> set[str]:
+    """The engines on which the full suite runs a test. Tests without a database run once, with SQLite's."""
+    for marker, engines in ONLY.items():
+        if marker in markers:
+            return engines
+    if not markers & {"database", "processes", "browser"}:
+        return {SQLITE}
+    if markers & {"each_engine", "main_job"} or _is_of_domain(test, markers):
+        return EVERY_ENGINE
+    return {POSTGRESQL}
+
+
+def quick_feature(test: str, markers: Set[str], engine: str) -> str | None:
+    """The group of which `make test` runs the first test on this engine, or None if it leaves this test out."""
+    function = test.partition("[")[0]
+    if markers & {"serial", "old_release"} or (markers & {"slow", "browser"} and "smoke" not in markers):
+        return None
+    if "main_job" in markers and _is_of_domain(test, markers):
+        return function
+    if engine != (POSTGRESQL if POSTGRESQL in engines_of(test, markers) else SQLITE):
+        return None
+    file_or_class = function.rpartition("::")[0]
+    feature = function if "smoke" in markers else file_or_class
+    # A test in memory does not stand in for one with a real node.
+    return f"{feature} with a node" if "processes" in markers else feature
+
+
+def _is_of_domain(test: str, markers: Set[str]) -> bool:
+    return "processes" not in markers and not test.startswith(ABOVE_THE_DOMAIN)
+
+
+def _mark_requirements(item: pytest.Item) -> set[str]:
+    """Marks what the test's fixtures need, and returns the names of all its markers."""
+    fixtures = getattr(item, "fixturenames", ())
+    if not STARTING_PROCESSES.isdisjoint(fixtures):
+        item.add_marker("processes")
+    if not OPENING_DATABASES.isdisjoint(fixtures) or item.get_closest_marker("django_db") is not None:
+        item.add_marker("database")
+    markers = {marker.name for marker in item.iter_markers()}
+    if "serial" in markers and not item.nodeid.startswith("tests/faults/"):
+        raise pytest.UsageError(f"{item.nodeid}: serial tests must be in tests/faults")
+    return markers
+
+
+def _skip_if_unsupported(item: pytest.Item, markers: Set[str], engine: str) -> None:
+    for name in ONLY.keys() & markers:
+        reasons = item.get_closest_marker(name).args
+        if not reasons:
+            raise pytest.UsageError(f"{item.nodeid}: @pytest.mark.{name} needs a reason")
+        if engine not in ONLY[name]:
+            item.add_marker(pytest.mark.skip(reason=f"{name.replace('_', ' ')}: {reasons[0]}"))

@@ -8,6 +8,8 @@ from tests.support.fixtures import RunningOrbit, Site
 from tests.support.in_turn import in_turn
 from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Frame, Node, Worker, serving, task_id
 
+pytestmark = pytest.mark.each_engine
+
 ONE_START = {"start_rate": {"starts": 1, "per_ms": 3_600_000}}
 
 

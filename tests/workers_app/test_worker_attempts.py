@@ -14,6 +14,8 @@ from tests.support.worker_sockets import held
 from tests.workers_app.nodes import ANSWERED_BY, ERROR, SAFE, Frame, Node, Worker, item, task_id
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX
 
+pytestmark = pytest.mark.each_engine
+
 # -- offer
 
 

@@ -121,7 +121,6 @@ def test_an_outage_that_begins_with_the_commit_fails_no_task(project, worker, pr
         assert project.outcome(name) == ("SUCCEEDED", name, 1)
 
 
-@pytest.mark.on_postgresql
 def test_the_state_of_a_frozen_workers_tasks_agrees_with_the_database(project, worker):
     cases = {f"{cause} {point}": (cause, point) for cause in ENDS for point in ("before", "after")}
     for name, (_, point) in cases.items():
@@ -145,7 +144,6 @@ def test_the_state_of_a_frozen_workers_tasks_agrees_with_the_database(project, w
     assert project.outcome("cancel before") == ("SUCCEEDED", "cancel before", 1)
 
 
-@pytest.mark.on_postgresql
 def test_attempts_and_lookups_wait_for_the_transaction_of_a_frozen_worker(project, worker):
     is_sqlite = engine.chosen_engine() == engine.SQLITE  # It allows only one open transaction.
     retried, asked = (["credit"], []) if is_sqlite else (["credit", "in_step"], ["asked"])

@@ -17,7 +17,7 @@ from tests.sdk.shell import Shell
 from tests.support.fixtures import RunningOrbit
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.database, pytest.mark.usefixtures("transactional_db")]
 WAIT_SECONDS = 60
 
 

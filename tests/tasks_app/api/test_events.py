@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from orbit_project.serving.front import long_polls
 from tasks_app.api import long_polling
 from tasks_app.models import Event
@@ -9,6 +11,8 @@ from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
 from tests.tasks_app.factories import Tenant
+
+pytestmark = pytest.mark.each_engine
 
 
 def items(answer: Answer) -> list[dict[str, object]]:

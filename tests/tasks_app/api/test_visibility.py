@@ -27,6 +27,8 @@ from tests.tasks_app.api.callers import Caller, plan_definition, task_body
 from tests.tasks_app.api.routes import operations
 from tests.tasks_app.factories import Tenant
 
+pytestmark = pytest.mark.each_engine
+
 __all__ = ["site", "upstream_play"]
 
 CANARIES = {Action.TASKS_READ: "canary-task", Action.PLANS_READ: "canary-plan", Action.OPERATIONS_READ: "canary-op"}

@@ -59,6 +59,7 @@ def test_a_scheduled_task_whose_key_needs_arguments_is_named(is_django_task, set
 
 @pytest.mark.database
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.each_engine
 def test_check_reports_an_outbox_table_without_transactions(monkeypatch):
     assert not list(check_outbox_engine(None, databases=["default"]))
     if connection.vendor != "mysql":

@@ -15,7 +15,7 @@ from tasks_app.errors import FailedPrecondition, Unauthenticated
 from tasks_app.models import Credential
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.database, pytest.mark.usefixtures("transactional_db")]
 ACTOR = audit.command("orbit")
 
 

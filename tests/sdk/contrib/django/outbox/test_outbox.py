@@ -28,7 +28,7 @@ from tests.sdk.fake_api import FakeApi, a_task, receipt_object
 from tests.support.in_turn import in_turn
 from tests.support.sdk.outbox_entries import states, write
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.each_engine]
 
 
 def make_due() -> None:

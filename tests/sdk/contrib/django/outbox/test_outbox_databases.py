@@ -7,7 +7,9 @@ from tests.support.databases import private_database
 from tests.support.python import run_python
 from tests.support.server import ROOT
 
-LEVELS = [""] if engine.chosen_engine() == engine.SQLITE else ["read committed", "repeatable read"]
+pytestmark = pytest.mark.each_engine
+
+LEVELS = ["read committed", "repeatable read"] if engine.chosen_engine() == engine.MYSQL else [""]
 
 
 @pytest.mark.database

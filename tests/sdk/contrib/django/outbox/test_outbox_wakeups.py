@@ -24,7 +24,7 @@ from tests.support.sdk.backend import aliases
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.database, pytest.mark.skipif(not wakeups.IS_SUPPORTED, reason="needs Linux")]
-with_commits = pytest.mark.django_db(transaction=True)
+with_commits = pytest.mark.usefixtures("transactional_db")
 NEVER_SECONDS = 3600.0
 
 

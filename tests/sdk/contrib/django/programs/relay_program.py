@@ -28,7 +28,7 @@ def set_up(url: str) -> None:
     place = parse_database_url(url)
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": place.name}
     if place.engine != "sqlite":
-        database |= {"ENGINE": "django.db.backends.mysql", "HOST": place.host, "PORT": place.port or ""}
+        database |= {"ENGINE": f"django.db.backends.{place.engine}", "HOST": place.host, "PORT": place.port or ""}
         database |= {"USER": place.user, "PASSWORD": place.password, "OPTIONS": dict(place.options)}
     settings.configure(INSTALLED_APPS=["orbit_sdk.contrib.django"], DATABASES={"default": database}, USE_TZ=True)
     django.setup()

@@ -11,6 +11,8 @@ from tests.support import postgres_databases
 from tests.support.postgres import USER, PrivatePostgres, private_postgres
 from tests.support.server import free_port
 
+pytestmark = pytest.mark.each_engine
+
 ORIGINAL = Fingerprint(places=["shop"], servers=["primary"], keys=["old"], clusters={"15": "1"})
 
 

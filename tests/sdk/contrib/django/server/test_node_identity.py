@@ -16,7 +16,7 @@ from orbit_sdk.contrib.django.server.models import NodeAddress, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.errors import ConfigError, ConnectionLost
 
-pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.database, pytest.mark.usefixtures("transactional_db")]
 FIRST, SECOND = "a" * 32, "b" * 32
 
 

@@ -13,7 +13,7 @@ import httpx2
 import pytest
 
 from orbit_sdk.contrib.django.server.login_keys import login_keys
-from tests.support.databases import private_database
+from tests.support.databases import list_tables_sql, private_database
 from tests.support.deadlines import end_current_leases
 from tests.support.fixtures import copy_schema
 from tests.support.sdk.logins import login_result
@@ -151,10 +151,10 @@ def test_a_project_gets_an_operator_and_moves_to_a_separate_node(project: Projec
     assert nodes_of(worker.pid) == []
 
 
+@pytest.mark.server_only("an interrupted migration leaves different traces on each server")
 def test_a_copy_that_is_killed_while_it_migrates_leaves_a_database_that_the_next_one_can_use(project: Project) -> None:
-    tables = "SELECT name FROM sqlite_master" if project.database_url.startswith("sqlite") else "SHOW TABLES"
     killed = project.start("killed")
-    eventually(lambda: ("orbit_application",) in project.rows(tables), SECONDS, describe=killed.output)
+    eventually(lambda: ("orbit_application",) in project.rows(list_tables_sql()), SECONDS, describe=killed.output)
     (node,) = killed.nodes()
 
     killed.process.kill()

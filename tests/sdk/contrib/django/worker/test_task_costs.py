@@ -6,6 +6,8 @@ from tests.support.databases import private_database
 from tests.support.python import run_python
 from tests.support.server import ROOT
 
+pytestmark = pytest.mark.each_engine
+
 
 @pytest.mark.database
 def test_queries_and_connections_of_tasks() -> None:

@@ -1,0 +1,79 @@
+"""Which tests the suite runs where, when it may skip a part, and what its summary says."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.selection import engines_of
+from tools.suite import inputs, parts
+from tools.suite.__main__ import argument_parser, choose
+from tools.suite.runner import can_start
+from tools.suite.summary import Result, summarize
+
+MATRIX = [part for group in parts.DJANGO_MATRIX.values() for part in group]
+SAMPLE = """
+import pytest
+def test_good(): pass
+def test_left_out(): pytest.skip("a reason")
+class TestGroup:
+    def test_bad(self): assert False
+"""
+
+
+@pytest.mark.parametrize(
+    ("folder", "markers", "engines"),
+    [
+        ("tasks_app/rules", "", "sqlite"),
+        ("tasks_app/domain", "database", "mysql postgresql sqlite"),
+        ("admin", "database", "postgresql"),
+        ("admin", "database each_engine", "mysql postgresql sqlite"),
+        ("admin", "database each_engine mariadb_only", "mysql"),
+        ("workers_app", "processes", "postgresql"),
+        ("workers_app", "processes server_only", "mysql postgresql"),
+    ],
+)
+def test_postgresql_is_the_main_engine(folder, markers, engines):
+    assert sorted(engines_of(f"tests/{folder}/test_a.py::test_b", set(markers.split()))) == engines.split()
+
+
+def test_the_full_suite_has_the_old_releases_and_the_django_matrix():
+    assert choose(*argument_parser().parse_known_args(["--all"])) == [*parts.WHOLE, *MATRIX]
+
+
+def test_fault_runs_wait_for_the_other_parts():
+    first, second = (part for part in parts.WHOLE if part.is_serial)
+
+    assert not can_start(first, [parts.IN_A_BROWSER])
+    assert can_start(second, [first])
+
+
+def test_a_pass_counts_until_an_input_changes_or_the_part_fails(tmp_path):
+    path = tmp_path / "passed.json"
+    (tmp_path / "0001.py").write_text("a")
+    before = inputs.digest(["*.py"], tmp_path)
+    inputs.Record(path).save("part", before, has_passed=True)
+    assert inputs.Record(path).has_passed("part", inputs.digest(["*.py"], tmp_path))
+
+    (tmp_path / "0001.py").write_text("b")
+    assert not inputs.Record(path).has_passed("part", inputs.digest(["*.py"], tmp_path))
+
+    inputs.Record(path).save("part", before, has_passed=False)
+    assert not inputs.Record(path).has_passed("part", before)
+
+
+def test_an_input_that_was_renamed_is_an_error(tmp_path):
+    with pytest.raises(ValueError, match="no file matches the input gone"):
+        inputs.digest(["gone/*.py"], tmp_path)
+
+
+def test_the_summary_names_failures_and_only_counts_skips(tmp_path):
+    (tmp_path / "test_sample.py").write_text(SAMPLE)
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "--junit-xml=report.xml"]
+    result = Result("sample", subprocess.run(command, cwd=tmp_path, env={}, check=False).returncode, 3)
+    result.read_report(tmp_path / "report.xml")
+
+    assert summarize([result], 3).splitlines()[-2:] == [
+        "FAILED in sample: test_sample.py: test_bad",
+        "1 passed, 1 failed, 1 skipped",
+    ]

@@ -1,0 +1,84 @@
+"""Chooses the parts that a `make` target asks for, runs them and prints a summary."""
+
+import argparse
+import sys
+import time
+from dataclasses import replace
+
+from tests.support import project_environments
+from tools.steps import StepFailed, run_main
+from tools.suite import inputs, parts, runner
+from tools.suite.parts import Part
+from tools.suite.preparation import chromium, prepare
+from tools.suite.summary import summarize
+
+
+def main() -> int:
+    options, arguments = argument_parser().parse_known_args()
+    prepare()
+    if options.prepare:
+        return 0
+    began = time.monotonic()
+    chosen = choose(options, arguments)
+    if chromium() is None and any(part.title == parts.IN_A_BROWSER.title for part in chosen):
+        print("skipped: the browser tests, which need Chromium   (apt-get install chromium-headless-shell)")
+        chosen = [part for part in chosen if part.title != parts.IN_A_BROWSER.title]
+
+    # Only a whole part with its usual libraries counts for the record.
+    is_recorded = not arguments and not options.django
+    digests = {part.name: inputs.digest(part.inputs) for part in chosen if part.inputs and is_recorded}
+    record = inputs.Record()
+    unchanged = [name for name, digest in digests.items() if options.rest and record.has_passed(name, digest)]
+    for name in unchanged:
+        print(f"skipped: {name}, which has passed with the same inputs")
+
+    results = []
+    for result in runner.run([part for part in chosen if part.name not in unchanged], arguments):
+        if result.counts or result.has_failed:
+            results.append(result)
+        if result.part in digests:
+            record.save(result.part, digests[result.part], has_passed=result.status == 0)
+    if not results:
+        raise StepFailed("no test was selected", next_command="make test")
+    print(f"\n{summarize(results, time.monotonic() - began)}")
+    return int(any(result.has_failed for result in results))
+
+
+def choose(options: argparse.Namespace, arguments: list[str]) -> list[Part]:
+    """The marker `extended` divides the suite between `make test` and `--rest`. Tests that are named always run."""
+    matrix = [part for name, group in parts.DJANGO_MATRIX.items() if options.only in (None, name) for part in group]
+    names_tests = runner.names_paths(arguments) or any(argument.startswith(("-k", "--lf")) for argument in arguments)
+    if options.fast:
+        chosen = [parts.FAST]
+    elif options.matrix:
+        chosen = matrix
+    elif names_tests:
+        chosen = parts.WHOLE
+    elif options.rest:
+        chosen = [*(part.narrowed("extended") for part in parts.WHOLE), *matrix]
+    elif options.all:
+        chosen = [*parts.WHOLE, *matrix]
+    else:
+        chosen = parts.QUICK
+    return [
+        part if part in matrix else replace(part, django=options.django or "")
+        for part in chosen
+        if options.engine in (None, part.engine)
+    ]
+
+
+def argument_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description="Run the tests; other arguments go to pytest.", allow_abbrev=False)
+    parser.add_argument("--fast", action="store_true", help="run only the unit tests and the main workflow, on SQLite")
+    parser.add_argument("--all", action="store_true", help="run the full suite")
+    parser.add_argument("--rest", action="store_true", help="run what CI runs after `make test`")
+    parser.add_argument("--matrix", action="store_true", help="test the other versions of Django and Python")
+    parser.add_argument("--only", choices=parts.DJANGO_MATRIX, help="run only this group of the matrix")
+    parser.add_argument("--prepare", action="store_true", help="install the test dependencies and exit")
+    parser.add_argument("--engine", choices=(parts.POSTGRESQL, parts.MYSQL, parts.SQLITE), help="use only this engine")
+    parser.add_argument("--django", choices=project_environments.django_versions(), help="use this version of Django")
+    return parser
+
+
+if __name__ == "__main__":
+    sys.exit(run_main(main))

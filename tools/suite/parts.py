@@ -1,0 +1,122 @@
+"""The parts of the suite. Each is one run of pytest; `tests.support.selection` marks the tests that it selects."""
+
+from dataclasses import dataclass, replace
+
+from tests.support.project_environments import NEWEST_PYTHON
+from tools.steps import ROOT
+from tools.suite import inputs
+
+POSTGRESQL, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
+
+
+@dataclass(frozen=True)
+class Part:
+    title: str
+    engine: str
+    selection: str  # an expression for `pytest -m`
+    processes: int = 0  # with 0, pytest's own process runs the tests
+    paths: tuple[str, ...] = ()
+    django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
+    has_newest_python: bool = False
+    is_serial: bool = False  # runs after the other parts
+    inputs: tuple[str, ...] = ()  # if given, CI skips the part while these files are unchanged
+
+    @property
+    def name(self) -> str:
+        return f"{self.title} ({self.engine})"
+
+    def narrowed(self, markers: str) -> "Part":
+        return replace(self, selection=f"({self.selection}) and {markers}")
+
+
+HERE = "not other_engine"
+ORDINARY = f"{HERE} and not serial and not browser and not old_release"
+DOMAIN = (
+    *("tests/tasks_app", "tests/workers_app", "tests/lifecycle_app"),
+    *("--ignore=tests/tasks_app/api", "--ignore=tests/tasks_app/management"),
+)
+ON_POSTGRESQL = Part("features", POSTGRESQL, ORDINARY, 3)
+ON_SQLITE = Part("unit and domain tests", SQLITE, ORDINARY, 2)
+ON_MARIADB = Part("domain tests", MYSQL, ORDINARY, 2)
+# Playwright's event loop stays in its thread, so these tests need a process of their own.
+IN_A_BROWSER = Part("browser", POSTGRESQL, "browser", paths=("tests/browser",))
+
+# Parts start in the order of these lists, so the longest come first.
+QUICK = [
+    part.narrowed("not extended")
+    for part in (
+        ON_POSTGRESQL,
+        replace(ON_SQLITE, processes=0),
+        IN_A_BROWSER,
+        replace(ON_MARIADB, processes=0, paths=("tests/tasks_app/domain",)),
+    )
+]
+FAST = Part("fast", SQLITE, f"{HERE} and not slow and not processes and (main_job or not database)", 2, DOMAIN)
+WHOLE = [
+    ON_POSTGRESQL,
+    ON_MARIADB,
+    ON_SQLITE,
+    IN_A_BROWSER,
+    *(
+        Part("old releases", engine, f"{HERE} and old_release", paths=("tests/releases",), inputs=inputs.OLD_RELEASES)
+        for engine in (MYSQL, SQLITE, POSTGRESQL)
+    ),
+    *(
+        Part("fault runs", engine, f"{HERE} and serial", paths=("tests/faults",), is_serial=True)
+        for engine in (POSTGRESQL, MYSQL)
+    ),
+]
+
+# The tests that depend most on Django's ORM, schema editor and database backends.
+DATABASE_TESTS = tuple(
+    f"tests/tasks_app/{path}" for path in ("models", "wire/test_json_fields.py", "databases/test_transactions.py")
+)
+PAGE_TESTS = (
+    "tests/admin/test_pages.py::TestEveryPage::test_every_list_and_every_row_opens",
+    "tests/admin/test_pages.py::TestEveryPage::test_nothing_is_loaded_from_outside_and_no_script_is_inline",
+    "tests/orbit_project/test_page_headers.py",
+)
+# Together, these use each of the server's other libraries.
+LIBRARY_TESTS = (
+    *(f"tests/orbit_project/serving/test_{name}.py" for name in ("http_doors", "websockets", "proxies")),
+    "tests/orbit_project/serving/test_orbit_serve.py"
+    "::test_pages_have_their_scripts_and_styles_without_a_command_that_collects_them",
+    "tests/orbit_project/test_requirements.py",
+    "tests/admin/test_second_factor.py",
+    "tests/tasks_app/api/test_openapi.py",
+    "--deselect=tests/tasks_app/api/test_openapi.py::test_the_document_is_openapi_3_1_and_valid",
+    "tests/tasks_app/domain/plans/test_cron_syntax.py",
+    "tests/tasks_app/domain/test_webhooks.py",
+    "--deselect=tests/tasks_app/domain/test_webhooks.py::test_a_killed_node_loses_nothing",
+    "tests/test_metrics.py",
+    "tests/test_traces.py::test_submit_claim_and_run_are_one_trace",
+)
+# pytest collects these files only when they are named.
+PROJECT_TESTS = tuple(
+    str(path.relative_to(ROOT)) for path in sorted(ROOT.glob("tests/**/project_*.py")) if path.parent.name != "support"
+)
+DJANGO_MATRIX = {
+    # These tests start PostgreSQL themselves, so that one run has all three engines.
+    "projects": [Part("Django projects", MYSQL, "", 2, PROJECT_TESTS, inputs=inputs.DJANGO_PROJECTS)],
+    "sdk": [
+        Part(
+            f"SDK on Python {NEWEST_PYTHON}",
+            SQLITE,
+            "not slow and not processes",
+            processes=2,
+            paths=("tests/sdk",),
+            has_newest_python=True,
+            inputs=inputs.SDK,
+        )
+    ],
+    # 5.2 has the oldest version of every library, and 6.1 the newest.
+    "server": [
+        Part(f"server on Django {django}", engine, "", paths=paths, django=django, inputs=inputs.SERVER_LIBRARIES)
+        for django, engine, paths in (
+            ("5.2", MYSQL, (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)),
+            ("6.1", POSTGRESQL, (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)),
+            ("6.0", SQLITE, (*DATABASE_TESTS, *PAGE_TESTS)),
+            ("6.1", MYSQL, DATABASE_TESTS),
+        )
+    ],
+}

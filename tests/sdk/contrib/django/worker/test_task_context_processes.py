@@ -84,6 +84,7 @@ def project(orbit_server, tmp_path):
         yield project
 
 
+@pytest.mark.slow
 def test_a_project_uses_processes_and_middleware_and_charges_once_although_its_worker_is_killed(project):
     client, charges = project.client, project.folder / "charges"
     project.manage("shell", "-c", ENQUEUE)

@@ -58,5 +58,5 @@ def summarize(results: Sequence[Result], seconds: float) -> str:
 
 def _file_of(case: ElementTree.Element) -> str:
     """The report gives a test's module and class as one dotted name. An uncollected module has only a name."""
-    dotted = case.get("classname") or case.get("name", "")
+    dotted = case.get("classname") or case.attrib["name"]
     return "/".join(name for name in dotted.split(".") if not name.startswith("Test")) + ".py"

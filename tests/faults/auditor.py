@@ -90,10 +90,10 @@ class Database:
     """The tables, read by plain SQL."""
 
     def __init__(self, url: str) -> None:
-        self._is_postgresql = url.startswith("postgres")
+        self.is_postgresql = url.startswith("postgres")
         if url.startswith("sqlite:"):
             self._connection: Any = sqlite3.connect(url.removeprefix("sqlite:///"))
-        elif self._is_postgresql:
+        elif self.is_postgresql:
             import psycopg
 
             options = "-c search_path=orbit,public -c jit=off"
@@ -121,7 +121,7 @@ class Database:
     @contextlib.contextmanager
     def snapshot(self) -> Iterator[None]:
         """All that is read meanwhile was true at one moment."""
-        if self._is_postgresql:
+        if self.is_postgresql:
             self.rows("START TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         else:
             self.rows("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")

@@ -246,7 +246,7 @@ def run(url: str, course: Course, **processes: int) -> Findings:
         with _under_attack(orders, findings) as machine.processes["hostile tenant"]:
             time.sleep(min(course.attack_seconds / 2, course.attack_seconds - course.frozen_seconds - 5))
             findings.late += [fault for tenant in tenants if (fault := tenant.storage_node_fault())]
-            sessions = database.value("SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE()")
+            sessions = _count_sessions(database)
             findings.lines.append(f"database sessions of two nodes: {sessions}")
             if sessions > 2 * DATABASE_SESSIONS_MAX:
                 findings.broken.append(f"the nodes hold {sessions} database sessions")
@@ -319,6 +319,7 @@ def _prepare_backlog(url: str, node: ServerProcess, hostile: Credentials, course
         seconds = course.due_at_once / 6_000 + course.alone_seconds + course.attack_seconds / 5
         sample = api.submit(hostile.queues["work"], delay_ms=int(seconds * 1000)).expect(201).data["receipt"]["task_id"]
     database = Database(url)
+    schema = "current_schema()" if database.is_postgresql else "DATABASE()"
     for table, of_task, fresh in (
         ("orbit_task", "task_id", ()),
         ("orbit_idempotency_record", "task_id", ("record_id", "idempotency_key")),
@@ -326,17 +327,14 @@ def _prepare_backlog(url: str, node: ServerProcess, hostile: Credentials, course
         ("orbit_audit_entry", "object_id", ("audit_id",)),
     ):
         columns = database.column(
-            f"SELECT column_name FROM information_schema.columns WHERE table_schema = DATABASE()"
+            f"SELECT column_name FROM information_schema.columns WHERE table_schema = {schema}"
             f" AND table_name = '{table}' AND is_generated = 'NEVER' AND column_name <> 'position'"
         )
-        copied = [
-            f"CONCAT(LEFT({one}, 24), LPAD(LOWER(HEX(seq)), 8, '0'))" if one in (of_task, *fresh) else one
-            for one in columns
-        ]
+        copied = [_id_of_copy(one) if one in (of_task, *fresh) else one for one in columns]
         last = course.due_at_once - 1
         database.rows(
-            f"INSERT INTO {table} ({', '.join(columns)}) SELECT {', '.join(copied)} FROM {table}, seq_1_to_{last}"
-            f" WHERE {of_task} = '{sample}'"
+            f"INSERT INTO {table} ({', '.join(columns)}) SELECT {', '.join(copied)}"
+            f" FROM {table}, {_numbers(database, last)} WHERE {of_task} = '{sample}'"
         )
     for table, key in (("orbit_queue", "queue_id"), ("orbit_application", "application_id")):
         database.rows(
@@ -353,17 +351,32 @@ def _make_plans(database: Database, node: ServerProcess, hostile: Credentials, c
                   "task": task(hostile.queues["work"], 0)}  # fmt: skip
     with Api(node.url, hostile.token) as api:
         plan = api.post("/v1/plans", {"name": "first", "definition": definition}).expect(201).data["plan"]
-    copy_id = "CONCAT(LEFT(plan_id, 24), LPAD(LOWER(HEX(seq)), 8, '0'))"
-    copies = f"seq_1_to_{round(PLANS_AHEAD * course.force)} WHERE plan_id = '{plan['plan_id']}'"
+    copy_id = _id_of_copy("plan_id")
+    copies = f"{_numbers(database, round(PLANS_AHEAD * course.force))} WHERE plan_id = '{plan['plan_id']}'"
     same = "version, definition, created_at"
     database.rows(
-        f"INSERT orbit_plan_version (plan_id, {same}) SELECT {copy_id}, {same} FROM orbit_plan_version, {copies}"
+        f"INSERT INTO orbit_plan_version (plan_id, {same}) SELECT {copy_id}, {same} FROM orbit_plan_version, {copies}"
     )
     same = "namespace_id, active_version, versions, paused, revision, activated_at, missed, created_at, updated_at"
     database.rows(
-        f"INSERT orbit_plan (plan_id, name, next_fire_at, {same})"
+        f"INSERT INTO orbit_plan (plan_id, name, next_fire_at, {same})"
         f" SELECT {copy_id}, seq, activated_at + {US}, {same} FROM orbit_plan, {copies}"
     )
+
+
+def _numbers(database: Database, last: int) -> str:
+    """A table whose column `seq` counts from 1 to `last`."""
+    return f"generate_series(1, {last}) AS seq" if database.is_postgresql else f"seq_1_to_{last}"
+
+
+def _id_of_copy(column: str) -> str:
+    return f"CONCAT(LEFT({column}, 24), LPAD(CONCAT(seq), 8, '0'))"
+
+
+def _count_sessions(database: Database) -> int:
+    if database.is_postgresql:
+        return database.value("SELECT COUNT(*) FROM pg_stat_activity WHERE datname = current_database()")
+    return database.value("SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE()")
 
 
 def _listed(ids: Iterable[str]) -> str:

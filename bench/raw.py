@@ -96,7 +96,7 @@ class RawTasks:
             "orbit_task", TASK_INSERT_COLUMNS,
             (task_id, self.namespace_id, self.application_id, self.queue_id, self.handler_ref, "v1", PAYLOAD, 0, 0,
              "READY", 0, 1, 0, 1, 0, "NEVER", 0, 0, 1, now, None, None, None, 0, 0, True, None, None, None, None, now,
-             now, task_id, None, f"{task_id}:0", None),
+             now, task_id, None, f"{task_id}:0", None, None),
         )  # fmt: skip
         self._insert(
             "orbit_event", EVENT_COLUMNS,

@@ -17,7 +17,7 @@ from tasks_app.wire.json_schema import STRING
 _HEADER: Final = "Orbit-Enqueued"
 _FORMAT: Final = "the current time and then each item's enqueue time, in microseconds since 1970, separated by commas"
 _TIME: Final = re.compile("[0-9]{1,18}")
-ENQUEUED: Final = Parameter(_HEADER, STRING, f"Lets bulk cancels cover an outbox: {_FORMAT}.", location="header")
+ENQUEUED: Final = Parameter(_HEADER, STRING, f"For delays, deadlines and bulk cancels: {_FORMAT}.", location="header")
 
 
 def enqueue_times(request: HttpRequest, items: int) -> list[int | None]:

@@ -5,7 +5,7 @@ TASK_INSERT_COLUMNS = (
     "tier", "state", "lane", "revision", "attempts", "max_attempts", "losses", "retry_mode", "initial_backoff_ms",
     "max_backoff_ms", "multiplier", "available_at", "deadline_at", "attempt_timeout_ms", "resource_ref",
     "fencing_token", "yields", "yieldable", "replayed_from", "plan_id", "parent_task_id", "traceparent", "created_at",
-    "updated_at", "reference", "fairness_key", "origin", "unique_key",
+    "updated_at", "reference", "fairness_key", "origin", "unique_key", "expires_in_ms",
 )  # fmt: skip
 RECORD_COLUMNS = (
     "record_id", "namespace_id", "operation", "idempotency_key", "digest", "task_id", "queue_id", "created_at",

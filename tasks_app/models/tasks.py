@@ -89,6 +89,7 @@ class Task(models.Model):
     superseded_by = IdField(null=True, db_comment="the later task of a debounced burst that replaced this one")
     origin = AsciiField(max_length=64, null=True, db_comment="identifies the work across replays and restores")
     unique_key = ExactTextField(max_length=128, null=True, db_comment="submits with this key join the unfinished task")
+    expires_in_ms = models.BigIntegerField(null=True, db_comment="as submitted; a replay gets this period again")
 
     class Meta:
         db_table = "orbit_task"

@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from tasks_app import limits
@@ -19,6 +19,7 @@ from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules.debounce import Debounce, OpenBurst, check_debounce, due_at, read_debounce
 from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.shared.outbox.bursts import remaining_wait_ms
 from tasks_app.states import Policy, RetryMode
 from tasks_app.wire.json_fields import Faults, Fields, read_object
 from tasks_app.wire.printable import printable_fault
@@ -178,15 +179,28 @@ def time_fault(request: SubmitRequest, now_us: int, burst: OpenBurst | None = No
     return faults.refusal()
 
 
-def resolve_times(request: SubmitRequest, now_us: int, burst: OpenBurst | None = None) -> tuple[int, int | None]:
-    """(`available_at`, `deadline_at`) of the task if it is accepted at `now_us`. A time in the past means now."""
-    available_at = now_us + (request.delay_ms or 0) * US_PER_MS
+def resolve_times(
+    request: SubmitRequest, now_us: int, burst: OpenBurst | None = None, *, enqueued_at: int | None = None
+) -> tuple[int, int | None]:
+    """(`available_at`, `deadline_at`) of the task if it is accepted at `now_us`. A time in the past means now.
+
+    Periods count from `enqueued_at`, if it is given, so the deadline may have passed.
+    """
+    called_at = time_of_call(now_us, enqueued_at)
+    available_at = max(called_at + (request.delay_ms or 0) * US_PER_MS, now_us)
     if request.available_at is not None:
         available_at = max(request.available_at, now_us)
     if request.debounce is not None:
-        available_at = due_at(request.debounce, now_us, burst)
-    deadline_at = None if request.expires_in_ms is None else now_us + request.expires_in_ms * US_PER_MS
+        outbox_ms = (now_us - called_at) // US_PER_MS
+        wait_ms = remaining_wait_ms(request.debounce.wait_ms, outbox_ms=outbox_ms, expires_in_ms=request.expires_in_ms)
+        available_at = due_at(replace(request.debounce, wait_ms=wait_ms), now_us, burst)
+    deadline_at = None if request.expires_in_ms is None else called_at + request.expires_in_ms * US_PER_MS
     return available_at, deadline_at
+
+
+def time_of_call(now_us: int, enqueued_at: int | None) -> int:
+    """When a task that is accepted at `now_us` was requested. The clock of its sender may be ahead."""
+    return now_us if enqueued_at is None else min(enqueued_at, now_us)
 
 
 def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | None:

@@ -268,7 +268,7 @@ class TaskMaker:
             (RetryMode.SAFE if safe else RetryMode.NEVER).value, 5000 if safe else 0, 60000 if safe else 0,
             2 if safe else 1, task.available_at, accepted_at + 60 * US_PER_SECOND if state is S.EXPIRED else None,
             None, key, task.starts + task.yields + (state is S.RESERVED), task.yields, True, None, None, None, None,
-            accepted_at, task.events[-1][0], None, customer, None, None,
+            accepted_at, task.events[-1][0], None, customer, None, None, None,
             task.attempt_id if is_leased else None, _session_id(task) if is_leased else None,
             self._ends_at + LEASE_US if is_leased else None, started_at,
             _result(task) if state is S.SUCCEEDED else None, error, None if error is None else code,

@@ -24,7 +24,7 @@ class BatchItem:
     key: str
     task: SubmitTask
     traceparent: str | None = field(default=None, compare=False)  # the trace to continue, if not the current one
-    enqueued_at: datetime | None = None  # when it was stored; a bulk cancel made since then covers it
+    enqueued_at: datetime | None = None  # when it was stored: its periods count from then, and later bulk cancels apply
 
 
 @dataclass(frozen=True)

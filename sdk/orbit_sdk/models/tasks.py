@@ -60,7 +60,7 @@ class SubmitTask:
     uses the default from the parent task, queue or namespace.
 
     `available_at` (timezone-aware) or `delay_ms` sets the earliest start. `expires_in_ms` sets the overall deadline,
-    counted from acceptance. `attempt_timeout_ms` limits each attempt.
+    counted from the call, even through an outbox. `attempt_timeout_ms` limits each attempt.
 
     `fairness_key` names the customer or other group for which the task runs; the keys of a queue share its slots. With
     `debounce`, only the last task of a burst runs. It cannot be combined with `available_at` or `delay_ms`.

@@ -18,6 +18,7 @@ from .table import BurstEntry, EntryT, Table, Timestamp
 
 HOLD_SECONDS = 1.0
 BURST_ENTRIES = 500  # the most entries of one burst that are superseded at a time
+LATE_WAIT_MS = 10_000
 
 
 class NewerTask(enum.Enum):
@@ -126,6 +127,17 @@ class Bursts(Generic[EntryT]):
 
     def _soon(self) -> Timestamp:
         return self._table.timestamp(seconds=HOLD_SECONDS)
+
+
+def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None) -> int:
+    """How much of its wait a debounced call has left after `outbox_ms` in an outbox.
+
+    A late call still waits briefly, though not until it expires: a relay may have sent it just ahead of a newer one.
+    """
+    shortest_ms = min(wait_ms, LATE_WAIT_MS)
+    if expires_in_ms is not None and expires_in_ms - outbox_ms < 2 * shortest_ms:
+        shortest_ms = max(0, expires_in_ms - outbox_ms) // 2
+    return max(wait_ms - outbox_ms, shortest_ms)
 
 
 def superseded_columns(successor_digest: str) -> dict[str, str | None]:

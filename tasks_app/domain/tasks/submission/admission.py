@@ -35,7 +35,7 @@ from tasks_app.domain.tenants.credentials import Principal, current_query, princ
 from tasks_app.errors import OrbitError
 from tasks_app.rules.debounce import OpenBurst
 from tasks_app.rules.restores import may_have_run
-from tasks_app.rules.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault
+from tasks_app.rules.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault, time_of_call
 from tasks_app.states import Policy, TaskState
 
 
@@ -101,7 +101,11 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
             snapshot.unique_keys.joined[submission.key] = submission, accepted.receipt
         elif accepted.task is not None and accepted.canceled_by is not None:
             new_by_key[submission.key] = NewTask(submission, accepted.task, accepted.canceled_by)
-            snapshot.unique_keys.add(submission.request, accepted.receipt, is_canceled=True)
+            snapshot.unique_keys.add(submission.request, accepted.receipt, ends_at_once=True)
+        elif accepted.task is not None and (expired := NewTask(submission, accepted.task)).has_expired:
+            new_by_key[submission.key] = expired
+            if snapshot.bursts.open_for(submission.request) is not None:  # It replaces a task, but begins no burst.
+                snapshot.bursts.add(expired)
         elif accepted.task is not None:
             queue_id = accepted.task.queue_id
             if snapshot.bursts.open_for(submission.request) is None and submission.recovered_id is None:
@@ -110,7 +114,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
                 added_by_queue[queue_id] += 1
             new_by_key[submission.key] = NewTask(_with_token_of_parent(snapshot, submission), accepted.task)
             snapshot.bursts.add(new_by_key[submission.key])
-            snapshot.unique_keys.add(submission.request, accepted.receipt, is_canceled=False)
+            snapshot.unique_keys.add(submission.request, accepted.receipt, ends_at_once=False)
         outcomes.append(accepted)
 
     # Reading an absent key locks nothing, so a concurrent request may have committed the same key since. A submission
@@ -137,7 +141,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     queue = _require_queue(snapshot, request)
     _require_unused_key(snapshot, submission)
     burst = snapshot.bursts.open_for(request)
-    _raise_if_error(time_fault(request, tx.now_us, burst))
+    _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.enqueued_at), burst))
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
 
@@ -149,7 +153,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
     _raise_if_error(snapshot.unique_keys.refusal(submission))
-    adds_unfinished_task = burst is None and canceled_by is None
+    adds_unfinished_task = burst is None and canceled_by is None and not NewTask(submission, task).has_expired
     if adds_unfinished_task and submission.recovered_id is None:
         _raise_if_error(queue.quota_error())
     return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
@@ -166,6 +170,8 @@ def _with_token_of_parent(snapshot: Snapshot, submission: Submission) -> Submiss
 def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:
     if submission.enqueued_at is None:
         return None
+    if submission.request.delay_ms:  # A cancel of scheduled tasks covers it even if its delay has passed since.
+        task = replace(task, state=TaskState.SCHEDULED)
     return next((order for order in snapshot.cancels if order.covers(task, submission.enqueued_at)), None)
 
 
@@ -251,7 +257,7 @@ def _build_task(
     tx: Tx, submission: Submission, priority: int, fairness_key: str | None, burst: OpenBurst | None
 ) -> TaskView:
     request = submission.request
-    available_at, deadline_at = resolve_times(request, tx.now_us, burst)
+    available_at, deadline_at = resolve_times(request, tx.now_us, burst, enqueued_at=submission.enqueued_at)
     return TaskView(
         task_id=submission.recovered_id or new_task_id(submission, tx.now_us),
         queue_id=request.queue_id,

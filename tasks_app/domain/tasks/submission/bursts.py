@@ -17,6 +17,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.submission.values import KeyTaken, NewTask
 from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.instants import US_PER_MS
 from tasks_app.rules.debounce import OpenBurst
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import HintKind
@@ -52,10 +53,10 @@ class Bursts:
 
     def add(self, new: NewTask) -> None:
         """Makes an admitted task the newest of its burst, if it is debounced."""
-        burst_id = _burst_id(new.submission.request)
-        if burst_id is None:
+        burst_id, debounce = _burst_id(new.submission.request), new.submission.request.debounce
+        if burst_id is None or debounce is None:
             return
-        began_at = new.task.created_at
+        began_at = new.task.available_at - debounce.wait_ms * US_PER_MS  # Its wait may have begun in an outbox.
         if (burst := self._open.get(burst_id)) is not None:
             self.replaced[burst.task_id] = new
             began_at = burst.began_at

@@ -28,7 +28,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Operation
 from tasks_app.observability import tallies
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.states import EventType, Lane, Policy, TaskState
+from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, TaskState
 
 _Row = Sequence[Any]
 
@@ -52,7 +52,7 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> Non
     references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     bursts.store(tx)
     rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
-    if bursts.replaced or any(new.canceled_by or _follows_restore(new) for new in new_tasks):
+    if bursts.replaced or any(new.canceled_by or new.has_expired or _follows_restore(new) for new in new_tasks):
         _insert_and_move(tx, principal, new_tasks, rows, references, bursts)
     else:
         _insert_tasks(tx, principal, new_tasks, rows, references)
@@ -106,6 +106,7 @@ def _insert_and_move(
 
     One ledger counts both changes, so a replacement fits in a full queue. `_insert_tasks` is faster without a ledger.
     A task that may have run before a restore, and must not run twice, becomes UNKNOWN.
+    One whose deadline passed in an outbox becomes EXPIRED.
     """
     ledger = Ledger(tx, checks_limits=not all(new.submission.recovered_id for new in new_tasks))
     tasks = [new.task for new in new_tasks]
@@ -125,6 +126,9 @@ def _insert_and_move(
     for row in inserted.values():
         if row.state is TaskState.READY and restored.must_not_start(row):
             restored.make_unknown(ledger, row)
+    for row in (inserted[new.task.task_id] for new in new_tasks if new.has_expired):
+        if row.state in NOT_STARTED:
+            ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     ledger.flush()
 
 
@@ -190,7 +194,7 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
             priority=new.task.priority,
         )
         for new in new_tasks
-        if new.task.state is TaskState.READY and new.canceled_by is None
+        if new.task.state is TaskState.READY and new.canceled_by is None and not new.has_expired
     ]
     publish(*hints)
     for _, task, _ in new_tasks:
@@ -259,6 +263,7 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "parent_task_id": task.parent_task_id,
         "fairness_key": task.fairness_key,
         "unique_key": task.unique_key,
+        "expires_in_ms": submission.request.expires_in_ms,
         "reference": reference_of(submission.key) if submission.operation is Operation.TASK_SUBMIT else None,
     }
     return [columns[name] for name in TASK_INSERT_COLUMNS]

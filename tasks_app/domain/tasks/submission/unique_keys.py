@@ -1,7 +1,8 @@
 """Keeps at most one unfinished task for each queue, handler and unique key.
 
 A submit locks the key's row and then reads the task that it names. The task needs no lock, because a task that has
-ended never becomes unfinished again. See docs/internals/decisions/unique-keys.md.
+ended never becomes unfinished again. A task that is being canceled, or is only waiting to be marked as expired, holds
+no key, because a call that joined it would not run. See docs/internals/decisions/unique-keys.md.
 """
 
 import hashlib
@@ -24,6 +25,12 @@ from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import UNFINISHED
 
 MARK_DIGITS: Final = 8
+_IS_ENDING: Final = (
+    "cancel_requested_at IS NOT NULL OR (state IN ('SCHEDULED', 'READY', 'RESERVED') AND deadline_at <= %s)"
+    # The cancel of an atomic task waits until a worker has looked for its completion record.
+    " OR (state = 'UNKNOWN' AND (SELECT i.ending FROM orbit_inquiry i"
+    " WHERE i.task_id = t.task_id AND i.due_at IS NOT NULL) = 'CANCELED')"
+)
 
 
 class UniqueKeyHeld(FailedPrecondition):
@@ -32,7 +39,7 @@ class UniqueKeyHeld(FailedPrecondition):
 
 class _Task(NamedTuple):
     receipt: Receipt  # for the submissions that join it
-    is_unfinished: bool
+    holds_key: bool
 
 
 class UniqueKeys:
@@ -62,12 +69,12 @@ class UniqueKeys:
             return UniqueKeyHeld.about("unique_key", "is held by an unfinished task", task_id=holder.task_id)
         return None
 
-    def add(self, request: SubmitRequest, receipt: Receipt, *, is_canceled: bool) -> None:
-        """Notes an admitted task. Unless it is canceled at once, it takes its key."""
+    def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool) -> None:
+        """Notes an admitted task. Unless it ends at once, it takes its key."""
         if (key_id := _key_id(request)) is None:
             return
-        self._tasks[receipt.task_id] = _Task(replace(receipt, deduplicated=True), is_unfinished=not is_canceled)
-        if not is_canceled:
+        self._tasks[receipt.task_id] = _Task(replace(receipt, deduplicated=True), holds_key=not ends_at_once)
+        if not ends_at_once:
             self._newest[key_id] = receipt.task_id
             self._taken.add(key_id)
 
@@ -93,7 +100,7 @@ class UniqueKeys:
     def _holder(self, request: SubmitRequest) -> Receipt | None:
         key_id = _key_id(request)
         task = None if key_id is None else self._tasks.get(self._newest[key_id] or "")
-        return task.receipt if task is not None and task.is_unfinished else None
+        return task.receipt if task is not None and task.holds_key else None
 
 
 def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
@@ -129,13 +136,13 @@ def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
     if not task_ids:
         return {}
     rows = tx.rows(
-        f"SELECT task_id, queue_id, created_at, state FROM orbit_task{tx.dialect.force_primary_key()}"
+        f"SELECT task_id, queue_id, created_at, state, {_IS_ENDING} FROM orbit_task t{tx.dialect.force_primary_key()}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)})",
-        sorted(task_ids),
+        [tx.now_us, *sorted(task_ids)],
     )
     return {
-        task_id: _Task(Receipt(task_id, queue_id, created_at, deduplicated=True), state in UNFINISHED)
-        for task_id, queue_id, created_at, state in rows
+        task_id: _Task(Receipt(task_id, queue_id, created_at, deduplicated=True), state in UNFINISHED and not is_ending)
+        for task_id, queue_id, created_at, state, is_ending in rows
     }
 
 

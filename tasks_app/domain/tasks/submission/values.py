@@ -41,7 +41,7 @@ class Submission:
     origin: str | None = None  # of the task that it replays
     plan_id: str | None = None
     traceparent: str | None = None
-    enqueued_at: int | None = None  # when it was written to an outbox
+    enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
     # With these hooks, a replay marks its original and a plan records its firing in the same transaction. They do not
     # run for a duplicate. `before_insert` runs while only the key is locked, and refuses the submission if it raises.
     before_insert: Callable[[Tx, TaskView], None] | None = None
@@ -92,6 +92,12 @@ class NewTask(NamedTuple):
     submission: Submission
     task: TaskView
     canceled_by: Order | None = None
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether its deadline passed in an outbox. A recovered task may have run before its deadline."""
+        deadline_at = self.task.deadline_at
+        return deadline_at is not None and deadline_at <= self.task.created_at and self.submission.recovered_id is None
 
 
 class KeyTaken(Exception):

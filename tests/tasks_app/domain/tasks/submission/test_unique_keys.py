@@ -5,16 +5,18 @@ from functools import partial
 
 import pytest
 
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing
 from tasks_app.domain.tasks import reads, references, replays, standing_cancels
+from tasks_app.domain.tasks.inquiry_rows import open_inquiry
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeyHeld
 from tasks_app.errors import AlreadyExists, IdempotencyConflict, PermissionDenied, QueueFull
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.models import PlanFiring, Task
-from tasks_app.states import UNFINISHED, TaskState
+from tasks_app.states import UNFINISHED, InquiryKind, TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain import plans
 from tests.support.domain.consistency import assert_sound
@@ -45,6 +47,27 @@ def test_a_task_that_runs_again_after_an_unknown_outcome_still_holds_its_key(ten
     task = f.in_state(tenant, TaskState.UNKNOWN, unique_key="k")
     f.reconcile(tenant, task, Decision.RETRY)
     assert unique(tenant) == f.id_of(task)
+
+
+def test_a_running_task_gives_up_its_key_when_it_is_asked_to_stop(tenant: Tenant):
+    old = f.running(tenant, unique_key="k")
+    f.cancel(tenant, old)
+    new = unique(tenant)
+    f.finish(old)
+    assert unique(tenant) == new != f.id_of(old)
+    assert_sound()
+
+
+def test_a_task_that_is_unknown_only_until_its_cancel_is_confirmed_holds_no_key(tenant: Tenant):
+    old = f.id_of(f.in_state(tenant, TaskState.UNKNOWN, unique_key="k"))
+    run_transaction(lambda tx: open_inquiry(tx, f.row(old), InquiryKind.ATOMIC, ending=TaskState.CANCELED))
+    assert unique(tenant) != old
+
+
+def test_a_waiting_task_holds_no_key_between_its_deadline_and_the_sweep(tenant: Tenant):
+    old = unique(tenant, expires_in_ms=60_000)
+    Task.objects.filter(pk=old).update(deadline_at=f.now() - 1)
+    assert unique(tenant) != old
 
 
 def test_a_key_belongs_to_one_queue_and_handler(tenant: Tenant):

@@ -25,7 +25,6 @@ from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.domain.upkeep.retention import cutoff_of
 from tasks_app.errors import OrbitError, Unavailable
-from tasks_app.instants import US_PER_MS
 from tasks_app.models import IdempotencyRecord, Operation, Task
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times
 
@@ -141,31 +140,24 @@ def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, list[Entry]]]:
 def _fate(period: LostPeriod, entry: Entry) -> Fate:
     request = _without_queue(entry)
     # A debounced call can be due at once, if its burst has reached the longest wait.
-    due_at, _ = resolve_times(replace(request, debounce=None), entry.submitted_at)
+    due_at, _ = resolve_times(replace(request, debounce=None), entry.submitted_at, enqueued_at=entry.enqueued_at)
     return fate_if_due(request.retry.mode) if due_at <= period.ended_at else Fate.NOT_DUE
 
 
 def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPeriod, now_us: int) -> Submission:
     """It keeps the digest of the original request, so that a repeat of that request is a duplicate."""
     request = replace(original.request, parent_task_id=None, parent_fencing_token=None)  # That attempt has ended.
-    if fate is Fate.UNKNOWN or request.debounce is None:
-        request = _with_original_times(replace(request, debounce=None), entry, now_us)
+    if fate is Fate.UNKNOWN:
+        request = replace(request, debounce=None)
     return replace(
         original,
         request=request,
         actor=ACTOR,
-        enqueued_at=entry.enqueued_at,
+        enqueued_at=min(entry.enqueued_at, entry.submitted_at),
         recovered_id=entry.task_id or new_task_id(original, now_us),
         fencing_token=0 if fate is Fate.NOT_DUE else period.token,
         if_held=IfHeld.TAKE_OVER if entry.task_id else IfHeld.JOIN,
     )
-
-
-def _with_original_times(request: SubmitRequest, entry: Entry, now_us: int) -> SubmitRequest:
-    available_at, deadline_at = resolve_times(request, entry.submitted_at)
-    if deadline_at is not None and entry.task_id:  # Time in the outbox does not count towards a deadline.
-        request = replace(request, expires_in_ms=max(0, deadline_at - now_us) // US_PER_MS + 1)
-    return replace(request, available_at=available_at, delay_ms=None)
 
 
 def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str, OrbitError]:

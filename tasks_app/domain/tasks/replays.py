@@ -162,12 +162,12 @@ def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payl
 
 
 def _expires_in_ms(task: Task) -> int | None:
-    """Returns the period from a task's acceptance to its deadline. A placeholder's deadline is not the caller's."""
+    """Returns the period from a task's call to its deadline. A placeholder's deadline is not the caller's."""
     if task.deadline_at is None:
         return None
     millisecond = timedelta(milliseconds=1)
     delay_ms = (task.available_at - task.created_at) // millisecond
-    expires_in_ms = (task.deadline_at - task.created_at) // millisecond
+    expires_in_ms = task.expires_in_ms or (task.deadline_at - task.created_at) // millisecond
     is_placeholder = (delay_ms, expires_in_ms) == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
     return None if is_placeholder else expires_in_ms
 

@@ -119,7 +119,7 @@ class SimulatedOrbit(OrbitClient):
         """Advance the clock used for delays, backoff, deadlines and schedules."""
         with self.store.lock:
             self._schedule_clock.jump(self.store.now(), timedelta(seconds=seconds))
-            self.store.clock_offset += timedelta(seconds=seconds)
+            self.store.advance(timedelta(seconds=seconds))
             self.store.run_maintenance()
 
     # -- Running ready tasks

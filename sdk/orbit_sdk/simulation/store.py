@@ -17,6 +17,7 @@ from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
+from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
 from orbit_sdk.simulation.submissions import Refused, digest_of, invalid, read_submission
 from orbit_sdk.states import ENDS, EventType, Policy, TaskState
@@ -75,7 +76,7 @@ class TaskRow:
     parent_task_id: str | None
     state: TaskState
     fairness_key: str | None
-    burst_started_at: datetime  # when the first task of its debounce burst was accepted
+    burst_started_at: datetime  # when the first task of its debounce burst began to wait
     revision: int = 1
     attempts: int = 0
     finished_at: datetime | None = None
@@ -124,10 +125,19 @@ def _is_placeholder(document: dict[str, Any]) -> bool:
     return times == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
 
 
-def _due_at(submission: dict[str, Any], now: datetime, burst_started_at: datetime) -> datetime:
+def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
+    """How much of its time in an outbox counts towards a task's delay or debounce."""
+    if submission["debounce"] is None:
+        return in_outbox
+    wait_ms, outbox_ms = submission["debounce"]["wait_ms"], in_outbox // timedelta(milliseconds=1)
+    left_ms = remaining_wait_ms(wait_ms, outbox_ms=outbox_ms, expires_in_ms=submission["expires_in_ms"])
+    return timedelta(milliseconds=wait_ms - left_ms)
+
+
+def _due_at(submission: dict[str, Any], began_at: datetime, burst_started_at: datetime) -> datetime:
     if (debounce := submission["debounce"]) is None:
-        return submission["available_at"] or now + timedelta(milliseconds=submission["delay_ms"])
-    due_at = now + timedelta(milliseconds=debounce["wait_ms"])
+        return submission["available_at"] or began_at + timedelta(milliseconds=submission["delay_ms"])
+    due_at = began_at + timedelta(milliseconds=debounce["wait_ms"])
     if debounce["max_wait_ms"] is None:
         return due_at
     return min(due_at, burst_started_at + timedelta(milliseconds=debounce["max_wait_ms"]))
@@ -146,9 +156,18 @@ class Store:
         self.events: list[dict[str, Any]] = []
         self.standing_cancels: list[Callable[[TaskRow, datetime], bool]] = []  # given a task and its enqueue time
         self.clock_offset = timedelta(0)
+        self._advances: list[tuple[datetime, timedelta]] = []  # with the real time of each
 
     def now(self) -> datetime:
         return datetime.now(UTC) + self.clock_offset
+
+    def advance(self, period: timedelta) -> None:
+        self.clock_offset += period
+        self._advances.append((datetime.now(UTC), period))
+
+    def _time_since(self, real_time: datetime) -> timedelta:
+        skipped = (period for advanced_at, period in self._advances if advanced_at > real_time)
+        return sum(skipped, max(datetime.now(UTC) - real_time, timedelta(0)))
 
     # -- Queues
 
@@ -181,14 +200,16 @@ class Store:
         holder = self._holder(document)
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
         replaced = self._replaced_by(submission)
-        task = self._new_task(queue, document, submission, replaced)
+        in_outbox = timedelta(0) if enqueued_at is None else self._time_since(enqueued_at)
+        task = self._new_task(queue, document, submission, replaced, in_outbox)
+        has_expired = task.deadline_at is not None and task.deadline_at <= task.created_at
         is_canceled = enqueued_at is not None and any(covers(task, enqueued_at) for covers in self.standing_cancels)
         if holder is not None and not is_canceled:
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
             self.records[operation, key] = digest_of(submission), receipt
             return receipt
         is_full = queue.max_unfinished is not None and unfinished >= queue.max_unfinished
-        if is_full and replaced is None and not is_canceled:
+        if is_full and replaced is None and not is_canceled and not has_expired:
             message = "queue unfinished task limit reached; retry later using the original identity"
             raise Refused("QUEUE_FULL", message, field="queue_id")
         self.tasks[task.task_id] = task
@@ -204,11 +225,11 @@ class Store:
         return receipt
 
     def _holder(self, document: dict[str, Any]) -> TaskRow | None:
-        """The unfinished task that has the submission's unique key."""
+        """The unfinished task that has the submission's unique key, unless it is being canceled."""
         if (scope := _unique_scope(document)) is None:
             return None
         self.run_maintenance()
-        unfinished = (task for task in self.tasks.values() if task.state not in ENDS)
+        unfinished = (task for task in self.tasks.values() if task.state not in ENDS and not task.cancel_requested)
         return next((task for task in unfinished if _unique_scope(task.document) == scope), None)
 
     def _replaced_by(self, submission: dict[str, Any]) -> TaskRow | None:
@@ -220,16 +241,23 @@ class Store:
         return next((task for task in waiting if _burst_of(task.document) == _burst_of(submission)), None)
 
     def _new_task(
-        self, queue: QueueRow, document: dict[str, Any], submission: dict[str, Any], replaced: TaskRow | None
+        self,
+        queue: QueueRow,
+        document: dict[str, Any],
+        submission: dict[str, Any],
+        replaced: TaskRow | None,
+        in_outbox: timedelta,
     ) -> TaskRow:
         now = self.now()
         parent = self._parent(document)
-        burst_started_at = now if replaced is None else replaced.burst_started_at
+        began_at = now - _time_waited(submission, in_outbox)
+        burst_started_at = began_at if replaced is None else replaced.burst_started_at
         not_before = now if replaced is None else min(now, replaced.available_at)  # an overdue burst keeps its place
-        available_at = max(not_before, _due_at(submission, now, burst_started_at))
+        available_at = max(not_before, _due_at(submission, began_at, burst_started_at))
         expires_in_ms = submission["expires_in_ms"]
-        deadline_at = None if expires_in_ms is None else now + timedelta(milliseconds=expires_in_ms)
-        if deadline_at is not None and deadline_at <= available_at:
+        called_at = now - in_outbox
+        deadline_at = None if expires_in_ms is None else called_at + timedelta(milliseconds=expires_in_ms)
+        if deadline_at is not None and deadline_at <= _due_at(submission, called_at, burst_started_at):
             raise invalid("expires_in_ms", "must end after the task is available")
         inherited = None if parent is None else parent.priority
         priorities = submission["priority"], inherited, queue.default_priority, self.default_priority
@@ -245,7 +273,8 @@ class Store:
             deadline_at=deadline_at,
             max_attempts=submission["retry"]["max_attempts"],
             parent_task_id=None if parent is None else parent.task_id,
-            state=TaskState.SCHEDULED if available_at > now else TaskState.READY,
+            # A cancel of scheduled tasks covers it even if its delay has passed. Maintenance then makes it ready.
+            state=TaskState.SCHEDULED if available_at > now or submission["delay_ms"] else TaskState.READY,
             fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
             burst_started_at=burst_started_at,
         )

@@ -87,6 +87,11 @@ def kind(request, orbit):
     return request.param(orbit)
 
 
+@pytest.fixture(autouse=True)
+def no_time_passes_in_the_outbox(monkeypatch):
+    monkeypatch.setattr("orbit_sdk.simulation.store.Store._time_since", lambda store, real_time: timedelta(0))
+
+
 def lifetime(row):
     return row.deadline_at - row.created_at
 

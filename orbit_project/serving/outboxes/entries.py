@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple, Protocol
 
 from orbit_project.serving.outboxes.updates import COMMAND_TABLE, ENTRY_TABLE, Changes
+from tasks_app.shared.outbox.cancels import behind_cancels_statement
 from tasks_app.shared.outbox.table import BurstEntry, Table, Timestamp
 
 KEY_INDEX: Final = "orbit_outbox_by_key"
@@ -46,7 +47,7 @@ class Database(Protocol):
 
     def by_index(self, name: str) -> str: ...
 
-    def update_untried(self, changes: Mapping[int, Changes]) -> None: ...
+    def update_pending(self, changes: Mapping[int, Changes], *, only_untried: bool = False) -> None: ...
 
 
 class EntryTable(Table[Entry]):
@@ -88,8 +89,15 @@ class EntryTable(Table[Entry]):
         )
         return sorted(map(BurstEntry._make, self._database.execute(statement, *[burst] * len(parts))))
 
+    def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
+        statement = behind_cancels_statement(self._database.by_index("PRIMARY"), ids)
+        return self._database.execute(statement, self._database.timestamp(), "")
+
+    def update_pending(self, changes: Mapping[int, Changes]) -> None:
+        self._database.update_pending(changes)
+
     def update_untried(self, changes: Mapping[int, Changes]) -> None:
-        self._database.update_untried(changes)
+        self._database.update_pending(changes, only_untried=True)
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
         return self._database.timestamp(seconds=seconds)

@@ -49,6 +49,7 @@ from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.shared.outbox.bursts import Bursts, NewerTask
+from tasks_app.shared.outbox.cancels import not_behind_cancels
 from tasks_app.shared.outbox.exports import ExportedEntry
 from tasks_app.shared.outbox.key_rotation import KeyRotation
 from tasks_app.states import NOT_STARTED
@@ -121,9 +122,9 @@ class Outbox:
         self._schema = Schema.FIRST
         self.entry_columns: list[str] = []  # the fields of `Entry` that the table had in the latest batch
         self._commands = Commands(self, self._principal)
-        table = EntryTable(self)
-        self._rotation = KeyRotation(table)
-        self._bursts = Bursts(table, self._read_newer_task)
+        self._table = EntryTable(self)
+        self._rotation = KeyRotation(self._table)
+        self._bursts = Bursts(self._table, self._read_newer_task)
 
     def send(self) -> bool:
         """Send some of what is due and delete some of what has expired. Return whether there may be more."""
@@ -155,7 +156,8 @@ class Outbox:
         destination_filter = "AND destination = ''" if self._schema >= Schema.DESTINATION_COLUMNS else ""
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
         entries = self._due(destination_filter, order)
-        choice = self._bursts.choose(entries)
+        sendable = not_behind_cancels(self._table, entries) if self._schema is Schema.KEYS else entries
+        choice = self._bursts.choose(sendable)
         self._rotation.put_back(self._submit(choice.entries))
         self._submit(self._bursts.followers(choice))
         had_commands = self._schema >= Schema.COMMANDS and self._commands.deliver_due()
@@ -166,9 +168,10 @@ class Outbox:
         """Return the next batch. Its statement also reveals migration 0006, so waiting for that costs no query."""
         database, knows_keys = self._databases["default"], self._schema is Schema.KEYS
         pending = f"WHERE state = 'PENDING' {destination_filter}"
-        last_key = f"(SELECT MAX(fairness_hash) FROM {self.by_index(KEY_INDEX)} {pending})" if knows_keys else "0"
+        keys = f"FROM {self.by_index(KEY_INDEX)} {pending}"
+        keys_differ = f"(SELECT MIN(fairness_hash) {keys}) < (SELECT MAX(fairness_hash) {keys})" if knows_keys else "0"
         table = self._table_for(order)
-        statement = f"SELECT *, {last_key} AS last_key FROM {table} {pending} AND next_attempt_at <= %s"
+        statement = f"SELECT *, {keys_differ} AS keys_differ FROM {table} {pending} AND next_attempt_at <= %s"
         with database.cursor() as cursor:
             cursor.execute(f"{statement} ORDER BY {order} LIMIT {ENTRIES}", [self.timestamp()])
             columns = [column[0] for column in cursor.description]
@@ -178,7 +181,7 @@ class Outbox:
             return self._due(destination_filter, order)
         self.entry_columns = [name for name in Entry._fields if name in columns and (knows_keys or name != "burst")]
         entries = [Entry(**{name: row[name] for name in self.entry_columns}) for row in rows]
-        return self._rotation.share(entries) if len(rows) == ENTRIES and rows[0]["last_key"] else entries
+        return self._rotation.share(entries) if len(rows) == ENTRIES and rows[0]["keys_differ"] else entries
 
     def _table_for(self, order: str) -> str:
         """Return the table with index hints. With missing or stale statistics, the whole backlog would be sorted."""
@@ -313,8 +316,8 @@ class Outbox:
             changes |= {"error_code": outcome.code, "error_message": outcome.message}
         return changes | {"updated_at": self.timestamp()}
 
-    def update_untried(self, changes: Mapping[int, Changes]) -> None:
-        update_pending(self._databases["default"], changes, only_untried=True)
+    def update_pending(self, changes: Mapping[int, Changes], *, only_untried: bool = False) -> None:
+        update_pending(self._databases["default"], changes, only_untried=only_untried)
 
     @property
     def vendor(self) -> str:

@@ -52,7 +52,7 @@ class OutboxEntry(models.Model):
         max_length=100, blank=True, default="", db_default="", help_text="the alias in TASKS; empty for the main one"
     )
     fairness_hash: models.BigIntegerField[int, int] = models.BigIntegerField(
-        default=0, db_default=0, help_text="a hash of the fairness key; 0 without one"
+        default=0, db_default=0, help_text="a hash of the queue and the fairness key"
     )
     burst: OptionalText = models.CharField(
         max_length=32, null=True, blank=True, help_text="a digest of the queue, the handler and the debounce key"

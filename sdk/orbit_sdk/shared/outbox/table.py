@@ -14,6 +14,9 @@ class Entry(Protocol):
     def id(self) -> int: ...
 
     @property
+    def request(self) -> str: ...
+
+    @property
     def burst(self) -> str | None: ...
 
     def _replace(self, *, attempts: int) -> Self: ...
@@ -48,6 +51,12 @@ class Table(Protocol[EntryT]):
 
         One statement must read them, so that an entry that changes its state meanwhile is not missed.
         """
+
+    def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
+        """The IDs of those entries that wait for cancels, and for each, whether one of its cancels is postponed."""
+
+    def update_pending(self, changes: Mapping[int, dict[str, object]]) -> None:
+        """Set columns, by entry ID, in those of the entries that are pending."""
 
     def update_untried(self, changes: Mapping[int, dict[str, object]]) -> None:
         """Set columns, by entry ID, in those of the entries that are pending and have no attempts."""

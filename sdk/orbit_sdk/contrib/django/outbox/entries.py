@@ -49,7 +49,7 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
     """Write a submission to the outbox in the current transaction. The same key and content reuse the entry.
 
     Call it inside `atomic()` on the database `using` (default: the outbox's database). Delays and deadlines count from
-    when Orbit accepts the task.
+    this call.
 
     Raises TransactionManagementError outside a transaction, InvalidRequest for an invalid task, and OutboxConflict if
     the key was used with different content.

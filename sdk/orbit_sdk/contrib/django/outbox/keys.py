@@ -8,6 +8,7 @@ import json
 from typing import NamedTuple
 
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.shared.outbox.key_rotation import FIRST_WITH_QUEUE, KEY_BITS, QUEUE_BITS
 
 
 class EntryKeys(NamedTuple):
@@ -20,12 +21,14 @@ NO_KEYS = EntryKeys()
 
 def keys_of(task: SubmitTask) -> EntryKeys:
     """The keys of a submission that `outbox.encode_request` accepts."""
-    if task.fairness_key is None and task.debounce is None:
-        return NO_KEYS
-    # 15 hex digits fit a signed 64-bit column, and 0 is for entries without a key.
-    fairness_hash = 0 if task.fairness_key is None else int(_digest(task.fairness_key)[:15], 16) + 1
+    key_hash = 0 if task.fairness_key is None else _hash(task.fairness_key, KEY_BITS)
+    fairness_hash = FIRST_WITH_QUEUE + (_hash(task.queue, QUEUE_BITS) << KEY_BITS) + key_hash
     burst = None if task.debounce is None else _digest(task.queue, task.handler, task.debounce.key)[:32]
     return EntryKeys(fairness_hash, burst)
+
+
+def _hash(name: str, bits: int) -> int:
+    return int(_digest(name), 16) % (1 << bits)
 
 
 def _digest(*parts: object) -> str:

@@ -13,6 +13,8 @@ from django.db.models.deletion import Collector
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.shared.outbox.cancels import behind_cancels_statement
+from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
 
 _ENTRIES = "orbit_outbox_outboxentry"
@@ -48,7 +50,7 @@ class DueEntry(NamedTuple):
 class Work(NamedTuple):
     """What is due. `has_commands` includes commands that wait for their entry, and `can_deliver` does not.
 
-    `has_keys` is true if any pending entry has a fairness key.
+    `has_keys` is true if the pending entries differ in their queues or fairness keys.
     """
 
     has_entries: bool
@@ -69,8 +71,9 @@ class OutboxTable(Table[DueEntry]):
         entries = f"FROM {self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}{self._seek_hint()}"
         sources = (entries, _COMMANDS, f"{_COMMANDS} AND {_ENTRY_IS_DECIDED}")
         tests = ", ".join(f"EXISTS(SELECT 1 {source} LIMIT 1)" for source in sources)
-        first_key = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash LIMIT 1"
-        (found,) = self._rows(f"SELECT {tests}, ({first_key})", [*self._due_now() * len(sources), self._destination, 0])
+        keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
+        values = self._due_now() * len(sources) + [self._destination, BEFORE_ALL_KEYS] * 2
+        (found,) = self._rows(f"SELECT {tests}, ({keys} LIMIT 1) < ({keys} DESC LIMIT 1)", values)
         return Work(*map(bool, found))
 
     def due_entries(self, order: tuple[str, ...], limit: int) -> list[DueEntry]:
@@ -110,6 +113,10 @@ class OutboxTable(Table[DueEntry]):
             for name, rest in parts.items()
         )
         return sorted(map(BurstEntry._make, self._rows(statement, [burst, self._destination] * len(parts))))
+
+    def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
+        statement = behind_cancels_statement(self._by_index("PRIMARY"), ids)
+        return self._rows(statement, [self.timestamp(), self._destination])
 
     def references_with_commands(self, limit: int) -> list[str]:
         """The tasks of the first commands that can be delivered now."""

@@ -5,7 +5,7 @@ with the same key and content, and Orbit returns the original receipt. For the s
 one entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
 
 Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
-Fairness keys share a full batch, and the newest entry of a debounced burst wins (see `orbit_sdk.shared.outbox`).
+Queues and fairness keys share a full batch, and the newest entry of a burst wins (see `orbit_sdk.shared.outbox`).
 Each round also delivers the stored cancels and signals (see `command_relay`).
 `orbit_project.serving.outboxes.relay` follows the same rules inside a node (docs/internals/decisions/two-relays.md).
 """
@@ -47,6 +47,7 @@ from orbit_sdk.errors import (
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
+from orbit_sdk.shared.outbox.cancels import not_behind_cancels
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
 
@@ -180,7 +181,7 @@ class Relay:
         work = self._table.find_work()
         entries = self._due(has_keys=work.has_keys) if work.has_entries else []
         done = RoundResult(seen=len(entries))
-        choice = self._bursts.choose(entries)
+        choice = self._bursts.choose(not_behind_cancels(self._table, entries))
         self._send(choice.entries, done)
         self._send(self._bursts.followers(choice), done)
         done.seen = max(done.seen, done.sent + done.refused + done.later)

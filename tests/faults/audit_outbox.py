@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from tests.faults.auditor import Database, Report
 
 OVERTAKEN = "REFUSED", "CANCELED"  # the state and error code of an entry that a newer one replaced before it was sent
+AFTER_CANCEL = "cancels followed by a unique call"
 LOSSES_MAX = 3  # the default of ORBIT_MAX_LOSSES
 
 
@@ -21,6 +22,7 @@ class Enqueue(NamedTuple):
     label: str
     customer: str | None
     burst: str | None
+    cancels: str | None  # the enqueue with the same unique key that it canceled first
     request: str  # the transaction
     position: int  # within the transaction
     began_at: float
@@ -57,10 +59,16 @@ def audit_outbox(database: Database, project: Database, history: list[dict[str, 
         its = tasks.get(label, [])
         if (state, error_code) == OVERTAKEN and enqueues[label].burst and not its:
             report.counts["enqueues overtaken in the outbox"] += 1
+        elif task_id in (task.task_id for task in tasks.get(enqueues[label].cancels or "", [])):
+            report.faults.append(f"enqueue {label} joined the task that was canceled before it")
         elif state != "SENT" or [task.task_id for task in its] != [task_id]:
             report.faults.append(f"enqueue {label} is {state} {error_code} in the outbox, with {len(its)} tasks")
+    canceled = {enqueues[label].cancels for label in committed}
     for label in committed & tasks.keys():
-        report.faults += _ran_as_enqueued(enqueues[label], tasks[label][0])
+        if label in canceled and tasks[label][0].state == "CANCELED":
+            report.counts[AFTER_CANCEL] += 1
+        else:
+            report.faults += _ran_as_enqueued(enqueues[label], tasks[label][0])
     bursts = defaultdict(list)
     for label in committed:
         if enqueues[label].burst:
@@ -87,10 +95,19 @@ def _cases(history: list[dict[str, Any]], enqueues: dict[str, Enqueue], committe
 def _enqueues(history: list[dict[str, Any]]) -> dict[str, Enqueue]:
     ended_at = {entry["request"]: entry["at"] for entry in history if entry["event"] in ("checked out", "rolled back")}
     return {
-        label: Enqueue(label, customer, burst, request, position, entry["at"], ended_at.get(request, math.inf))
+        label: Enqueue(
+            label,
+            customer,
+            burst,
+            None if reminder == label else reminder,
+            request,
+            position,
+            entry["at"],
+            ended_at.get(request, math.inf),
+        )
         for entry in history
         if entry["event"] == "checking out" and (request := entry["request"])
-        for position, (label, customer, burst) in enumerate(entry["enqueues"])
+        for position, (label, customer, burst, reminder) in enumerate(entry["enqueues"])
     }
 
 

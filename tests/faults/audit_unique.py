@@ -25,6 +25,7 @@ class Task(NamedTuple):
     task_id: str
     key: Key
     attempts: int
+    released_at: float = math.inf  # when it was asked to stop or reached its deadline, which frees the key
 
 
 class Call(NamedTuple):
@@ -51,7 +52,7 @@ def audit_unique(tasks: Sequence[Task], history: list[dict[str, Any]]) -> Report
         if call.task_id in previous
     )
     for task_id, earlier in previous.items():
-        if (created_at := by_id[task_id].created_at) < earlier.finished_at:
+        if (created_at := by_id[task_id].created_at) < min(earlier.finished_at, earlier.released_at):
             faults.append(f"tasks {earlier.task_id} and {task_id} were both unfinished with one unique key")
         else:
             ended_by[earlier.task_id] = min(ended_by[earlier.task_id], created_at)
@@ -66,13 +67,17 @@ def audit_unique(tasks: Sequence[Task], history: list[dict[str, Any]]) -> Report
 
 
 def unique_tasks(database: Database) -> list[Task]:
-    return [
-        Task(created_at / US, (finished_at or math.inf) / US, task_id, tuple(key), attempts)
-        for created_at, finished_at, task_id, attempts, *key in database.rows(
-            "SELECT t.created_at, t.finished_at, t.task_id, t.attempts, t.queue_id, h.handler, t.unique_key"
-            " FROM orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref WHERE t.unique_key IS NOT NULL"
-        )
-    ]
+    """The clients' tasks. `audit_outbox` checks those of the shop."""
+    tasks = []
+    for created_at, finished_at, task_id, attempts, deadline_at, canceled_at, *key in database.rows(
+        "SELECT t.created_at, t.finished_at, t.task_id, t.attempts, t.deadline_at,"
+        " (SELECT MIN(e.created_at) FROM orbit_event e WHERE e.task_id = t.task_id AND e.type = 'CANCEL_REQUESTED'),"
+        " t.queue_id, h.handler, t.unique_key FROM orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
+        " WHERE t.unique_key IS NOT NULL AND h.handler NOT LIKE '%.shop.tasks.%'"
+    ):
+        released_at = min(deadline_at or math.inf, canceled_at or math.inf) / US
+        tasks.append(Task(created_at / US, (finished_at or math.inf) / US, task_id, tuple(key), attempts, released_at))
+    return tasks
 
 
 def _calls(history: list[dict[str, Any]]) -> list[Call]:

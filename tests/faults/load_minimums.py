@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from tests.faults.audit_outbox import AFTER_CANCEL
 from tests.faults.audit_outcomes import CHARGE, FROM_RECORD, IN_FLIGHT, ROLLED_BACK, TRANSFER
 
 # How often the auditor must have seen each case in a run of 100,000 tasks.
@@ -25,6 +26,7 @@ CASES_MIN = {
     "enqueues whose web process was killed": 50,
     "committed enqueues whose COMMIT was not answered": 15,
     "enqueues overtaken in the outbox": 200,
+    AFTER_CANCEL: 100,
     "unique tasks": 500,
     "unique tasks with several attempts": 100,
     "unique tasks shared by several clients": 100,

@@ -53,3 +53,10 @@ def test_two_unfinished_tasks_with_one_key_are_reported(finished_at: float) -> N
 )
 def test_a_call_that_got_the_wrong_task_is_reported(history: list[dict[str, Any]], finding: str) -> None:
     assert audit_unique([FIRST, SECOND], history).faults == [f"unique call x-1 got task {finding}"]
+
+
+@pytest.mark.parametrize(("released_at", "faults"), [(29, 0), (31, 1)])
+def test_the_next_task_may_follow_a_cancel_request_or_a_deadline(released_at: int, faults: int) -> None:
+    report = audit_unique([SECOND, FIRST._replace(finished_at=50, released_at=released_at)], [])
+
+    assert len(report.faults) == faults

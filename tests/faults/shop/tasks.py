@@ -34,12 +34,17 @@ def reindex(context: Any, label: str, customer: str, debounce: dict[str, Any]) -
     _work(context, label)
 
 
+@task(takes_context=True, retry=RETRY, unique=lambda label, reminder: reminder)
+def remind(context: Any, label: str, reminder: str) -> None:
+    _work(context, label, seconds=0.2)  # so that some cancels find it running
+
+
 @functools.cache
 def history() -> History:
     return History(Path(os.environ["PROJECT_HISTORY"]))
 
 
-def _work(context: Any, label: str) -> None:
+def _work(context: Any, label: str, seconds: float = 0.02) -> None:
     history().write("started", attempt_id=context.attempt_id, task_id=context.task.task_id, label=label)
-    time.sleep(0.02)
+    time.sleep(seconds)
     history().write("ended", attempt_id=context.attempt_id)

@@ -26,7 +26,7 @@ CSS_URL = re.compile(r"""url\(["']?([^"')]+)""")
 def proxied(administrator: Client) -> Client:
     """The session of `administrator`, under the prefix."""
     client = Client(SCRIPT_NAME=PREFIX)
-    client.cookies["orbit_sessionid"] = administrator.cookies["sessionid"].value
+    client.cookies["orbit_sessionid"] = administrator.cookies["orbit_node_sessionid"].value
     return client
 
 
@@ -130,3 +130,17 @@ def test_the_api_names_its_prefix(world: World):
     assert document.json()["servers"][0]["url"] == PREFIX
     assert "X-Forwarded-Prefix" in document["Vary"]
     assert client.get("/v1/queues", headers={"Host": "other.example"}).json()["error"]["code"] == "INVALID_ARGUMENT"
+
+
+def test_without_a_prefix_the_cookies_of_a_project_on_another_port_are_left_alone(world: World, administrator: Client):
+    theirs = {"sessionid": "s" * 32, "csrftoken": "c", "messages": "unread", "django_language": "zh-hans"}
+    stranger = Client()
+    for client in (stranger, administrator):
+        client.cookies.load(theirs)
+        client.get(START, follow=True)
+        client.post("/admin/i18n/setlang/", {"language": "en"})
+        if client is administrator:
+            send(client, "queue.pause", world.queue())
+            client.post("/admin/logout/")
+
+        assert {name: client.cookies[name].value for name in theirs} == theirs

@@ -159,4 +159,4 @@ def test_the_dashboard_is_in_the_language_of_the_user(world: World, client_of, l
 def test_the_language_is_chosen_by_post(database: None):
     client = Client()
     assert client.post(reverse("set_language"), {"language": "zh-hans", "next": "/admin/"}).status_code == 302
-    assert client.cookies["django_language"].value == "zh-hans"
+    assert client.cookies["orbit_node_django_language"].value == "zh-hans"

@@ -368,7 +368,7 @@ def test_the_pages_of_the_outbox_speak_chinese_by_their_own_catalogue(
     words |= {str(entry._meta.verbose_name), str(entry._meta.verbose_name_plural), *OutboxState.labels}
 
     assert {word for word in words if catalogue.gettext(word) == word} == set()
-    admin_client.cookies["django_language"] = "zh-hans"
+    admin_client.cookies["orbit_node_django_language"] = "zh-hans"
     pages = "/admin/orbit_outbox/outboxentry/"
     for page, shown in ((pages, "重新发送被拒绝的条目"), (f"{pages}{entry.pk}/change/", 'value="重新发送"')):
         assert shown in admin_client.get(page).content.decode()

@@ -5,8 +5,6 @@ therefore come from `reverse()` or `static()` during the request, and may be kep
 """
 
 from collections.abc import Callable
-from http.cookies import SimpleCookie
-from typing import Final
 from urllib.parse import quote
 
 from django.contrib.staticfiles.storage import StaticFilesStorage
@@ -15,7 +13,7 @@ from django.urls import get_script_prefix, set_script_prefix
 from django.utils.cache import patch_vary_headers
 from django.views import i18n
 
-COOKIE_PREFIX: Final = "orbit_"
+from orbit_project.operators_site.cookies import with_own_cookies
 
 
 def apply_prefix(request: HttpRequest, prefix: str) -> None:
@@ -27,10 +25,7 @@ def apply_prefix(request: HttpRequest, prefix: str) -> None:
 
 
 class PrefixMiddleware:
-    """Keeps Orbit's cookies apart from those of the site that shares its host.
-
-    A cookie path is not enough: the browser also sends the other site's `sessionid`, whose path is `/`.
-    """
+    """Applies the prefix of a proxy to URLs and cookies."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
@@ -39,32 +34,17 @@ class PrefixMiddleware:
         prefix = request.META.get("SCRIPT_NAME", "").rstrip("/")
         request.META["orbit.api_root"] = f"{prefix}/"  # a project's login applies another prefix, which has no API
         try:
-            return self._respond_under(prefix, request) if prefix else self._get_response(request)
+            return self._respond_under(prefix, request) if prefix else with_own_cookies(request, self._get_response, "")
         finally:
             if request.META.get("SCRIPT_NAME"):
                 set_script_prefix("/")  # the thread outlives the request
 
     def _respond_under(self, prefix: str, request: HttpRequest) -> HttpResponse:
         apply_prefix(request, prefix)
-        request.COOKIES = {
-            name.removeprefix(COOKIE_PREFIX): value
-            for name, value in request.COOKIES.items()
-            if name.startswith(COOKIE_PREFIX)
-        }
-        response = self._get_response(request)
-        response.cookies = _confined(response.cookies, prefix)
+        response = with_own_cookies(request, self._get_response, prefix)
         # If a proxy passes on a client's own header, a cache must not give the resulting links to anyone else.
         patch_vary_headers(response, ["X-Forwarded-Prefix"])
         return response
-
-
-def _confined(cookies: SimpleCookie, prefix: str) -> SimpleCookie:
-    confined = SimpleCookie()
-    for name, cookie in cookies.items():
-        cookie.set(COOKIE_PREFIX + name, cookie.value, cookie.coded_value)
-        cookie["path"] = quote(prefix) + cookie["path"]
-        confined[cookie.key] = cookie
-    return confined
 
 
 def set_language(request: HttpRequest) -> HttpResponse:

@@ -57,6 +57,9 @@ def _authenticate(request: HttpRequest) -> None:
     # Django's CSRF check compares this header with the node's own origin, which the browser never sees.
     own_origin = f"{request.scheme}://{request.get_host()}"
     request.META["HTTP_ORIGIN"] = own_origin if _comes_from(request, login.origin) else "null"
+    # Likewise, Django returns to the referring page only if it has the node's host, or none.
+    if (referer := request.headers.get("Referer", "")).startswith(f"{login.origin}/"):
+        request.META["HTTP_REFERER"] = referer.removeprefix(login.origin)
 
 
 def _comes_from(request: HttpRequest, origin: str) -> bool:

@@ -6,6 +6,7 @@ from urllib.parse import quote
 
 import httpx2
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.exceptions import RequestDataTooBig
 from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
@@ -59,6 +60,9 @@ def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpRes
     if reply.body is None:
         # Django reads the whole of an iterator of the wrong kind into memory.
         download = _AsyncDownload(source) if isinstance(request, ASGIRequest) else _SyncDownload(source)
+        if isinstance(download, _AsyncDownload):
+            # Django 5.2's GZipMiddleware would compress each chunk separately, and browsers keep only the first.
+            headers["Content-Encoding"] = "identity"
         response = StreamingHttpResponse(download, status=source.status_code, headers=headers)
     else:
         response = HttpResponse(reply.body, status=source.status_code, headers=headers)
@@ -73,7 +77,7 @@ def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpRes
                     cookie.value,
                     max_age=int(cookie["max-age"]) if cookie["max-age"].isdecimal() else None,
                     path=quote(prefix) + "/",
-                    secure=request.is_secure(),
+                    secure=request.is_secure() or settings.SESSION_COOKIE_SECURE,
                     httponly=True,
                     samesite="Lax",
                 )

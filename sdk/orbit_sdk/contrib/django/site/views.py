@@ -17,6 +17,7 @@ from django.views.decorators.debug import sensitive_post_parameters, sensitive_v
 from django.views.decorators.http import require_http_methods
 
 from orbit_sdk.contrib.django.site.access import PERMISSIONS, home_url, login_url, role_of
+from orbit_sdk.contrib.django.site.addresses import browser_origin, stripped_prefix
 from orbit_sdk.contrib.django.site.forwarding import browser_response, node_request
 from orbit_sdk.contrib.django.site.nodes import Unavailable, send
 from orbit_sdk.shared.logins import Login
@@ -38,12 +39,13 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     if role is None:
         reason = _("You are logged in as %(user)s. Orbit requires an active account with one of these permissions:")
         return _notice(request, 403, _("Access to Orbit denied"), reason % {"user": name}, PERMISSIONS.values())
+    address = stripped_prefix(request) + request.path
     if not path:
-        return HttpResponseRedirect(quote(request.path) + "admin/")
+        return HttpResponseRedirect(quote(address) + "admin/")
     if not path.isprintable() or "\\" in path or {".", ".."} & set(path.split("/")):
         raise Http404
-    prefix, origin = request.path.removesuffix(path).rstrip("/"), f"{request.scheme}://{request.get_host()}"
-    login = Login(str(request.user.pk), name, role, prefix, origin)
+    prefix = address.removesuffix(path).rstrip("/")
+    login = Login(str(request.user.pk), name, role, prefix, browser_origin(request))
     try:
         return browser_response(request, send(backend, login, *node_request(request, path)), prefix)
     except Unavailable as error:
@@ -63,7 +65,7 @@ def leave(request: HttpRequest, **captured: object) -> HttpResponse:
 
 def _ask_to_log_in(request: HttpRequest) -> HttpResponse:
     if url := login_url():
-        return redirect_to_login(request.get_full_path(), url)
+        return redirect_to_login(quote(stripped_prefix(request)) + request.get_full_path(), url)
     reason = _("You are not logged in. Set LOGIN_URL to the project's login page.")
     return _notice(request, 403, _("Access to Orbit denied"), reason)
 

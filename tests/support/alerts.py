@@ -1,5 +1,6 @@
 """Runs the server's alert job against local stand-ins."""
 
+import json
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ from orbit_project.config.configuration import BY_NAME
 from tasks_app.domain.alerts import channels, problems
 from tasks_app.domain.alerts.sending import Alerts
 from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.models import AlertChannel
 from tasks_app.rules.attempt_items import Declaration, StartItem
 from tests.support.mail_server import MailServer
 from tests.tasks_app import factories as f
@@ -37,6 +39,14 @@ def mailing(site_url: str) -> Iterator[MailServer]:
         smtp_url = f"smtp://127.0.0.1:{server.port}"
         with alerting(ORBIT_SITE_URL=site_url, ORBIT_ALERT_EMAILS="ops@example.com", ORBIT_SMTP_URL=smtp_url):
             yield server
+
+
+def age_alerts(seconds: int) -> None:
+    shift = seconds * f.SECOND
+    for row in f.rows_of("orbit_alert_channel"):
+        sent = json.dumps({key: [newest, at - shift] for key, (newest, at) in json.loads(row.sent).items()})
+        times = {"next_at": row.next_at - shift, "refilled_at": row.refilled_at - shift}
+        AlertChannel.objects.filter(pk=row.channel_id).update(sent=sent, **times)
 
 
 def lose_with_reconcile(tenant: f.Tenant) -> None:

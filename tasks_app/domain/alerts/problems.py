@@ -34,6 +34,7 @@ class Kind(StrEnum):
     INCIDENTS = "INCIDENTS"
     DEAD_LETTERS = "DEAD_LETTERS"
     STALLED_QUEUES = "STALLED_QUEUES"
+    REFUSALS = "REFUSALS"  # in a project's outbox, which only its workers can describe
 
 
 # For each kind: the subject for one item, the subject for several, and the page that lists them all.
@@ -128,8 +129,9 @@ def _worker_holds_more(incident: Incident, lease_us: int) -> bool:
     return using_index(held, "task_to_claim").exists()
 
 
-def dead_letters(namespace_id: str) -> list[Problem]:
-    dead = using_index(Task.objects.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
+def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
+    tasks = Task.objects.all() if queue_scope is None else Task.objects.filter(queue_id__in=queue_scope)
+    dead = using_index(tasks.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
     groups = list(dead.values_list("handler__handler").annotate(Count("pk"), Max("finished_at")))
     if not groups:
         return []

@@ -1,27 +1,48 @@
-"""Hands alerts about incidents to a tenant's workers, which send them with their own mail settings."""
+"""Hands alerts to a tenant's workers, which send them with their own mail settings."""
 
 from functools import partial
+from typing import Final
 
 from tasks_app.domain.alerts import channels, problems
 from tasks_app.domain.alerts.channels import Channel
-from tasks_app.domain.alerts.problems import Kind, Summary
+from tasks_app.domain.alerts.problems import Kind, Problem, Summary
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import InvalidArgument
+
+KINDS: Final = (Kind.INCIDENTS, Kind.DEAD_LETTERS, Kind.REFUSALS)
 
 
-def claim(principal: Principal) -> tuple[str, Summary] | None:
-    """Returns the claim's id and the alert, if one is due."""
-    find = partial(problems.incidents_needing_person, principal.namespace_id, principal.queue_scope)
-    found = channels.claim(_channel_of(principal), find)
+def claim(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, Summary] | None:
+    """Returns the claim's id and the alert, if one is due. `latest_at` is the time of the worker's latest refusal."""
+    if kind not in KINDS:
+        raise InvalidArgument.field("kind", f"must be one of {', '.join(KINDS)}")
+    if (latest_at is not None) != (kind == Kind.REFUSALS):
+        raise InvalidArgument.field("latest_at", "must be given if kind is REFUSALS, and only then")
+    if latest_at is not None:
+        return _claim_refusals(principal, latest_at)
+    search = problems.incidents_needing_person if kind == Kind.INCIDENTS else problems.dead_letters
+    channel = _channel_of(principal, Kind(kind))
+    found = channels.claim(channel, partial(search, principal.namespace_id, principal.queue_scope))
     if found is None:
         return None
-    return found.claim_id, problems.summarize(principal.namespace_id, Kind.INCIDENTS, found.problems)
+    return found.claim_id, problems.summarize(principal.namespace_id, channel.kind, found.problems)
 
 
 def confirm(principal: Principal, claim_id: str) -> None:
-    channels.confirm(_channel_of(principal), claim_id)
+    for kind in KINDS:
+        channels.confirm(_channel_of(principal, kind), claim_id)
 
 
-def _channel_of(principal: Principal) -> Channel:
+def _claim_refusals(principal: Principal, latest_at: int) -> tuple[str, Summary] | None:
+    problem = Problem(principal.namespace_id, count=1, facts={}, path="", times=[latest_at])
+    found = channels.claim(_channel_of(principal, Kind.REFUSALS), lambda: [problem])
+    if found is None:
+        return None
+    subject = f"Calls from the outbox were refused in {problems.tenant_name(principal.namespace_id)}"
+    return found.claim_id, Summary(subject, text="", link="")
+
+
+def _channel_of(principal: Principal, kind: Kind) -> Channel:
     """Each queue scope has its own channel, so that a worker cannot silence the queues that it does not see."""
     scope = "*" if principal.queue_scope is None else " ".join(sorted(principal.queue_scope))
-    return Channel(principal.namespace_id, Kind.INCIDENTS, f"workers {scope}")
+    return Channel(principal.namespace_id, kind, f"workers {scope}")

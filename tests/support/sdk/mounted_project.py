@@ -13,7 +13,8 @@ MIGRATION_MODULES = dict.fromkeys(["admin", "auth", "contenttypes"])
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 INSTALLED_APPS += [f"django.contrib.{app}" for app in ("admin", "auth", "contenttypes", "sessions", "messages")]
 DATABASES["default"]["ATOMIC_REQUESTS"] = True
-DATABASES["default"]["OPTIONS"]["transaction_mode"] = "IMMEDIATE"
+if "sqlite" in DATABASES["default"]["ENGINE"]:
+    DATABASES["default"]["OPTIONS"]["transaction_mode"] = "IMMEDIATE"
 CSRF_USE_SESSIONS = True
 CONTENT_SECURITY_POLICY = {"DIRECTIVES": {"script-src": ["'self'"]}}
 MIDDLEWARE = [

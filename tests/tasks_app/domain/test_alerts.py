@@ -1,7 +1,6 @@
 """Alerts by log, mail, chat and through workers. Each `Alerts()` stands for another node, or a restarted one."""
 
 import itertools
-import json
 import ssl
 import threading
 from collections.abc import Iterator
@@ -21,11 +20,11 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.upkeep import observation
-from tasks_app.models import AlertChannel, Inquiry, Observation
+from tasks_app.models import Inquiry, Observation
 from tasks_app.rules.attempt_items import error_json
 from tasks_app.rules.endings import Report
 from tasks_app.states import EventType, TaskState
-from tests.support.alerts import alerting, link_in, lose_with_reconcile, mailing
+from tests.support.alerts import age_alerts, alerting, link_in, lose_with_reconcile, mailing
 from tests.support.certificates import CertificateAuthority
 from tests.support.mail_server import MailServer
 from tests.support.receiver import Receiver
@@ -56,14 +55,6 @@ def subjects(mail: MailServer) -> list[str]:
     known = len(mail.got)
     Alerts().step()
     return [one["Subject"].strip().removeprefix("[Orbit] ").partition(" in ")[0] for one in mail.got[known:]]
-
-
-def age_alerts(seconds: int) -> None:
-    shift = seconds * f.SECOND
-    for row in f.rows_of("orbit_alert_channel"):
-        sent = json.dumps({key: [newest, at - shift] for key, (newest, at) in json.loads(row.sent).items()})
-        times = {"next_at": row.next_at - shift, "refilled_at": row.refilled_at - shift}
-        AlertChannel.objects.filter(pk=row.channel_id).update(sent=sent, **times)
 
 
 def session(tenant: Tenant, number: int) -> Tenant:

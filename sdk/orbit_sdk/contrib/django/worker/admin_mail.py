@@ -1,12 +1,13 @@
-"""Mails the server's alerts about unknown outcomes to the project's ADMINS.
+"""Mails the project's ADMINS about what needs a person: unknown outcomes, dead letters and refusals.
 
 The server decides when an alert is due and gives it to one worker. It offers the alert again unless it is confirmed.
 """
 
 import logging
 import threading
+import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.conf import settings
 from django.core.mail import mail_admins
@@ -14,13 +15,19 @@ from django.db import connections
 
 from orbit_sdk.client.answers import any_object
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.server import links
+from orbit_sdk.contrib.django.worker.polling import poll
+from orbit_sdk.contrib.django.worker.refusals import Refusals, find_refusals
 from orbit_sdk.encoding.names import Id
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import Answer, post
-from orbit_sdk.errors import NotFound
+from orbit_sdk.errors import InvalidArgument, NotFound
 
 _log = logging.getLogger("orbit_sdk.tasks")
+CHECK_SECONDS = 60.0
+PAUSE_RATIO = 100  # A search that must skip many canceled or debounced entries is repeated less often.
+PAUSE_SECONDS_MAX = 600.0
 WAIT_SECONDS = 10.0
 SENDERS_MAX = 10
 
@@ -34,34 +41,78 @@ class _Alert(Model):
 
 
 class AdminMail:
-    """`options` are the OPTIONS of the backend."""
+    """`options` are the OPTIONS of the backend `alias`. Each thread needs its own instance."""
 
-    def __init__(self, client: OrbitClient, options: Mapping[str, object]) -> None:
+    def __init__(self, client: OrbitClient, options: Mapping[str, object], alias: str | None = None) -> None:
+        self.site_url = links.site_url(options, alias) or client.credentials.url
         self._client = client
-        self._site_url = _public_url(options) or client.credentials.url
+        self._has_given_url = bool(links.given_site_url(options))
+        self._outbox_url = links.outbox_url(options, alias)
+        self._link_advice = links.advice_for_links(options, alias)
+        self._destination = destination_of(alias)
         self._senders: list[_Sender] = []
         self._has_warned = False
 
+    def run(self, stopping: threading.Event) -> None:
+        poll(stopping, self.send_failures, "mail ADMINS about failed tasks")
+
     def send_next(self) -> None:
-        """Send one alert, if one is due. Raises OrbitError."""
+        """Send one alert about unknown outcomes, if one is due. Raises OrbitError."""
+        for alert in self._claim({}, "unknown outcomes"):
+            self._send(alert, "Check whether the work took effect, then record your decision:", self._link_of(alert))
+
+    def send_failures(self) -> float:
+        """Send the due alerts about dead letters and refusals, and return the seconds until the next check."""
+        if settings.DEBUG or not settings.ADMINS:  # Django mails no errors in development either.
+            return CHECK_SECONDS
+        for alert in self._claim({"kind": "DEAD_LETTERS"}, "failed tasks"):
+            self._send(alert, "Fix the cause, then replay or dismiss the tasks:", self._link_of(alert))
+        began = time.monotonic()
+        refusals = find_refusals(self._destination)
+        pause = max(CHECK_SECONDS, PAUSE_RATIO * (time.monotonic() - began))
+        if refusals is not None:
+            self._send_refusals(refusals)
+        return min(pause, PAUSE_SECONDS_MAX)
+
+    def _send_refusals(self, refusals: Refusals) -> None:
+        if not refusals.has_entries:
+            advice, link = "The log of the relay has the details.", ""
+        else:
+            advice = "Fix the cause, then resend the tasks:"
+            link = f"{self._outbox_url}?state__exact=REFUSED" if self._outbox_url else self._retry_command()
+        for alert in self._claim({"kind": "REFUSALS", "latest_at": refusals.latest_at.isoformat()}, "failed tasks"):
+            self._send(replace(alert, text=refusals.text), advice, link)
+
+    def _retry_command(self) -> str:
+        backend = f" --backend {self._destination}" if self._destination else ""
+        return f"manage.py orbit_outbox_relay --once --retry-refused{backend}"
+
+    def _claim(self, request: dict[str, str], topic: str) -> tuple[_Alert, ...]:
         self._confirm_sent()
         if not settings.ADMINS or len(self._senders) >= SENDERS_MAX:
-            return
-        for alert in self._claim():
-            sender = _Sender(alert, self._site_url)
-            sender.start()
-            self._senders.append(sender)
-            sender.join(WAIT_SECONDS)
-        self._confirm_sent()
-
-    def _claim(self) -> tuple[_Alert, ...]:
+            return ()
         try:
-            return self._client.call(post("/v1/alerts:claim", {}, _read_alerts))
-        except NotFound:
+            return self._client.call(post("/v1/alerts:claim", request, _read_alerts))
+        except (NotFound, InvalidArgument):  # An older server lacks the route, or `kind`.
             if not self._has_warned:
-                _log.warning("ADMINS get no mail about unknown outcomes until you upgrade the Orbit server.")
+                _log.warning("ADMINS get no mail about %s until you upgrade the Orbit server.", topic)
             self._has_warned = True
             return ()
+
+    def _link_of(self, alert: _Alert) -> str:
+        """The server's ORBIT_SITE_URL applies, unless the project has its own."""
+        if self._has_given_url or alert.link.startswith("/"):
+            return f"{self.site_url}/admin/{alert.link.rpartition('/admin/')[2]}"
+        return alert.link
+
+    def _send(self, alert: _Alert, advice: str, link: str) -> None:
+        link_advice = self._link_advice if link.startswith(("/", self.site_url)) else ""
+        paragraphs = (f"{alert.subject}.", alert.text, link_advice, f"{advice}\n{link}\n")
+        sender = _Sender(alert, "\n\n".join(filter(None, paragraphs)))
+        sender.start()
+        self._senders.append(sender)
+        sender.join(WAIT_SECONDS)
+        self._confirm_sent()
 
     def _confirm_sent(self) -> None:
         for sender in [one for one in self._senders if not one.is_alive()]:
@@ -73,17 +124,15 @@ class AdminMail:
 class _Sender(threading.Thread):
     """Django has no mail timeout by default, and a silent mail server must not keep the worker from stopping."""
 
-    def __init__(self, alert: _Alert, site_url: str) -> None:
+    def __init__(self, alert: _Alert, body: str) -> None:
         super().__init__(name="orbit-mail", daemon=True)
         self.alert = alert
         self.has_sent = False
-        self._link = site_url + alert.link if alert.link.startswith("/") else alert.link
+        self._body = body
 
     def run(self) -> None:
-        advice = "Check whether the work took effect, then record your decision:"
-        body = f"{self.alert.subject}.\n\n{self.alert.text}\n\n{advice}\n{self._link}\n"
         try:
-            mail_admins(f"Orbit: {self.alert.subject}", body)
+            mail_admins(f"Orbit: {self.alert.subject}", self._body)
             self.has_sent = True
         except Exception as error:  # The project's mail backend can raise anything.
             # Many projects mail their logged errors, which would fail in the same way.
@@ -95,13 +144,3 @@ class _Sender(threading.Thread):
 def _read_alerts(answer: Answer) -> tuple[_Alert, ...]:
     alerts: tuple[_Alert, ...] = answer.member("items", tuple[_Alert, ...])
     return alerts
-
-
-def _public_url(options: Mapping[str, object]) -> str:
-    """The address of NODE's admin site if it is behind a proxy. The worker itself uses an internal address."""
-    node = node_options(options)
-    if node is None:
-        return ""
-    hosts = [host for host in node.allowed_hosts if not host.startswith((".", "*"))]
-    is_proxied = hosts and "ORBIT_TRUSTED_PROXIES" in node.server_settings
-    return node.url or (f"https://{hosts[0]}" if is_proxied else "")

@@ -1,9 +1,12 @@
-"""The mail that a Django project's ADMINS get about unknown outcomes."""
+"""The mail that a Django project's ADMINS get about unknown outcomes, dead letters and refusals."""
 
+import logging
 import os
+import re
 import signal
 import threading
 from contextlib import ExitStack
+from datetime import timedelta
 from pathlib import Path
 from unittest import mock
 from urllib.parse import urlencode
@@ -13,24 +16,48 @@ import httpx2
 import pytest
 from django.core import mail
 from django.core.mail.backends import locmem
+from django.db import transaction
 from django.test import Client, override_settings
+from django.utils import timezone
+from django.utils.log import AdminEmailHandler
 
-from orbit_sdk import OrbitClient
+from orbit_sdk import OrbitClient, SubmitTask
+from orbit_sdk.client.answers import any_object
+from orbit_sdk.contrib.django import compat, outbox
+from orbit_sdk.contrib.django.models import CANCELED, OutboxCommand, OutboxEntry
+from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.worker import admin_mail
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.encoding.wire import Request, Response
+from orbit_sdk.encoding.wire import Request, Response, post
+from orbit_sdk.errors import InvalidArgument
+from orbit_sdk.testing import orbit_in_memory
+from tasks_app.api.schema_components import COMPONENTS
 from tasks_app.models import AlertChannel, Inquiry
-from tests.support.alerts import alerting, link_in, lose_with_reconcile
+from tasks_app.states import TaskState
+from tests.support.alerts import age_alerts, alerting, link_in, lose_with_reconcile
+from tests.support.databases import private_database
 from tests.support.deadlines import end_current_leases
-from tests.support.fixtures import migrated_database
+from tests.support.fixtures import copy_schema, migrated_database
 from tests.support.mail_server import MailServer
-from tests.support.sdk.node_project import SECONDS, SECRET_KEY, SETTINGS, TASKS, Project
+from tests.support.sdk.backend import BACKEND, fresh_tasks, settings_of
+from tests.support.sdk.mounted_project import PASSWORD, mount_site
+from tests.support.sdk.node_project import (
+    SECONDS,
+    SECRET_KEY,
+    SETTINGS,
+    TASKS,
+    Project,
+    create_orbit_database,
+    project_on,
+)
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f
+from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import Tenant
 
+IMMEDIATE = f"{compat.package}.backends.immediate.ImmediateBackend"
 INTERNAL = "http://127.0.0.1:8470"
 PROXIED = {"ALLOWED_HOSTS": [".example.com", "orbit.example.com"], "SETTINGS": {"ORBIT_TRUSTED_PROXIES": "127.0.0.1"}}
 ADMINS = ["ana@example.com"] if django.VERSION >= (6,) else [("Ana", "ana@example.com")]
@@ -121,6 +148,179 @@ def test_the_worker_asks_for_a_decision_only_when_orbit_has_given_up(tenant: Ten
         Inquiry.objects.update(due_at=None)
         worker.check()
     assert "h is UNKNOWN" in caplog.text
+
+
+def failure_mail(client: OrbitClient) -> list[str]:
+    """The first lines of what a new worker sends."""
+    mail.outbox.clear()
+    AdminMail(client, {}).send_failures()
+    return [message.body.partition(" in ")[0] for message in mail.outbox]
+
+
+@pytest.mark.each_engine
+def test_dead_letters_are_mailed_once_to_the_workers_that_see_their_queue(orbit: OrbitClient, tenant: Tenant):
+    for state in (TaskState.CANCELED, TaskState.EXPIRED):
+        f.in_state(tenant, state)
+    assert failure_mail(orbit) == []
+    f.lose(lost := f.running(tenant, retry=f.RetryPolicy.safe(max_attempts=1)))
+    assert (f.state(lost), f.row(lost).error_code) == (TaskState.FAILED, "WORKER_LOST")
+    outsider = Caller.of(tenant, queue_ids=[tenant.queue()])
+    assert outsider.post("/v1/alerts:claim", {"kind": "DEAD_LETTERS"}).expect(200).data["items"] == []
+    with override_settings(DEBUG=True):
+        assert failure_mail(orbit) == []
+    assert failure_mail(orbit) == ["1 dead letter"]
+    f.in_state(tenant, TaskState.FAILED)
+    assert failure_mail(orbit) == []
+    age_alerts(3600)
+    assert failure_mail(orbit) == ["2 dead letters"]
+
+
+@pytest.mark.each_engine
+def test_refused_entries_and_commands_are_mailed_like_dead_letters(orbit: OrbitClient, request):
+    for model in (OutboxEntry, OutboxCommand):
+        request.addfinalizer(model.objects.all().delete)
+    for key in ("refused", "canceled", "foreign"):
+        with transaction.atomic():
+            outbox.submit(key, SubmitTask(queue="0" * 32, handler="shop.charge", payload="CANARY"))
+    Relay(orbit).run_once()
+    OutboxEntry.objects.filter(key="canceled").update(error_code=CANCELED)
+    OutboxEntry.objects.filter(key="foreign").update(destination="reports")
+    assert failure_mail(orbit) == ["Calls from the outbox were refused"]
+    assert "Tasks: 1\nLatest: shop.charge" in mail.outbox[0].body and "CANARY" not in mail.outbox[0].body
+    assert "/admin/orbit_outbox/outboxentry/?state__exact=REFUSED" in mail.outbox[0].body
+    age_alerts(3600)
+    assert failure_mail(orbit) == []
+
+    due = timezone.now() - timedelta(days=1)
+    OutboxCommand.objects.create(
+        reference="a" * 32, action="CANCEL", payload="null", next_attempt_at=due, created_at=due
+    )
+    Relay(orbit).run_once()
+    assert failure_mail(orbit) == ["Calls from the outbox were refused"]
+    assert "a" * 32 in mail.outbox[0].body
+
+
+@pytest.mark.parametrize(
+    ("body", "field"),
+    [
+        ({"kind": "OTHER"}, "kind"),
+        ({"kind": "REFUSALS"}, "latest_at"),
+        ({"latest_at": "2026-01-01T00:00:00Z"}, "latest_at"),
+    ],
+)
+def test_an_invalid_claim_is_refused(tenant: Tenant, body, field: str):
+    with client_of(tenant) as client, pytest.raises(InvalidArgument, match=field):
+        client.call(post("/v1/alerts:claim", body, any_object))
+
+
+def test_a_server_that_knows_only_incidents_still_has_them_mailed(orbit: OrbitClient, monkeypatch, caplog):
+    monkeypatch.setitem(COMPONENTS, "AlertClaim", COMPONENTS["Empty"])
+    worker = AdminMail(orbit, {})
+    worker.send_failures()
+    worker.send_failures()
+    worker.send_next()
+    assert caplog.text.count("until you upgrade") == len(mail.outbox) == 1
+
+
+@pytest.mark.parametrize(
+    ("backend", "is_own_handler", "count"), [(BACKEND, False, 0), (BACKEND, True, 1), (IMMEDIATE, False, 1)]
+)
+def test_django_mails_an_attempt_only_on_request_or_for_another_backend(
+    db, settings, monkeypatch, caplog, backend: str, is_own_handler: bool, count: int
+):
+    logger, parent = logging.getLogger(compat.package), logging.Logger("django")  # noqa: LOG001
+    parent.addHandler(caplog.handler)
+    monkeypatch.setattr(logger, "parent", parent)
+    monkeypatch.setattr(logger, "handlers", [])
+    (logger if is_own_handler else parent).addHandler(handler := AdminEmailHandler())
+    handler.setLevel(logging.ERROR)
+    with orbit_in_memory() as orbit:
+        settings.ADMINS, settings.TASKS = ADMINS, settings_of(backend)
+        fresh_tasks().fail.enqueue()
+        if backend == BACKEND:
+            orbit.run_pending()
+    assert len(mail.outbox) == count and "state=FAILED" in caplog.text
+
+
+FAILING_TASKS = """
+import os
+from orbit_sdk import App, Config, RetryPolicy, Unknown
+from orbit_sdk.contrib.django import task
+from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
+
+app = App(Config(outbox=True))
+
+@task(retry=RetryPolicy.safe(2, initial_backoff_ms=100))
+def broken():
+    raise ValueError
+
+@task(process=True)
+def apart():
+    raise ValueError
+
+@app.task(queue="default")
+def of_app():
+    raise ValueError
+
+@task
+def unsure():
+    raise Unknown("NO_ANSWER")
+
+# The worker looks for failures as soon as all have happened.
+send = AdminMail.send_failures
+AdminMail.send_failures = lambda self: send(self) if os.path.exists("failed") else 0.1
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_all_failures_give_one_mail_whose_link_opens_with_the_projects_login(database: None, tmp_path: Path):
+    shop, states = "https://shop.example.com", "SELECT state FROM orbit_task ORDER BY 1"
+    with private_database("failure_mail") as url, MailServer() as server, ExitStack() as stack:
+        project = project_on(url, tmp_path, stack)
+        create_orbit_database(url)
+        copy_schema(project.database_url)
+        mount_site(project)
+        with (tmp_path / "settings.py").open("a") as file:
+            file.write(f"ADMINS = {ADMINS}\nEMAIL_HOST = '127.0.0.1'\nEMAIL_PORT = {server.port}\n")
+            file.write(f"CSRF_TRUSTED_ORIGINS = [{shop!r}]\n")
+            # The backport's records reach Django's mail handler, as those of Django 6 do.
+            file.write("import logging\nlogging.getLogger('django_tasks').parent = logging.getLogger('django')\n")
+        (tmp_path / "jobs/tasks.py").write_text(FAILING_TASKS)
+        web, service = project.web(), project.start("service")
+        stack.callback(service.process.wait)
+        stack.callback(service.process.terminate)
+        for call in ("unsure.enqueue", "broken.enqueue", "apart.enqueue", "of_app.delay"):
+            web(f"bool(sys.modules['jobs.tasks'].{call}())")
+        service.wait_until_ready()
+        eventually(lambda: project.rows(states).count(("FAILED",)) == 3, SECONDS, describe=service.output)
+        assert not any("ERROR" in one["Subject"] for one in server.got)
+        (tmp_path / "failed").touch()
+
+        eventually(lambda: len(server.got) == 2, SECONDS, describe=service.output)
+        assert all(
+            f"{name} (1)" in "".join(one.get_content() for one in server.got)
+            for name in ("broken", "apart", "of_app", "unsure")
+        )
+        logged = eventually(
+            lambda: len(found := re.findall(rf"{shop}[\w/?=]+", service.output())) >= 2 and found,
+            SECONDS,
+            describe=service.output,
+        )
+        web("grant('ana@example.com', ['operate_orbit'])")
+        with httpx2.Client(
+            base_url=f"http://127.0.0.1:{web('server.server_port')}", trust_env=False, timeout=SECONDS
+        ) as proxy:
+
+            def submit(page: str, **form: str) -> httpx2.Response:
+                token = re.findall(r'csrfmiddlewaretoken" value="(\w+)', proxy.get(page).text)[0]
+                return proxy.post(page, data={"csrfmiddlewaretoken": token, **form}, headers={"Origin": shop})
+
+            assert submit("/admin/login/", username="ana@example.com", password=PASSWORD).status_code == 302
+            for link in (*map(link_in, server.got), *logged):
+                assert link.startswith(f"{shop}/orbit/admin/")
+                assert "jobs.tasks." in proxy.get(link.removeprefix(shop)).text
+            assert "jobs.tasks.broken" in submit("/orbit/admin/tasks_app/task/export/", format="csv").text
 
 
 @pytest.mark.slow

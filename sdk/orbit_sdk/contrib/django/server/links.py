@@ -1,0 +1,98 @@
+"""Finds the address at which the project's operators open Orbit's admin site, for links in mail and logs.
+
+Call these functions in the main thread, because Django sets the script prefix only there.
+"""
+
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+from urllib.parse import urlsplit
+
+from django.conf import settings
+from django.http.request import validate_host
+from django.urls import NoReverseMatch, get_script_prefix, reverse
+from django.utils.translation import get_supported_language_variant
+
+from orbit_sdk.contrib.django.mounts import mounted_path
+from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
+
+# Neither a pattern, an IP address nor the name of a container.
+_PUBLIC_HOST = re.compile(r"([\w-]+\.)+(?!(internal|local|localhost)$)[a-z][\w-]*", re.IGNORECASE)
+
+
+def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
+    """What precedes `/admin/` in links for the backend with these OPTIONS. Raises ConfigError.
+
+    It is only a path if the project's host is not known, and empty if there is only the node's own address.
+    """
+    if given := given_site_url(options):
+        return given
+    node = node_options(options)
+    proxied = _proxied_url(node) if node else ""
+    path = mounted_path(alias) if node or options.get("LOGIN_KEY") else None
+    origin = _project_origin()
+    if path is None or (proxied and not origin):
+        return proxied
+    return origin + _in_served_language(path).rstrip("/")
+
+
+def given_site_url(options: Mapping[str, Any]) -> str:
+    node = node_options(options)
+    given = (node and node.server_settings.get("ORBIT_SITE_URL")) or os.environ.get("ORBIT_SITE_URL", "")
+    return given.rstrip("/").removesuffix("/admin")
+
+
+def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
+    """What the project must set so that its operators can follow the links. Empty if nothing is missing."""
+    site, node = site_url(options, alias), node_options(options)
+    if site.startswith("/"):
+        place = 'NODE["SETTINGS"]' if node else "the environment"
+        return f"For complete links, set ORBIT_SITE_URL in {place} to the address of {site}/ in your project."
+    if node and not site:
+        return (
+            "The node does not know your project's users. For links that accept their login, add "
+            'path("orbit/", include("orbit_sdk.contrib.django.urls")) to urlpatterns.'
+        )
+    return ""
+
+
+def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
+    """The list of outbox entries in the project's own admin site. Empty if it has none."""
+    if not getattr(settings, "ROOT_URLCONF", None):
+        return ""
+    try:
+        path = _in_served_language(reverse("admin:orbit_outbox_outboxentry_changelist"))
+    except NoReverseMatch:
+        return ""
+    site, mounted = site_url(options, alias), _in_served_language(mounted_path(alias) or "").rstrip("/")
+    return (site.removesuffix(mounted) if mounted and site.endswith(mounted) else _project_origin()) + path
+
+
+def _project_origin() -> str:
+    """A trusted origin that is not an allowed host comes last, because it may belong to a separate front end."""
+    if settings.DEBUG:  # The settings may name the hosts of production.
+        return ""
+    origins = [
+        *settings.CSRF_TRUSTED_ORIGINS,
+        *(f"https://{host}" for host in settings.ALLOWED_HOSTS if ":" not in host),
+    ]
+    hosts: dict[str, str] = {origin.rstrip("/"): urlsplit(origin).hostname or "" for origin in origins}
+    public = [origin for origin, host in hosts.items() if _PUBLIC_HOST.fullmatch(host)]
+    return min(public, key=lambda origin: not validate_host(hosts[origin], settings.ALLOWED_HOSTS), default="")
+
+
+def _proxied_url(node: NodeOptions) -> str:
+    hosts = [host for host in node.allowed_hosts if not host.startswith((".", "*"))]
+    is_proxied = hosts and "ORBIT_TRUSTED_PROXIES" in node.server_settings
+    return node.url or (f"https://{hosts[0]}" if is_proxied else "")
+
+
+def _in_served_language(path: str) -> str:
+    """Outside a request, `i18n_patterns` gives `/en-us/`, but the project may serve only `/en/`."""
+    root, code = get_script_prefix(), settings.LANGUAGE_CODE
+    if path.startswith(f"{root}{code}/"):
+        with suppress(LookupError):  # LANGUAGES has no such language, which Django's own check reports.
+            return root + get_supported_language_variant(code) + path.removeprefix(root + code)
+    return path

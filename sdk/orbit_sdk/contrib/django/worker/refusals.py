@@ -1,0 +1,40 @@
+"""Describes the outbox entries and commands that Orbit refused, whichever relay sent them.
+
+Like every alert, the text has no arguments, keys or error messages.
+"""
+
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.entries import database, decode_request
+from orbit_sdk.errors import InvalidRequest
+
+
+class Refusals(NamedTuple):
+    text: str
+    latest_at: datetime
+    has_entries: bool
+
+
+def find_refusals(destination: str) -> Refusals | None:
+    refused = {"state": OutboxState.REFUSED, "destination": destination}
+    commands = OutboxCommand.objects.using(database()).filter(**refused)
+    entries = OutboxEntry.objects.using(database()).filter(**refused)
+    entries = entries.exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
+    paragraphs, times = [], []
+    if entry := entries.order_by("updated_at").last():
+        paragraphs.append(f"Tasks: {entries.count()}\nLatest: {_handler_of(entry)} ({entry.error_code})")
+        times.append(entry.updated_at)
+    if command := commands.order_by("next_attempt_at").last():  # A relay sets it to the time of the refusal.
+        latest = f"a {command.action.lower()} for the task {command.reference} ({command.error_code})"
+        paragraphs.append(f"Cancels and signals: {commands.count()}\nLatest: {latest}")
+        times.append(command.next_attempt_at)
+    return Refusals("\n\n".join(paragraphs), max(times).astimezone(UTC), entry is not None) if times else None
+
+
+def _handler_of(entry: OutboxEntry) -> str:
+    try:
+        return decode_request(entry.request).handler
+    except InvalidRequest:
+        return f"the unreadable entry {entry.pk}"

@@ -10,6 +10,7 @@ from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import Returns, operation
 from tasks_app.domain.alerts import relaying
 from tasks_app.domain.alerts.channels import CLAIM_SECONDS
+from tasks_app.domain.alerts.problems import Kind
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, array_of, described, ref, response_object
 
@@ -26,14 +27,15 @@ class AlertsClaim(Endpoint):
         "claim_alerts",
         action=Action.TASKS_READ,
         further_actions=[Action.WORKERS_CONSUME],  # A credential that only reads must not be able to silence alerts.
-        summary="Claim the next alert about unknown outcomes",
+        summary="Claim the next alert",
         description=f"Send the alert and confirm it. Otherwise it can be claimed again after {CLAIM_SECONDS} seconds.",
-        optional_body="Empty",
+        optional_body="AlertClaim",
         responses={200: Returns(response_object(items=array_of(_ALERT)), "One alert, or none.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        self.fields()
-        claimed = relaying.claim(self.principal)
+        fields = self.fields()
+        kind = fields.required_string("kind") if "kind" in fields else Kind.INCIDENTS
+        claimed = relaying.claim(self.principal, kind, fields.instant("latest_at"))
         if claimed is None:
             return self.respond({"items": []})
         alert_id, summary = claimed

@@ -9,6 +9,7 @@ from typing import Final
 
 from tasks_app import limits
 from tasks_app.api.errors import STATUS
+from tasks_app.domain.alerts import relaying
 from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
@@ -544,6 +545,10 @@ COMPONENTS: Final[dict[str, Schema]] = {
         head_waiting=nullable(
             described(response_object(task_id=ref("Id"), **_WAITING), "Why the first due task has not been claimed.")
         ),
+    ),
+    "AlertClaim": request_object(
+        kind=one_of(map(str, relaying.KINDS), default="INCIDENTS"),
+        latest_at=described(ref("Instant"), "Required with `REFUSALS` only: the latest refusal in your outbox."),
     ),
     "Empty": request_object(),
     "ApiError": response_object(

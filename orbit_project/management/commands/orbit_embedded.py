@@ -8,6 +8,7 @@ the parent sends one line of JSON:
     tenant      in production: `application`, `namespace`, `policy` and `tokens`
     bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
     login_keys  the keys with which the project signs its users' requests to the admin site
+    site_url    the default of ORBIT_SITE_URL; only a path if the project does not know its host
     reports     whether the parent understands the lines `alive` and `database`
     progress    whether the parent understands the lines `migrating` and `migrated`
     old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
@@ -140,6 +141,7 @@ def _trust_project(setup: dict[str, Any]) -> None:
         names = list(Application.objects.filter(pk=credentials.get("application_id")).values_list("name", flat=True))
     own = [LoginKey(name, key) for name in names for key in setup.get("login_keys", ())]
     settings.ORBIT = replace(settings.ORBIT, login_keys=(*settings.ORBIT.login_keys, *own))
+    settings.ORBIT = replace(settings.ORBIT, site_url=settings.ORBIT.site_url or setup.get("site_url"))
 
 
 class Parent:

@@ -40,3 +40,4 @@ class OrbitConfig(AppConfig):
     def ready(self) -> None:
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
         from orbit_sdk.contrib.django.server import checks as node_checks  # noqa: F401
+        from orbit_sdk.contrib.django.site import checks as site_checks  # noqa: F401

@@ -11,6 +11,7 @@ from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.server import discovery, installed
 from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
+from orbit_sdk.contrib.django.server.links import site_url
 from orbit_sdk.contrib.django.server.login_keys import node_keys
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
@@ -48,6 +49,7 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         setup = {
             "tenant": {**tenant, "tokens": node.tokens},
             "login_keys": node_keys(node),
+            "site_url": site_url(orbit_backends()[alias].options, alias),
             "old_keys": node.old_server_secret_keys,
             "last_sent": guard.last_sent(),
         }
@@ -57,7 +59,8 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
         mounted = mounted_path(alias)
-        site = f"{mounted} in your project" if mounted else f"{node.url or url}/admin/"
+        own_site = f"{node.url or url}/admin/ (log in with a user from `manage.py orbit_server createsuperuser`)"
+        site = f"{mounted} in your project" if mounted else own_site
         report(f"node ready on {url}; admin site: {site}")
         yield
 

@@ -26,6 +26,7 @@ from orbit_sdk.contrib.django.results.building import class_path, running_result
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.results.return_values import storable
 from orbit_sdk.contrib.django.worker import children  # noqa: F401 (`children` registers itself)
+from orbit_sdk.contrib.django.worker.error_mail import without_error_mail
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.states import RetryMode, TaskState
@@ -221,7 +222,8 @@ async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
 
 def _notify(name: str, backend: DjangoBackend, result: OrbitTaskResult) -> None:
     try:
-        signals.send(name, type(backend), result)
+        with without_error_mail(backend, result):
+            signals.send(name, type(backend), result)
     except BaseException:  # Django catches only Exception, and a receiver may raise SystemExit or Unknown.
         _log.exception("A receiver of %s failed for task %s.", name, result.id)
 

@@ -62,7 +62,8 @@ class ProjectService:
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
             partial(settled.run, is_needed=lambda: self._tasks.uses_on_settled),
-            UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options)).run,
+            UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
+            AdminMail(self.client, self._tasks.backend.options, self._alias).run,
             RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]

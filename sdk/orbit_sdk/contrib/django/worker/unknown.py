@@ -55,4 +55,5 @@ class UnknownTasks:
     def _where_to_reconcile(self, task_id: str) -> str:
         if self._client is in_memory.orbit:  # It has no admin site.
             return "with reconcile_task()"
-        return f"at {self._client.credentials.url}/admin/tasks_app/task/{task_id}/change/"
+        site = self._mail.site_url if self._mail else self._client.credentials.url
+        return f"at {site}/admin/tasks_app/task/{task_id}/change/"

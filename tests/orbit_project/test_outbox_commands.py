@@ -266,8 +266,11 @@ def test_a_cancel_that_the_relay_may_not_deliver_fails_the_result_and_can_be_rep
         denied = PermissionDenied(code="PERMISSION_DENIED", status=403, message="out of scope")
         patch.setattr(InMemoryOrbit, "submit_task", Mock(side_effect=denied))
         patch.setattr(Principal, "require_queue", Mock(side_effect=errors.PermissionDenied("out of scope")))
+        written = dict(OutboxCommand.objects.values_list("pk", "next_attempt_at"))
         world.send()
 
+    # Alerts take this as the time of the refusal.
+    assert [one.next_attempt_at > written[one.pk] for one in OutboxCommand.objects.all()] == [True, True]
     result.refresh()
     assert (result.status, result.metadata["refusal"]) == ("FAILED", "CANCEL_REFUSED: out of scope")
     assert [(refusal[0], refusal[2]) for refusal in result.refusals] == [

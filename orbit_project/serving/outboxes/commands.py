@@ -100,8 +100,9 @@ class Commands:
                 _log.error(
                     "The %s for the task %s was refused: %s: %s", command.action, reference, error.code, error.message
                 )
-                refused = "state = 'REFUSED', error_code = %s, error_message = %s"
-                execute(f"UPDATE {COMMAND_TABLE} SET {refused} WHERE id = %s", error.code, error.message, command.id)
+                refused = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
+                refusal = (error.code, error.message, self._project.timestamp())
+                execute(f"UPDATE {COMMAND_TABLE} SET {refused} WHERE id = %s", *refusal, command.id)
             except OrbitError as error:
                 delay = max(min(2**command.attempts, LONGEST_DELAY_SECONDS), (error.retry_after_ms or 0) / 1000)
                 later = "attempts = %s, next_attempt_at = %s, error_code = %s, error_message = %s"

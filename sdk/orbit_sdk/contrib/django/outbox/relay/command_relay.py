@@ -148,7 +148,9 @@ class CommandRelay:
         code, message = (error.code, error.message) if isinstance(error, ApiError) else ("INVALID_ARGUMENT", str(error))
         what = f"signal {command.name!r}" if command.name else "cancel"
         _log.error("Orbit refused the %s for the task %s: %s: %s", what, command.reference, code, message)
-        self._commands.filter(pk=command.pk).update(state=OutboxState.REFUSED, error_code=code, error_message=message)
+        self._commands.filter(pk=command.pk).update(
+            state=OutboxState.REFUSED, error_code=code, error_message=message, next_attempt_at=timezone.now()
+        )
 
     def _postpone(self, command: OutboxCommand, error: OrbitError, outage: Outage) -> int:
         """Postpone the command and those behind it, except in an outage, and return how many there are."""

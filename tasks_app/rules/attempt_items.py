@@ -93,6 +93,10 @@ class Starter:
     supports_steps: bool = False
     declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)  # by handler reference
 
+    def reconciles(self, handler_ref: int) -> bool:
+        """Whether the handler has a reconcile function, which makes its tasks unsafe to repeat without asking."""
+        return self.declarations.get(handler_ref, UNDECLARED).kind is InquiryKind.TASK
+
 
 @dataclass(slots=True)
 class Item:

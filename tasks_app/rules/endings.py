@@ -49,6 +49,7 @@ class Running:
     has_open_step: bool = False
     waits: int = 0  # how many of the earlier attempts ended in a wait; those do not lengthen the backoff
     is_atomic: bool = False
+    has_reconcile: bool = False  # Only an inquiry or an operator may repeat the task, whatever its retry policy.
 
 
 @dataclass(frozen=True)
@@ -113,7 +114,7 @@ def ending_of(
         if retryable and reason in (StopReason.NOTHING, StopReason.ATTEMPT_TIMEOUT):
             at = _next_attempt_at(running, now_us, random_unit, retry_after_ms)
         if at is not None:
-            return _retry(at, now_us, AttemptState.FAILED, running.losses)
+            return _retry(running, at, now_us, AttemptState.FAILED, running.losses)
         return _end(TaskState.FAILED, AttemptState.FAILED, running.losses)
     if report is Report.CANCELED:
         return _canceled(running, reason, now_us, random_unit)
@@ -150,14 +151,14 @@ def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: fl
         return _end(TaskState.EXPIRED, AttemptState.CANCELED, running.losses)
     at = _next_attempt_at(running, now_us, random_unit, None)
     if at is not None:
-        return _retry(at, now_us, AttemptState.CANCELED, running.losses, error_code=ATTEMPT_TIMEOUT)
+        return _retry(running, at, now_us, AttemptState.CANCELED, running.losses, error_code=ATTEMPT_TIMEOUT)
     return _end(TaskState.FAILED, AttemptState.CANCELED, running.losses, error_code=ATTEMPT_TIMEOUT)
 
 
 def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: int, random_unit: float) -> Ending:
     """The outcome is unknown. Only a task that is safe to repeat is ended or retried automatically."""
     losses = running.losses + 1
-    if running.retry.mode != RetryMode.SAFE and not running.is_atomic:
+    if running.has_reconcile or (running.retry.mode != RetryMode.SAFE and not running.is_atomic):
         cause = ATTEMPT_TIMEOUT if reason is StopReason.ATTEMPT_TIMEOUT else None
         return _end(TaskState.UNKNOWN, AttemptState.LOST, losses, error_code=cause)
     if reason is StopReason.CANCEL:
@@ -167,7 +168,7 @@ def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: 
     code = ATTEMPT_TIMEOUT if reason is StopReason.ATTEMPT_TIMEOUT else WORKER_LOST
     at = _next_attempt_at(running, now_us, random_unit, None) if losses < max_losses else None
     if at is not None:
-        return _retry(at, now_us, AttemptState.LOST, losses, error_code=code)
+        return _retry(running, at, now_us, AttemptState.LOST, losses, error_code=code)
     return _end(TaskState.FAILED, AttemptState.LOST, losses, error_code=code)
 
 
@@ -184,7 +185,11 @@ def _next_attempt_at(running: Running, now_us: int, random_unit: float, retry_af
     )
 
 
-def _retry(at: int, now_us: int, attempt_state: AttemptState, losses: int, *, error_code: str | None = None) -> Ending:
+def _retry(
+    running: Running, at: int, now_us: int, attempt_state: AttemptState, losses: int, *, error_code: str | None = None
+) -> Ending:
+    if running.has_reconcile:
+        return _end(TaskState.UNKNOWN, attempt_state, losses, error_code=error_code)
     state = TaskState.SCHEDULED if at > now_us else TaskState.READY
     return Ending(state, attempt_state, EventType.RETRY_SCHEDULED, losses, error_code=error_code, retry_at=at)
 

@@ -1,15 +1,18 @@
 """Opens, delays and closes the inquiry of a locked task. `inquiries/` asks the workers and applies their answers."""
 
+from collections.abc import Collection
+from functools import cached_property
+
 from django.conf import settings
 
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import Attempt, Inquiry, Step
-from tasks_app.rules.attempt_items import UNDECLARED, AttemptRef, Declaration
+from tasks_app.rules.attempt_items import UNDECLARED, AttemptRef, Declaration, Starter
 from tasks_app.rules.restores import may_have_run
-from tasks_app.states import AttemptState, InquiryKind, Steps, StepState, TaskState
+from tasks_app.states import AttemptState, InquiryKind, RetryMode, Steps, StepState, TaskState
 
 
 def open_inquiry(
@@ -38,13 +41,40 @@ def open_inquiry(
         Inquiry.objects.create(task_id=row.task_id, **columns)
 
 
-def declaration_of(tx: Tx, row: TaskRow) -> Declaration:
-    """What the worker of a RUNNING task declared for its handler. That does not apply while a step is open."""
-    if row.steps == Steps.OPEN:
-        return UNDECLARED
-    found = tx.row("SELECT is_atomic, reconcile_after_ms FROM orbit_attempt WHERE attempt_id = %s", [row.attempt_id])
-    is_atomic, after_ms = found or UNDECLARED
-    return Declaration(bool(is_atomic), after_ms)
+class Declarations:
+    """What the workers of locked RUNNING tasks declared for their handlers. The first use reads them all."""
+
+    def __init__(self, tx: Tx, rows: Collection[TaskRow]) -> None:
+        self._tx = tx
+        self._rows = rows
+
+    def of(self, row: TaskRow) -> Declaration:
+        """A handler's declaration does not apply while a step is open."""
+        return UNDECLARED if row.steps == Steps.OPEN else self._by_attempt.get(row.attempt_id, UNDECLARED)
+
+    @cached_property
+    def _by_attempt(self) -> dict[str | None, Declaration]:
+        attempt_ids = [row.attempt_id for row in self._rows if row.state is TaskState.RUNNING]
+        found = self._tx.rows(
+            f"SELECT attempt_id, is_atomic, reconcile_after_ms FROM orbit_attempt{self._tx.dialect.force_primary_key()}"
+            f" WHERE attempt_id IN ({placeholders(attempt_ids)})",
+            attempt_ids,
+        )
+        return {attempt_id: Declaration(bool(is_atomic), after_ms) for attempt_id, is_atomic, after_ms in found}
+
+
+def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
+    """Whether a recovery took the task for safe to repeat, although its handler has a reconcile function.
+
+    A raised fencing token is the time of the recovery, so an inquiry that was opened later has covered it.
+    """
+    if (
+        not may_have_run(row.fencing_token)
+        or row.retry_mode != RetryMode.SAFE
+        or not starter.reconciles(row.handler_ref)
+    ):
+        return False
+    return not Inquiry.objects.filter(pk=row.task_id, opened_at__gte=row.fencing_token).exists()
 
 
 def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:

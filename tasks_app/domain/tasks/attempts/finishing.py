@@ -15,6 +15,7 @@ from django.conf import settings
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks import inquiry_rows
+from tasks_app.domain.tasks.inquiry_rows import Declarations
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import steps, waits
@@ -23,7 +24,7 @@ from tasks_app.limits import HORIZON_MS_MAX, STRICT_PRIORITY_MIN
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, FinishItem, Result, error_json
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
-from tasks_app.states import AttemptState, EventType, RetryPriority, TaskState
+from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
 _ERROR_MESSAGES = {
     WORKER_LOST: "the worker was lost and the task has no retries left",
@@ -41,6 +42,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
     """Records each report. A repeated report is answered ALREADY, and a late one LOST."""
     # This is read at the first late report. After an outage, all of them are late.
     stored = cache(partial(_stored_attempts, ledger.tx, items))
+    declarations = Declarations(ledger.tx, tasks.rows.values())
     results: list[Result] = []
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
     for item in items:
@@ -52,16 +54,20 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
         elif (row := tasks.running(item.held)) is None:
             result = _finish_late(ledger, item, digest, tasks.rows.get(item.held.task_id), stored())
         else:
-            result = _finish_running(ledger, item, digest, row)
+            result = _finish_running(ledger, item, digest, row, declarations)
         if result.answer is Answer.COMMITTED:
             committed[item.held.attempt_id, digest] = result
         results.append(result)
     return results
 
 
-def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow) -> Result:
+def _finish_running(
+    ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
+) -> Result:
     tx, attempt_id = ledger.tx, item.held.attempt_id
-    ending = _decide_ending(tx, row, item.outcome, retryable=item.retryable, retry_after_ms=item.retry_after_ms)
+    ending = _decide_ending(
+        tx, row, item.outcome, declarations, retryable=item.retryable, retry_after_ms=item.retry_after_ms
+    )
     if message := _validation_error(tx, item, ending):
         return Result(attempt_id, Answer.INVALID, message=message)
     run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
@@ -113,17 +119,17 @@ def _finish_late(
     return Result(held.attempt_id, Answer.LOST)
 
 
-def expire_lease(ledger: Ledger, row: TaskRow) -> None:
-    """Ends the attempt of a locked RUNNING task whose lease has expired."""
+def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
+    """Ends the attempt of a locked RUNNING task whose lease has expired. A batch can share its `declarations`."""
     tx = ledger.tx
     assert row.attempt_id is not None
     ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    ending = _decide_ending(tx, row, Report.LEASE_ENDED)
+    ending = _decide_ending(tx, row, Report.LEASE_ENDED, declarations or Declarations(tx, [row]))
     _apply_ending(ledger, row, ending, None)
     tx.after_commit(telemetry.LEASES_LOST.inc)
 
 
-def _decide_ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending:
+def _decide_ending(tx: Tx, row: TaskRow, report: Report, declarations: Declarations, **retry: Any) -> Ending:
     """Returns how the attempt ends. For an unknown outcome, also opens the inquiry that its worker asked for."""
     jitter, max_losses = random.random(), settings.ORBIT.max_losses  # noqa: S311 - jitter
     running = row.as_running()
@@ -132,11 +138,12 @@ def _decide_ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending
         running = replace(running, waits=waits.count(tx, row.task_id))
     look_up = partial(ending_of, report=report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
     ending = look_up(running=running)
-    if ending.state is not TaskState.UNKNOWN:
+    if ending.state is not TaskState.UNKNOWN and ending.retry_at is None and report is not Report.LEASE_ENDED:
         return ending
-    declared = inquiry_rows.declaration_of(tx, row)
+    declared = declarations.of(row)
     inquiry_rows.open_if_declared(tx, row, declared)
-    return look_up(running=replace(running, is_atomic=True)) if declared.is_atomic else ending
+    has_reconcile = declared.kind is InquiryKind.TASK
+    return look_up(running=replace(running, is_atomic=declared.is_atomic, has_reconcile=has_reconcile))
 
 
 def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:

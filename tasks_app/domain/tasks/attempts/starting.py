@@ -12,6 +12,7 @@ from tasks_app.domain.limits import key_gates, paused_handlers
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 from tasks_app.domain.limits.key_gates import KeyGate
 from tasks_app.domain.limits.quotas import spend_statement
+from tasks_app.domain.tasks import inquiry_rows, restored
 from tasks_app.domain.tasks.attempts.renewing import lease_end
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
@@ -197,6 +198,9 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
         return Result(held.attempt_id, answer, lease_until=row.lease_until)
     answer = _admit(ledger.tx, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
+        if inquiry_rows.is_needed_before_start(row, item.starter):
+            restored.make_unknown(ledger, row)
+            return Result(held.attempt_id, Answer.LEASE_LOST)
         key_limits = batch.limits_of_key(row)
         if row.fairness_key is not None and key_limits is not None and key_limits.budget is not None:
             ledger.keys.of(row.queue_id, row.fairness_key).starts += 1

@@ -132,6 +132,8 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
     """Whether the claim may start the task, instead of only reserving it."""
     if task.retry_mode != RetryMode.SAFE:
         return False  # If the offer were lost, the task would become UNKNOWN.
+    if request.starter is not None and request.starter.reconciles(task.handler_ref):
+        return False  # So would this one, despite its retries.
     if consumer is None or not consumer.in_scope(task.queue_id):
         return False
     if capacity.has_start_rate or task.steps:

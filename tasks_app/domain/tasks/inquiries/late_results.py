@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
+from tasks_app.domain.tasks.inquiry_rows import Declarations
 from tasks_app.domain.tasks.reconciliation import Decision, Source, Verdict, decide
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.transitions import Ledger
@@ -29,10 +30,11 @@ def expire_leases(attempts: Sequence[AttemptRef]) -> set[str]:
 
     def run(tx: Tx) -> set[str]:
         rows, ledger = lock(tx, {held.task_id for held in attempts}), Ledger(tx)
+        declarations = Declarations(tx, rows.values())
         for held in attempts:
             row = rows.get(held.task_id)
             if row is not None and row.is_held_by(held, TaskState.RUNNING) and not row.has_lease(tx.now_us):
-                expire_lease(ledger, row)
+                expire_lease(ledger, row, declarations)
         ledger.flush()
         newest = {(row.task_id, row.fencing_token) for row in rows.values() if row.state in _DECIDABLE}
         return {held.task_id for held in attempts if (held.task_id, held.fencing_token) in newest}

@@ -11,6 +11,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import restored
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
+from tasks_app.domain.tasks.inquiry_rows import Declarations
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
 from tasks_app.domain.tasks.sweeps.selection import BatchSelector, DueTask
@@ -50,9 +51,10 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
         busy = [task for task in due if task.task_id not in rows]  # Another transaction has locked these.
 
         ledger = Ledger(tx)  # Collects the state changes, and writes them all in `flush`.
+        declarations = Declarations(tx, rows.values())
         changed = 0
         for row in rows.values():
-            if _apply_due_transition(ledger, row):
+            if _apply_due_transition(ledger, row, declarations):
                 changed += 1
         ledger.flush()
         crash_points.point("sweep.before_commit")
@@ -63,7 +65,7 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
     return changed
 
 
-def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
+def _apply_due_transition(ledger: Ledger, row: TaskRow, declarations: Declarations) -> bool:
     """Applies what is due to one locked task; False if nothing is due any more."""
     now = ledger.tx.now_us
     if row.state in NOT_STARTED and row.is_past_deadline(now):
@@ -81,7 +83,7 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
         ledger.move(row, TaskState.READY)
     elif row.state is TaskState.RUNNING and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
-        expire_lease(ledger, row)  # The task is retried, fails or becomes UNKNOWN.
+        expire_lease(ledger, row, declarations)  # The task is retried, fails or becomes UNKNOWN.
     else:
         return False
     return True

@@ -112,6 +112,46 @@ def test_done_counts_at_once_and_is_audited(worker: Worker):
     assert json.loads(entry.data) == {"decision": "SUCCEEDED", "source": "INQUIRY"}
 
 
+def time_out(offer: Offer) -> None:
+    f.pass_attempt_timeout(offer)
+    f.finish(offer, Report.CANCELED)
+
+
+@pytest.mark.parametrize("end", [f.lose, time_out, lambda offer: f.finish(offer, Report.FAILED)])
+def test_a_task_with_retries_is_repeated_only_after_not_done(worker: Worker, end: Callable[[Offer], object]):
+    task = worker.run(retry=f.SAFE_AT_ONCE, attempt_timeout_ms=600_000)
+    end(task)
+    assert f.state(task) is S.UNKNOWN
+    let_pass(121)
+    worker.answer(Finding.NOT_DONE)
+    assert f.state(task) is S.READY
+
+
+def test_a_lost_task_whose_retries_are_used_up_is_asked_about(worker: Worker):
+    task = worker.lose(retry=RetryPolicy.safe(max_attempts=1))
+    worker.answer(Finding.DONE)
+    assert f.state(task) is S.SUCCEEDED
+
+
+def test_a_final_failure_of_a_task_with_retries_needs_no_inquiry(worker: Worker):
+    task = worker.run(retry=f.SAFE)
+    f.finish(task, Report.FAILED, retryable=False)
+    assert (f.state(task), Inquiry.objects.count()) == (S.FAILED, 0)
+
+
+def test_a_restored_task_with_retries_is_asked_about_before_it_starts(tenant: Tenant, worker: Worker):
+    f.set_columns(f.submit(tenant, retry=f.SAFE), fencing_token=f.now())
+    starter = f.starter(tenant, declarations=worker.respondent.handlers)
+    offer = f.claim_one(tenant, starter=starter)
+
+    (result,) = attempts.start([StartItem(f.held(offer), starter)])
+
+    assert (result.answer, f.state(offer), f.row(offer).attempts) == (Answer.LEASE_LOST, S.UNKNOWN, 0)
+    Inquiry.objects.update(heard_at=0, runs_until=0)
+    worker.answer(Finding.NOT_DONE)
+    assert f.state(worker.start()) is S.RUNNING
+
+
 def test_failed_stores_the_error(worker: Worker):
     task = worker.lose()
     worker.answer(Finding.FAILED, error=ErrorReport("DECLINED", "no funds"))

@@ -1,7 +1,7 @@
 """Works out how many tasks a claim may take, from the limits of its queues and their application.
 
 The limits are read without locks. If they are out of date, the guarded counter updates at the end of the transaction
-raise `RunningLimit`, and the claim is rolled back.
+or `start_budgets.confirm` raise `RunningLimit`, and the claim is rolled back.
 """
 
 from collections.abc import Sequence
@@ -14,7 +14,8 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import paused_handlers
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 from tasks_app.domain.limits.key_gates import KeyGate
-from tasks_app.domain.limits.quotas import StartBudget
+from tasks_app.domain.tasks.claims import start_budgets
+from tasks_app.domain.tasks.claims.start_budgets import Starts
 from tasks_app.domain.tasks.claims.values import ClaimRequest, EmptyReason
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
@@ -124,7 +125,8 @@ def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequen
         has_max_running=any(gate.max_running is not None for gate in gates),
         is_scarce=any(is_scarce(gate, request.limit) for gate in gates),
     )
-    reservations = _count_reservations(tx, request) if capacity.has_start_rate else {}
+    application_id = request.claimant.application_id
+    starts = start_budgets.read(tx, application_id, one_per_queue.keys()) if capacity.has_start_rate else {}
 
     # If several reasons apply, a pause is reported before a concurrency limit, and that before a start rate.
     unpaused = [row for row in rows if not row.paused]
@@ -133,14 +135,13 @@ def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequen
         limit = min(limit, application.free_permits)
         if limit < 1 and unpaused:
             return Capacity(reason=EmptyReason.APPLICATION_LIMIT)
-    if application.budget is not None:
-        reserved = sum(reservations.values())
-        limit = min(limit, application.budget.left(tx.now_us) - reserved)
+    if application_id in starts:
+        limit = min(limit, starts[application_id].free(tx.now_us))
         if limit < 1 and not all(row.queue.is_full for row in unpaused):
-            return Capacity(reason=EmptyReason.START_RATE, retry_at=_next_start_at(tx, application.budget, reserved))
+            return Capacity(reason=EmptyReason.START_RATE, retry_at=starts[application_id].next_at(tx.now_us))
 
     for row in rows:
-        why_closed = _add_queue(tx, capacity, row, wanted=request.limit, reserved=reservations.get(row.queue_id, 0))
+        why_closed = _add_queue(tx, capacity, row, wanted=request.limit, starts=starts.get(row.queue_id))
         capacity.reason = capacity.reason or why_closed
     capacity.remaining = limit if capacity.by_queue else 0
     return capacity
@@ -154,7 +155,7 @@ def _queue_row(ledger: Ledger, request: ClaimRequest, row: Sequence[Any]) -> _Qu
     return _QueueRow(queue_id, weight, paused, has_fairness_keys, queue, application, now_us)
 
 
-def _add_queue(tx: Tx, capacity: Capacity, row: _QueueRow, *, wanted: int, reserved: int) -> EmptyReason | None:
+def _add_queue(tx: Tx, capacity: Capacity, row: _QueueRow, *, wanted: int, starts: Starts | None) -> EmptyReason | None:
     """Adds an open queue to `capacity`, or returns why the queue is closed."""
     queue = row.queue
     if row.paused:
@@ -162,10 +163,10 @@ def _add_queue(tx: Tx, capacity: Capacity, row: _QueueRow, *, wanted: int, reser
     if queue.is_full:
         return EmptyReason.QUEUE_LIMIT
     free = wanted if queue.free_permits is None else queue.free_permits
-    if queue.budget is not None:
-        free = min(free, queue.budget.left(tx.now_us) - reserved)
+    if starts is not None:
+        free = min(free, starts.free(tx.now_us))
         if free < 1:
-            capacity.retry_by(_next_start_at(tx, queue.budget, reserved))
+            capacity.retry_by(starts.next_at(tx.now_us))
             return EmptyReason.START_RATE
     capacity.by_queue[row.queue_id] = free
     capacity.weights[row.queue_id] = row.weight
@@ -178,18 +179,3 @@ def is_scarce(gate: Gate | KeyGate, wanted: int) -> bool:
     """Whether a start rate applies, or a claim of `wanted` tasks could leave few permits."""
     is_nearly_full = gate.max_running is not None and gate.max_running - gate.running < wanted + _SPARE_PERMITS
     return is_nearly_full or gate.budget is not None
-
-
-def _next_start_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:
-    """Returns when the budget allows one start more than is reserved, or None if the whole bucket is reserved."""
-    return budget.next_at(tx.now_us, reserved + 1) if reserved < budget.starts else None
-
-
-def _count_reservations(tx: Tx, request: ClaimRequest) -> dict[str, int]:
-    """Counts the reserved tasks in each queue of the application. Each will use one start of the budget."""
-    index = tx.dialect.force_index("task_to_claim")
-    sql = (
-        f"SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t{index} ON t.queue_id = q.queue_id"
-        " WHERE q.application_id = %s AND t.state = 'RESERVED' GROUP BY t.queue_id"
-    )
-    return dict(tx.rows(sql, [request.claimant.application_id]))

@@ -18,7 +18,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_transaction, run_verified_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.claims import candidates as claim_candidates
-from tasks_app.domain.tasks.claims import reservation
+from tasks_app.domain.tasks.claims import reservation, start_budgets
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.reservation import ResourcePermits
 from tasks_app.domain.tasks.claims.suspects import Suspects
@@ -109,6 +109,7 @@ def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: ResourcePermi
         may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or suspects.postponed_any,
         needs_free_slot=capacity.needs_free_slot,
         is_unlimited=not capacity.has_any_limit and not permits.has_resource_keys,
+        has_start_rate=capacity.has_start_rate,
     )
 
 
@@ -120,6 +121,7 @@ def _claim_with_retries(request: ClaimRequest) -> ClaimOutcome:
         ledger = Ledger(tx)
         outcome = claim_in(ledger, request)
         ledger.flush()
+        start_budgets.confirm(tx, outcome)
         crash_points.point("claim.before_commit")
         return outcome
 
@@ -127,7 +129,7 @@ def _claim_with_retries(request: ClaimRequest) -> ClaimOutcome:
         try:
             return run_verified_transaction(run, on_unknown_commit=confirm_offers)
         except RunningLimit:
-            continue  # Another node reached a concurrency limit between our read and the flush.
+            continue  # Another node reached a concurrency or rate limit between our read and the flush.
     return ClaimOutcome(offers=(), reason=EmptyReason.QUEUE_LIMIT)
 
 

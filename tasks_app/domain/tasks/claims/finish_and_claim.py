@@ -10,7 +10,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, run_verified_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.claims import claims, start_budgets
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.observability import telemetry
@@ -41,6 +41,7 @@ def _in_one_transaction(items: Sequence[FinishItem], request: ClaimRequest) -> t
         results = attempts.finish_in(ledger, items, wait=False)
         outcome = _claim_freed_slots(ledger, request, results)
         ledger.flush()
+        start_budgets.confirm(tx, outcome)
         crash_points.point("finish.before_commit")
         return results, outcome
 

@@ -107,3 +107,4 @@ class ClaimOutcome:
     may_have_more: bool = False  # more tasks may be claimable right now
     needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
     is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other
+    has_start_rate: bool = False  # on the application or on any of the queues

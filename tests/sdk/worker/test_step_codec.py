@@ -4,11 +4,12 @@ from datetime import UTC, datetime
 
 import pytest
 
+from orbit_sdk.shared.gathers import GatherPart, part_name
 from orbit_sdk.worker.handling import step_codec
 from orbit_sdk.worker.handling.exception_records import record_of
 from orbit_sdk.worker.handling.fingerprints import Fingerprint
 from orbit_sdk.worker.handling.publishing import ChildOutcome
-from orbit_sdk.worker.handling.step_codec import Deadline, GatherPart, GatherRecord, WaitKind, WrongFormat
+from orbit_sdk.worker.handling.step_codec import Deadline, GatherRecord, WaitKind, WrongFormat
 
 MIDNIGHT = datetime(2027, 1, 1, tzinfo=UTC)
 PARENT = "0123456789abcdef0123456789abcdef"
@@ -100,7 +101,7 @@ def test_records_keep_their_names() -> None:
     assert step_codec.timeout_name("pay") == "pay:over"
     assert step_codec.gather_name(2) == "gather 2"
     assert step_codec.gather_name(2, "pay") == "gather 2 in step 57930e29493528db"
-    assert step_codec.part_name("pay", 2) == "part 2 of gather 57930e29493528db"
+    assert part_name("pay", 2) == "part 2 of gather 57930e29493528db"
     assert step_codec.outcomes_name("pay") == "pay:ended"
     assert step_codec.loose_match_name("pay") == "loose match of gather 57930e29493528db"
     assert step_codec.exception_name("pay", 2) == "exception 2 of step 57930e29493528db"

@@ -9,7 +9,7 @@ from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.limits import STEP_RESULTS_BYTES_MAX, STEPS_MAX
-from orbit_sdk.worker.handling.step_codec import GatherPart, packed, part_name
+from orbit_sdk.shared.gathers import GatherPart, packed, part_name
 
 _RECORD_BYTES = 200  # of a gather's record, without the ids
 
@@ -42,7 +42,12 @@ class GatherParts:
 
     def have_order(self, order: str) -> bool:
         """Whether the positions still refer to the same children. `order` is their `Fingerprint.ordered`."""
-        return all(part.order == order for part in self._parts)
+        return all(part.order == order for part in self._parts if part.order)
+
+    @property
+    def unchecked(self) -> dict[int, str]:
+        """The children that `have_order` cannot check, because Orbit recorded them for a replay."""
+        return {position: one for part in self._parts if not part.order for position, one in part.task_ids.items()}
 
 
 def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:

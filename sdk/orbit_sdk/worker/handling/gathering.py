@@ -82,6 +82,8 @@ class Gathers:
         parts = GatherParts(gather.name, self._journal.done)
         if not parts.have_order(fingerprint.ordered):
             raise _children_changed(gather.name)
+        if unchecked := parts.unchecked:
+            yield from _require_same_children(gather, unchecked)
         task_ids = parts.task_ids
         missing = [position for position in range(len(gather.children)) if position not in task_ids]
         try:
@@ -166,6 +168,18 @@ class Gathers:
             step_codec.decode_outcome(decode(encode_text(marked(outcome)), numbers=self._numbers))
             for outcome in outcomes
         ]
+
+
+def _require_same_children(gather: Gather, task_ids: Mapping[int, str]) -> Work:
+    """Raises Fail unless each of these tasks does the work of the child at its position."""
+    submitted = yield Call(gather.read_tasks, (list(task_ids.values()),), blocks=True)
+    if submitted is None:
+        raise Fail(
+            STEP_CHANGED, f"the children of {gather.name!r} have been deleted: replay the task without its steps"
+        )
+    for position, task in zip(task_ids, submitted, strict=True):
+        if position >= len(gather.children) or not are_identical([gather.children[position]], [task]):
+            raise _children_changed(gather.name)
 
 
 def _children_changed(name: str) -> Fail:

@@ -8,8 +8,7 @@ The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_re
 """
 
 import re
-from base64 import b64decode, b64encode
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from enum import Enum, auto
@@ -17,6 +16,7 @@ from typing import Any, Final, Self, TypeGuard
 
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.limits import SIGNAL_PREFIX
+from orbit_sdk.shared.gathers import packed, unpacked
 from orbit_sdk.worker.handling.exception_records import ExceptionRecord
 from orbit_sdk.worker.handling.fingerprints import digest
 from orbit_sdk.worker.handling.publishing import ChildOutcome
@@ -84,25 +84,7 @@ class GatherRecord:
         if not _has_members(value, "parent", "children"):
             raise WrongFormat("the record is not a gather")
         parent_id, _, fingerprint = value["parent"].partition(" ")
-        return cls(parent_id, fingerprint, _unpacked(value["children"]))
-
-
-@dataclass(frozen=True, slots=True)
-class GatherPart:
-    """The children that a gather submitted before it waited for queue capacity."""
-
-    parent_id: str
-    order: str  # the gather's `Fingerprint.ordered`
-    task_ids: Mapping[int, str]  # by position, in ascending order
-
-    def encode(self) -> dict[str, Any]:
-        ids = packed(list(self.task_ids.values()))
-        return {"task": self.parent_id, "order": self.order, "positions": _ranges(self.task_ids), "ids": ids}
-
-    @classmethod
-    def decode(cls, value: Mapping[str, Any]) -> Self:
-        task_ids = dict(zip(_expanded(value["positions"]), _unpacked(value["ids"]), strict=True))
-        return cls(value["task"], value["order"], task_ids)
+        return cls(parent_id, fingerprint, unpacked(value["children"]))
 
 
 def encode_outcome(outcome: ChildOutcome) -> dict[str, Any]:
@@ -159,10 +141,6 @@ def gather_name(number: int, step: str | None = None) -> str:
     return f"gather {number}" + ("" if step is None else f" in step {digest([step])}")
 
 
-def part_name(gather: str, number: int) -> str:
-    return f"part {number} of gather {digest([gather])}"
-
-
 def outcomes_name(gather: str) -> str:
     return f"{gather}:ended"
 
@@ -183,31 +161,6 @@ def release_name(exception: str) -> str:
 
 
 # -- Members of records
-
-
-def packed(task_ids: Sequence[str]) -> str:
-    """Ids as base64, so that ten thousand fit into the step results of a task."""
-    return b64encode(bytes.fromhex("".join(task_ids))).decode("ascii")
-
-
-def _unpacked(text: str) -> list[str]:
-    digits = b64decode(text).hex()
-    return [digits[first : first + 32] for first in range(0, len(digits), 32)]
-
-
-def _ranges(positions: Iterable[int]) -> list[list[int]]:
-    """Consecutive positions as `[start, stop]`."""
-    ranges: list[list[int]] = []
-    for position in positions:
-        if ranges and ranges[-1][1] == position:
-            ranges[-1][1] += 1
-        else:
-            ranges.append([position, position + 1])
-    return ranges
-
-
-def _expanded(ranges: Iterable[Sequence[int]]) -> list[int]:
-    return [position for start, stop in ranges for position in range(start, stop)]
 
 
 def _is_gather(value: object) -> TypeGuard[dict[str, Any]]:

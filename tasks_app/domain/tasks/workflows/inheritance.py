@@ -4,9 +4,12 @@ The original task's records never change, so they still show what went wrong. No
 the record of submitted children: only a replay with `steps=False` repeats those.
 """
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
+
+from django.db.models import Subquery
 
 from tasks_app import errors, ids
 from tasks_app.databases.transactions import Tx
@@ -15,7 +18,8 @@ from tasks_app.domain.tasks.workflows import step_records, steps
 from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.instants import to_datetime
 from tasks_app.limits import SIGNAL_PREFIX
-from tasks_app.models import Step, Task
+from tasks_app.models import IdempotencyRecord, Operation, Step, Task
+from tasks_app.shared import gathers
 from tasks_app.states import Steps, StepState
 
 
@@ -55,10 +59,15 @@ NO_EDITS: Final = Edits()
 
 
 class Records:
-    """The completed steps and the signals of a task, in the order in which they were first recorded."""
+    """The completed steps and the signals of a task, in the order in which they were first recorded.
+
+    They end with unsaved records of the children that an interrupted gather has submitted.
+    """
 
     def __init__(self, task_id: str) -> None:
         self.all = list(Step.objects.filter(task_id=task_id, state__in=steps.FINISHED).order_by("number"))
+        self.unsaved = _interrupted_gathers(task_id, self.all)
+        self.all += self.unsaved
         self._entries = step_records.decode(self.all)
 
     def inherited(self, edits: Edits) -> list[Step]:
@@ -111,10 +120,29 @@ class Records:
         return found
 
 
+def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
+    prefix = gathers.key_prefix(task_id)
+    receipts = IdempotencyRecord.objects.filter(
+        namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")),
+        operation=Operation.TASK_SUBMIT,
+        idempotency_key__range=(prefix, f"{prefix}~"),
+    )
+    children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
+    results = {step.name: step.result or "null" for step in recorded}
+    # `int` refuses very long numbers.
+    parts = gathers.unrecorded_parts(
+        task_id, children, results, lambda name: json.loads(results[name], parse_int=float)
+    )
+    texts = {name: json.dumps(part, separators=(",", ":")) for name, part in parts.items()}
+    first_number = max((step.number for step in recorded), default=0) + 1
+    return [
+        Step(name=name, number=number, state=StepState.DONE, result=text, size=steps.result_bytes(text))
+        for number, (name, text) in enumerate(texts.items(), first_number)
+    ]
+
+
 def replay_steps_status(source_id: str, edits: Edits) -> Steps:
     """Returns the `steps` column of the replay."""
-    if edits.signal is None and not edits.rerun_repeatable:
-        return steps.inherited_status(source_id)
     states = {step.state for step in Records(source_id).inherited(edits)}
     if edits.signal is not None and edits.signal.payload is not None:
         states.add(StepState.SIGNAL)
@@ -125,19 +153,22 @@ def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: E
     """Stores the inherited records and the corrected signal. Raises FailedPrecondition if they exceed the limit."""
     records = Records(source_id)
     copies = records.inherited(edits)
+    if records.unsaved:
+        _require_room_in_frame(copies, "steps")
     if edits.signal is not None and edits.signal.payload is not None:
         name, payload = SIGNAL_PREFIX + edits.signal.name, edits.signal.payload
         number = records.number_of_signal(edits.signal.name)
         corrected = Step(name=name, number=number, state=StepState.SIGNAL, result=payload, decided_by=actor.name)
         corrected.size, corrected.done_at = steps.result_bytes(payload), to_datetime(tx.now_us)
         copies = sorted([*copies, corrected], key=lambda step: step.number)
-        _require_room_in_frame(copies)
+        _require_room_in_frame(copies, "payload")
     for step in copies:
         step.step_id, step.task_id, step.attempt = ids.new_id(tx.now_us), task_id, 0
+        step.done_at = step.done_at or to_datetime(tx.now_us)
     Step.objects.bulk_create(copies)
     Task.objects.filter(task_id=task_id).update(steps=status)
 
 
-def _require_room_in_frame(records: Sequence[Step]) -> None:
+def _require_room_in_frame(records: Sequence[Step], field: str) -> None:
     if sum(steps.entry_bytes(step.name, step.size) for step in records) > steps.STEPS_BYTES_MAX:
-        raise errors.FailedPrecondition.about("payload", steps.FRAME_FULL, steps.FRAME_FULL)
+        raise errors.FailedPrecondition.about(field, steps.FRAME_FULL, steps.FRAME_FULL)

@@ -8,7 +8,7 @@ The SDK stores all of them as steps (see `orbit_sdk/worker/handling/step_codec.p
     NAME                      {"parent": ..., "children": ...}, a gather
     NAME:ended                the outcomes of that gather's children
     result of step DIGEST     a step's own result only looks like one of these records
-    part N of gather DIGEST   the children that a gather submitted before it waited for room in a queue
+    part N of gather DIGEST   the children that a gather submitted before it waited for room or was interrupted
     loose match of gather DIGEST          a later attempt passed other UUIDs or timestamps to that gather
     exception N of step DIGEST            {"step": ..., "exception": ...}, which the task caught
     exception N of step DIGEST:released   that exception ended an attempt after all, so the step can run again

@@ -285,11 +285,6 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
     return int(found[0][0])
 
 
-def inherited_status(task_id: str) -> Steps:
-    """The `steps` column of a replay that inherits all finished steps of this task."""
-    return status_of(set(Step.objects.filter(task_id=task_id, state__in=FINISHED).values_list("state", flat=True)))
-
-
 # -- reading
 
 

@@ -1,0 +1,110 @@
+"""The idempotency keys of a gather's children, and the records of a gather that has not submitted all of them.
+
+A worker submits children first and records them afterwards. If the task ends in between, only their keys show which
+gather they belong to. A replay has keys of its own, so Orbit gives it those children as a recorded *part*.
+"""
+
+import re
+from base64 import b64decode, b64encode
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Any, Self
+
+
+def unrecorded_parts(
+    parent_id: str, children: Mapping[str, str], steps: Collection[str], result_of: Callable[[str], Any]
+) -> dict[str, dict[str, Any]]:
+    """The records, by name, of the gathered children that none of the parent's `steps` lists.
+
+    `children` has task ids by idempotency key. Keys that are not those of this parent's gathers are ignored.
+    """
+    pattern = re.compile(key_prefix(parent_id) + r"(?P<gather>[0-9a-f]{16}):(?P<position>\d+)")
+    complete = {_digest(name) for name in steps}
+    submitted: dict[str, dict[int, str]] = defaultdict(dict)
+    for key, task_id in children.items():
+        if (match := pattern.fullmatch(key)) and match["gather"] not in complete:
+            submitted[match["gather"]][int(match["position"])] = task_id
+
+    parts = {}
+    for gather, task_ids in sorted(submitted.items()):
+        number = 1
+        while (name := _part_name(gather, number)) in steps:
+            for position in _positions_in(result_of(name), task_ids):
+                del task_ids[position]
+            number += 1
+        if task_ids:
+            parts[name] = GatherPart(parent_id, "", dict(sorted(task_ids.items()))).encode()
+    return parts
+
+
+def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
+    """The positions of those tasks that a stored part lists. A worker may have stored any value under its name."""
+    ids = part.get("ids") if isinstance(part, dict) else None
+    is_packed = isinstance(ids, str) and len(ids) % 4 == 0 and re.fullmatch(r"[A-Za-z0-9+/]+={0,2}", ids)
+    listed = set(unpacked(str(ids))) if is_packed else set()
+    return [position for position, task_id in task_ids.items() if task_id in listed]
+
+
+def key_prefix(parent_id: str) -> str:
+    return f"child:{parent_id}:"
+
+
+def gather_key(parent_id: str, gather: str, position: int) -> str:
+    return f"{key_prefix(parent_id)}{_digest(gather)}:{position}"
+
+
+def part_name(gather: str, number: int) -> str:
+    return _part_name(_digest(gather), number)
+
+
+def _part_name(digest: str, number: int) -> str:
+    return f"part {number} of gather {digest}"
+
+
+def _digest(name: str) -> str:
+    return blake2b(name.encode(errors="backslashreplace"), digest_size=8).hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class GatherPart:
+    """The children that a gather submitted before it waited for queue capacity, or was interrupted."""
+
+    parent_id: str
+    order: str  # the gather's `Fingerprint.ordered`, or empty if it was interrupted
+    task_ids: Mapping[int, str]  # by position, in ascending order
+
+    def encode(self) -> dict[str, Any]:
+        ids = packed(list(self.task_ids.values()))
+        return {"task": self.parent_id, "order": self.order, "positions": _ranges(self.task_ids), "ids": ids}
+
+    @classmethod
+    def decode(cls, value: Mapping[str, Any]) -> Self:
+        task_ids = dict(zip(_expanded(value["positions"]), unpacked(value["ids"]), strict=True))
+        return cls(value["task"], value["order"], task_ids)
+
+
+def packed(task_ids: Sequence[str]) -> str:
+    """Ids as base64, so that ten thousand fit into the step results of a task."""
+    return b64encode(bytes.fromhex("".join(task_ids))).decode("ascii")
+
+
+def unpacked(text: str) -> list[str]:
+    digits = b64decode(text).hex()
+    return [digits[first : first + 32] for first in range(0, len(digits), 32)]
+
+
+def _ranges(positions: Iterable[int]) -> list[list[int]]:
+    """Consecutive positions as `[start, stop]`."""
+    ranges: list[list[int]] = []
+    for position in positions:
+        if ranges and ranges[-1][1] == position:
+            ranges[-1][1] += 1
+        else:
+            ranges.append([position, position + 1])
+    return ranges
+
+
+def _expanded(ranges: Iterable[Sequence[int]]) -> list[int]:
+    return [position for start, stop in ranges for position in range(start, stop)]

@@ -72,3 +72,23 @@ async def in_an_async_handler(ctx: Context) -> None:
     await ctx.step("a", charge, 1)
     await ctx.step("a", fetch, 1)  # mistake
     await ctx.step("a", charge, "1", once=True)  # mistake
+
+
+def with_options(context: TaskContext) -> str:
+    payment: str = context.using(once=True, refused=KeyError).step("a", charge, 1, note="b")
+    context.using(once=True, reconcile=find_charge, reconcile_after=60).step("a", charge, 1)
+    context.using(atomic=True).step("a", migrate, name="b", atomic=False)
+    context.using(atomic="default").step("a", ship, {"grams": 1})
+    context.using(once=True).step("a", book, 1, ["b"], "c", 2, 3, "d")
+    context.using(once=True).step("a", book, 1, ["b"], "c", 2, "3")  # mistake
+    context.using(onec=True).step("a", log)  # mistake
+    context.using(once="yes").step("a", log)  # mistake
+    context.using(once=True).step("a", charge, 1, reconcile=find_charge)  # mistake
+    context.using(once=True).sleep("a", 1)  # mistake
+    return payment
+
+
+async def with_options_in_an_async_handler(ctx: Context) -> None:
+    await ctx.using(once=True).step("a", fetch, "b")
+    await ctx.using(atomic=True).step("a", charge, 1)
+    await ctx.using(once=True).step("a", fetch, 1)  # mistake

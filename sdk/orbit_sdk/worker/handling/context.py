@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
-from typing import Any, TypeVar, Unpack, get_args
+from typing import Any, TypeVar, Unpack
 
 from orbit_sdk.driven import adrive, drive
 from orbit_sdk.encoding.instants import parse_instant, seconds_of
@@ -21,6 +21,7 @@ from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, O
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.shared.gathers import gather_key
 from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.children import ChildOptions as ChildOptions
 from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_child
@@ -29,8 +30,9 @@ from orbit_sdk.worker.handling.gathering import Gather
 from orbit_sdk.worker.handling.journal import STEP_CHANGED
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
-from orbit_sdk.worker.handling.step_options import StepFunction, take_atomic, take_reconcile
-from orbit_sdk.worker.handling.step_types import step_method
+from orbit_sdk.worker.handling.step_keywords import take_options
+from orbit_sdk.worker.handling.step_options import StepFunction, StepOptions, StepRunner, exception_classes
+from orbit_sdk.worker.handling.step_types import After, Reconcile, Refused, step_method
 from orbit_sdk.worker.handling.steps import Steps, aperform, perform
 from orbit_sdk.worker.handling.waits import NO_DEFAULT
 from orbit_sdk.worker.handling.work import Work
@@ -215,7 +217,26 @@ class Context:
         """Run `function(*args, **kwargs)` as a durable step. In a coroutine, use `await ctx.step(…)`.
 
         The result (any JSON value) is recorded under `name`. Later attempts get that result without calling the
-        function. Without `once`, the function runs again if the worker is lost before the result is recorded.
+        function. It runs again if the worker is lost before the result is recorded; `using` has options against that.
+
+        If the task catches the function's exception and continues with a step, a wait or a child, later attempts get a
+        copy of that exception without calling the function.
+
+        Raises DuplicateStep if this attempt has already used `name`, except for a step that raised an exception.
+        """
+        options = take_options(name, function, kwargs, self.log.warning, once=once, refused=refused)
+        return self._step(options, name, function, *args, **kwargs)
+
+    def using(
+        self,
+        *,
+        once: bool = False,
+        refused: Refused = (),
+        atomic: bool | str = False,
+        reconcile: Reconcile = None,
+        reconcile_after: After = None,
+    ) -> StepRunner:
+        """Give a step options: `ctx.using(once=True).step("charge", charge, order_id)`. The context is unchanged.
 
         Use `once=True` for work that must not run twice, such as charging a card. The start is recorded first. If the
         worker is then lost or the function raises, the task is UNKNOWN until an operator reconciles it. `refused` lists
@@ -224,22 +245,20 @@ class Context:
         With `reconcile=`, a worker calls that module-level function with the step's arguments (JSON values) instead of
         waiting for an operator. It returns Done, NotDone or None. NotDone counts only after `reconcile_after=`.
 
-        With `atomic=True` or a database's alias, the function's writes to a Django database commit exactly once. A
-        function that accepts the keyword `atomic` receives it instead.
-
-        If the task catches the function's exception and continues with a step, a wait or a child, later attempts get a
-        copy of that exception without calling the function.
-
-        Raises DuplicateStep if this attempt has already used `name`, except for a step that raised an exception.
+        With `atomic=True` or a database's alias, the function's writes to a Django database commit exactly once.
         """
+        if refused and not once:
+            raise ConfigError("refused needs once=True")
+        return StepRunner(partial(self._step, StepOptions(once, refused, atomic, reconcile, reconcile_after)))
+
+    def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
-        atomic = take_atomic(name, function, kwargs, self.log.warning)
-        reconcile = take_reconcile(name, function, args, kwargs, self.log.warning, once=once)
-        if atomic is not False:
-            function = atomic_step(self, steps, name, function, atomic, once=once)
-        function, refused = self._adapt_step(function), _exception_classes(refused)
+        once, reconcile = options.once, options.declaration(name, args, kwargs)
+        if options.atomic is not False:
+            function = atomic_step(self, steps, name, function, options.atomic, once=once)
+        function, refused = self._adapt_step(function), exception_classes(options.refused)
         return self._run(steps.step(name, function, args, kwargs, once=once, refused=refused, reconcile=reconcile))
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
@@ -427,8 +446,7 @@ class Context:
                     "concurrent calls of gather() need a name=, because their order can change between attempts"
                 )
             name = default_name
-        prefix = f"child:{self.task.task_id}:{digest([name])}"
-        items = [BatchItem(f"{prefix}:{number}", child) for number, child in enumerate(children)]
+        items = [BatchItem(gather_key(self.task.task_id, name, number), child) for number, child in enumerate(children)]
         gather = Gather(
             name=name,
             children=children,
@@ -514,15 +532,3 @@ class AttemptState:
     def failure_of(self, error: BaseException) -> BaseException:
         """The exception to report for one that the handler did not catch."""
         return self._context._failure_of(error)
-
-
-def _exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
-    """`except` would notice a wrong value only after the step has begun."""
-    if refused is None:
-        return ()
-    refused = get_args(refused) or refused  # a union such as `KeyError | ValueError`
-    if isinstance(refused, tuple | list | set | frozenset):
-        return tuple(one for member in refused for one in _exception_classes(member))
-    if not (isinstance(refused, type) and issubclass(refused, BaseException)):
-        raise TypeError(f"refused must contain only exception classes, not {refused!r}")
-    return (refused,)

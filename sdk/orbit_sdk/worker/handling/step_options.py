@@ -1,67 +1,55 @@
-"""Separates the options of `ctx.step` from the keyword arguments of the step's function.
+"""Defines the options of a step, and the object that `ctx.using` returns."""
 
-A function that accepts a keyword with the name of an option receives it, unless the value is a reconcile function.
-"""
-
-from collections.abc import Callable, Sequence
-from inspect import Parameter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ParamSpec, get_args
 
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.signatures import signature_of
-from orbit_sdk.worker.handling.step_reconciling import RULE, declaration, is_reconcile_function
+from orbit_sdk.worker.handling.step_reconciling import declaration
 
+P = ParamSpec("P")
 StepFunction = Callable[..., object]
 
 
-def take_reconcile(
-    name: str,
-    function: StepFunction,
-    args: Sequence[object],
-    kwargs: dict[str, object],
-    warn: Callable[[str], None],
-    *,
-    once: bool,
-) -> str | None:
-    """Remove the options `reconcile` and `reconcile_after`, and return the step's declaration. Raises ConfigError."""
-    is_declared = is_reconcile_function(kwargs.get("reconcile"))
-    reconcile, after = (
-        kwargs.pop(option) if option in kwargs and (is_declared or _parameter_for(function, option) is None) else None
-        for option in ("reconcile", "reconcile_after")
-    )
-    if once and callable(kwargs.get("reconcile")):
-        warn(f"The function of step {name!r} receives reconcile= itself. A reconcile function must be {RULE}.")
-    if reconcile is None:
-        if after is not None:
-            raise ConfigError(f"step {name!r}: reconcile_after needs reconcile")
-        return None
-    if not once:
-        raise ConfigError(f"step {name!r}: reconcile needs once=True")
-    return declaration(name, reconcile, after, args, kwargs)
+class StepRunner:
+    """Runs steps with the options that were given to `ctx.using`."""
+
+    def __init__(self, run: Callable[..., object]) -> None:
+        self._run = run
+
+    def step(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """See `Context.step`. The function receives every argument, even one that has the name of an option."""
+        return self._run(name, function, *args, **kwargs)
 
 
-def take_atomic(name: str, function: StepFunction, kwargs: dict[str, object], warn: Callable[[str], None]) -> object:
-    """Remove and return the option `atomic`. False if there is none."""
-    if "atomic" not in kwargs:
-        return False
-    parameter = _parameter_for(function, "atomic")
-    if parameter is None:
-        return kwargs.pop("atomic")
-    if parameter.kind is Parameter.VAR_KEYWORD and kwargs["atomic"]:
-        warn(
-            f"The step {name!r} is not atomic: its function takes **{parameter.name}, so it receives atomic= itself. "
-            "For an atomic step, use a function with named parameters."
-        )
-    return False
+@dataclass(frozen=True, slots=True)
+class StepOptions:
+    """See `Context.using`. The values are checked when a step uses them, so that an error can name the step."""
+
+    once: bool
+    refused: object
+    atomic: object
+    reconcile: object
+    reconcile_after: object
+
+    def declaration(self, name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
+        """What Orbit stores in order to ask about the step, if it has a reconcile function. Raises ConfigError."""
+        if self.reconcile is None:
+            if self.reconcile_after is not None:
+                raise ConfigError(f"step {name!r}: reconcile_after needs reconcile")
+            return None
+        if not self.once:
+            raise ConfigError(f"step {name!r}: reconcile needs once=True")
+        return declaration(name, self.reconcile, self.reconcile_after, args, kwargs)
 
 
-def _parameter_for(function: StepFunction, keyword: str) -> Parameter | None:
-    """The parameter that would receive this keyword argument."""
-    try:
-        parameters = signature_of(function).parameters.values()
-    except (TypeError, ValueError):  # Some built-in functions, such as `dict`, have no signature.
-        return Parameter("kwargs", Parameter.VAR_KEYWORD)
-    for one in parameters:
-        is_named = one.name == keyword and one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)
-        if is_named or one.kind is one.VAR_KEYWORD:
-            return one
-    return None
+def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
+    """`except` would notice a wrong value only after the step has begun."""
+    if refused is None:
+        return ()
+    refused = get_args(refused) or refused  # a union such as `KeyError | ValueError`
+    if isinstance(refused, tuple | list | set | frozenset):
+        return tuple(one for member in refused for one in exception_classes(member))
+    if not (isinstance(refused, type) and issubclass(refused, BaseException)):
+        raise TypeError(f"refused must contain only exception classes, not {refused!r}")
+    return (refused,)

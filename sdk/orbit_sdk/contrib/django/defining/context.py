@@ -11,6 +11,7 @@ from django.db import connections
 
 from orbit_sdk.contrib.django.compat import TaskContext
 from orbit_sdk.worker.handling.context import AttemptState, Context
+from orbit_sdk.worker.handling.step_options import StepRunner
 
 _WAITS = ("sleep", "wait_for", "gather")
 _IN_TRANSACTION = (
@@ -40,10 +41,17 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """See `Context.step`. In an async task, a plain function runs outside the event loop, so it can use the ORM."""
+        return self._step_through(self._context.step, name, function, *args, **kwargs)
+
+    def using(self, **options: Any) -> StepRunner:
+        """See `Context.using`."""
+        return StepRunner(partial(self._step_through, self._context.using(**options).step))
+
+    def _step_through(self, step: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
         self._warn_if_in_transaction(f"The step {name!r}")
         if AttemptState(self._context).steps.in_coroutine:
             AttemptState(self._context).adapt_steps(_outside_event_loop)
-        return self._context.step(name, function, *args, **kwargs)
+        return step(name, *args, **kwargs)
 
     def _warn_if_in_transaction(self, what: str) -> None:
         if AttemptState(self._context).has_steps and open_atomic_blocks() > self._outer_blocks:

@@ -202,7 +202,24 @@ async def async_workflow(context):
     return [await context.step(name, write, atomic=True) for name in ("debit", "credit")]
 
 
-@pytest.mark.parametrize("function", [workflow, async_workflow])
+def workflow_with_using(context):
+    return [context.using(atomic=True).step(name, lambda **given: write(**given)) for name in ("debit", "credit")]
+
+
+async def async_workflow_with_using(context):
+    await context.using(once=True).step("uses the ORM", writes)
+    return [await step for step in workflow_with_using(context)]
+
+
+def workflow_with_kwargs(context):
+    return [
+        context.step(name, lambda **given: given["atomic"] and write(), atomic=True) for name in ("debit", "credit")
+    ]
+
+
+@pytest.mark.parametrize(
+    "function", [workflow, async_workflow, workflow_with_using, async_workflow_with_using, workflow_with_kwargs]
+)
 def test_a_step_commits_once_across_crashes_and_replays_of_replays(orbit, function):
     task_id = task(steps=True, takes_context=True, retry=1)(function).enqueue().id
     for key in ("second", "third"):

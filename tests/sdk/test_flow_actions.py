@@ -86,6 +86,19 @@ def test_a_flow_replayed_before_its_parts_fails_and_can_still_be_resumed() -> No
     assert (project.orbit.get_task(replay_id).result, sorted(project.runs)) == ("c", list("abbc"))
 
 
+def test_replaying_a_flow_that_never_recorded_its_parts_repeats_none() -> None:
+    project = Project()
+    for _ in range(6):  # The chain and its group have three attempts each.
+        project.orbit.die_before_report("gather 1")
+    project.run()
+
+    project.replay_parts(project.flow_id)
+    replay_id = project.replay(project.flow_id)
+    project.run()
+
+    assert (project.orbit.get_task(replay_id).result, sorted(project.runs)) == ("c", ["a", "b", "c"])
+
+
 def test_a_flow_replayed_without_its_steps_runs_every_part_again() -> None:
     project = Project()
     project.fail()

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from orbit_sdk import ConfigError, Done, NotDone, SubmitTask, TaskState, Unknown, Worker
+from orbit_sdk import ConfigError, Done, NotDone, RetryPolicy, SubmitTask, TaskState, Unknown, Worker
 from orbit_sdk.testing import InMemoryOrbit, run_handler
 from orbit_sdk.worker.handling.step_reconciling import recorded_call
 
@@ -42,6 +42,14 @@ def test_not_done_counts_after_five_minutes_and_three_times(orbit, worker, in_st
 
     assert attempts == [1, 0, 1, 0, 1, 0, 1, 0, 0, 0]
     assert [(task.task_id, task.needs_operator) for task in orbit.list_unknown_tasks()] == [(task_id, True)]
+
+
+def test_a_lost_task_with_retries_is_asked_about_first(orbit, worker):
+    worker.handler("h", steps=True, reconcile=lambda ctx, order: Done("found"))(lambda ctx, order: ctx.step("s", int))
+    task_id = orbit.submit_task("k", SubmitTask("q", "h", 7, retry=RetryPolicy.safe())).task_id
+    orbit.die_before_report("s")
+
+    assert (orbit.run_pending(worker), orbit.get_task(task_id).result) == (1, "found")
 
 
 def test_not_done_does_not_restart_a_task_after_its_deadline(orbit, worker):

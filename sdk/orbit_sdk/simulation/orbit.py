@@ -168,6 +168,7 @@ class SimulatedOrbit(OrbitClient):
         with self.store.lock:
             task.steps |= attempt.steps  # signals may have come meanwhile
             task.open_step, task.step_reconcile = attempt.open_step, attempt.step_reconcile
+            task.has_reconcile = handler.reconciler is not None and not handler.reconciler.atomic
             if attempt.progress:
                 percent, message = attempt.progress[-1]
                 task.progress = without_none({"percent": percent, "message": message})

@@ -17,6 +17,7 @@ from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
+from orbit_sdk.shared.gathers import unrecorded_parts
 from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
 from orbit_sdk.simulation.submissions import Refused, digest_of, invalid, read_submission
@@ -90,6 +91,7 @@ class TaskRow:
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None
     step_reconcile: str | None = None  # what the open step declared, as JSON text
+    has_reconcile: bool = False  # The handler of the latest attempt has a reconcile function.
     is_asked_about: bool = False  # A reconcile function has not decided yet, and will be asked again.
     progress: dict[str, Any] | None = None
     wait: dict[str, Any] | None = None
@@ -350,6 +352,8 @@ class Store:
             self.move(task, TaskState.UNKNOWN)
         elif not may_retry or task.cancel_requested:
             self.move(task, TaskState.FAILED)
+        elif task.has_reconcile:
+            self.move(task, TaskState.UNKNOWN)
         else:
             waits = sum(attempt["state"] == "WAITING" for attempt in task.history)
             backoff = retry["initial_backoff_ms"] * retry["multiplier"] ** (task.attempts - waits - 1)
@@ -362,7 +366,7 @@ class Store:
         self.end_attempt(task, "LOST")
         if task.open_step is not None:
             task.error = _step_unknown(task.open_step)
-        if task.open_step is not None or task.retry["mode"] != "SAFE":
+        if task.open_step is not None or task.retry["mode"] != "SAFE" or task.has_reconcile:
             self.move(task, TaskState.UNKNOWN)
         elif task.attempts < task.max_attempts:
             task.error = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
@@ -497,7 +501,10 @@ class Store:
             task.replayed_from = source.task_id
             source.replayed_as = task.task_id
             if with_steps:
-                task.steps = dict(source.steps)
+                submits = {
+                    one: got["task_id"] for (kind, one), (_, got) in self.records.items() if kind == "task.submit"
+                }
+                task.steps = source.steps | unrecorded_parts(task_id, submits, source.steps, source.steps.get)
             parent = self.tasks.get(source.parent_task_id or "")
             if parent is not None and parent.state not in ENDS:
                 task.parent_task_id = parent.task_id

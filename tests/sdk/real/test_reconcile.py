@@ -97,6 +97,16 @@ def test_an_async_function_shares_the_event_loop_of_its_task(worker: Worker, run
     assert run().result is True
 
 
+def test_a_task_that_a_client_gave_retries_is_asked_about_first(worker: Worker, run) -> None:
+    @worker.handler("charge", reconcile=lambda ctx, order: Done("paid"))
+    def charge(ctx, order):
+        raise TimeoutError
+
+    task = run(retry=RetryPolicy.safe(initial_backoff_ms=0))
+
+    assert (task.result, task.attempts) == ("paid", 1)
+
+
 def test_a_step_is_reconciled_with_its_original_arguments_without_running_the_task(worker: Worker, run) -> None:
     references = []
 

@@ -33,7 +33,7 @@ def worker(queue_id: str, books: Path) -> Worker:
 
     @found.handler("order.fulfil", steps=True)
     def fulfil(ctx: Context, order: Any) -> Any:
-        paid = ctx.step("charge", charge, books, order["id"], once=True)
+        paid = ctx.using(once=True).step("charge", charge, books, order["id"])
         label = ctx.step("label", print_label, order["id"])
         photos = ctx.gather([ctx.child("photo.resize", photo) for photo in order["photos"]], strict=True)
         approval = ctx.wait_for("approved", timeout=timedelta(days=2))

@@ -28,8 +28,8 @@ def fulfil(context, order_id):
     orders = Order.objects.filter(pk=order_id)
     order = orders.get()
     try:
-        receipt = context.step(
-            "charge", bank.charge, order_id, order.total, once=True, refused=(bank.Declined,), reconcile=find_charge
+        receipt = context.using(once=True, refused=(bank.Declined,), reconcile=find_charge).step(
+            "charge", bank.charge, order_id, order.total
         )
     except bank.Declined:
         orders.update(payment="FAILED")

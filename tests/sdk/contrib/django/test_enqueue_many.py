@@ -1,7 +1,9 @@
 """`enqueue_many` of Django tasks and App tasks, with and without the outbox."""
 
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -130,7 +132,8 @@ def test_a_direct_submission_waits_for_room_and_then_names_the_call(
 ) -> None:
     orbit.create_queue("default", max_unfinished=20)
     patient, impatient = App(), App(Config(submit_seconds=0))
-    monkeypatch.setattr("orbit_sdk.tasks.batches.time.sleep", lambda _: orbit.run_pending(patient))
+    clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: orbit.run_pending(patient))
+    monkeypatch.setattr("orbit_sdk.tasks.batches.time", clock)
     calls = [((number,), {}) for number in range(50)]
 
     handles = patient.task(name="echo")(lambda a: a).enqueue_many(calls)

@@ -11,8 +11,8 @@ if sys.version_info >= (3, 14):
 
     from annotationlib import Format
 
-    def signature_of(function: Callable[..., object]) -> inspect.Signature:
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
     def class_annotations(kind: type) -> dict[str, object]:
         return inspect.get_annotations(kind, format=Format.FORWARDREF)

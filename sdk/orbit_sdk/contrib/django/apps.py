@@ -29,12 +29,13 @@ class OrbitConfig(AppConfig):
         # Not in `ready()`: an app that is listed earlier may send a task from its own `ready()`.
         from orbit_sdk.app.sending import Outbox, register_outbox
         from orbit_sdk.contrib.django.atomic.records import ProjectRecords
+        from orbit_sdk.contrib.django.destinations import main_policy
         from orbit_sdk.contrib.django.outbox.app_handles import OutboxHandle
         from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
         from orbit_sdk.contrib.django.server import models  # noqa: F401 (registers the model)
         from orbit_sdk.worker.handling.atomic import register_records
 
-        register_outbox(Outbox(OutboxHandle, OutboxConflict))
+        register_outbox(Outbox(OutboxHandle, OutboxConflict, main_policy))
         register_records(ProjectRecords())
 
     def ready(self) -> None:

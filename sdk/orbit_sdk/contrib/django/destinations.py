@@ -4,11 +4,14 @@ The main alias is "default", or the first OrbitBackend if "default" is another k
 name the same connection have the same destination.
 """
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from django.apps import apps
 from django.conf import settings
 
+from orbit_sdk import in_memory
+from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
 
 if TYPE_CHECKING:
@@ -48,6 +51,17 @@ def policy_of(destination: str) -> Policy | None:
     backends = orbit_backends()
     backend = next(iter(backends.values()), None) if destination == MAIN else backends.get(destination)
     return None if backend is None else backend.known_policy()
+
+
+def main_policy() -> Policy | None:
+    """The policy that Orbit applies to the main alias. Credentials know it better than POLICY. Makes no request."""
+    main = next(iter(orbit_backends().values()), None)
+    if main is None:
+        return None if in_memory.orbit is None else in_memory.orbit.credentials.policy
+    with suppress(ConfigError):  # A web process does not need credentials.
+        if policy := main.client.credentials.policy:
+            return policy
+    return Policy.__members__.get(str(main.options.get("POLICY")).strip().upper())
 
 
 def policy_in_settings() -> Policy | None:

@@ -109,7 +109,7 @@ def test_a_key_of_another_type_is_refused_as_not_a_string(key: Any) -> None:
     with pytest.raises(ConfigError, match="debounce.key must be a string of 1 to 128"):
         Debounce(key, 5)
     with pytest.raises(ConfigError, match="the result of the fairness_key function must be a string of 1 to 128"):
-        TaskOptions(fairness_key=lambda: key).fairness_key_for((), {})
+        TaskOptions(fairness_key=lambda: key).apply(SubmitTask("work", "h", None), (), {})
 
 
 def test_a_rate_given_as_text_is_refused_before_it_is_sent(api: FakeApi, client: OrbitClient) -> None:

@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.handles import TaskHandle
-from orbit_sdk.app.sending import in_thread, send
+from orbit_sdk.app.sending import check_before_sending, in_thread, send
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.encoding.values import marked, unmarked
@@ -49,7 +49,9 @@ class Signature:
 
     def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
         task = self.task
-        submission = self._options(inherits_key).apply(SubmitTask(task.queue, task.name, None), self.args, self.kwargs)
+        submission = self._options(inherits_key).apply(
+            SubmitTask(task.queue, task.name, None), self.args, self.kwargs, task._parameters
+        )
         part = {
             "handler": task.name,
             "handler_version": task.version,
@@ -152,6 +154,9 @@ class Flow:
         inherits_key = fairness_key is not None
         self._check_arguments(follows=False, inherits_key=inherits_key)
         priority_of = _default_priority if priority is None else lambda task: priority
+        for one in dict.fromkeys(self.tasks):
+            part = SubmitTask(one.queue, one.name, None, priority=priority_of(one), retry=one.retry)
+            check_before_sending(first.app, part)
         for app, queue in {(one.app, one.queue) for one in self.tasks if not one.app.config.outbox}:
             look_up_queue(app.client, queue, seconds=app.config.submit_seconds)
         whole = self.part(priority_of, inherits_key=inherits_key)
@@ -232,6 +237,6 @@ def chord(header: Flow | Iterable[Signature | Flow], then: Signature | Flow) -> 
 
 def _flow(kind: str, parts: Iterable[Any], then: Signature | Flow | None = None) -> Flow:
     found = tuple(parts)
-    if not all(isinstance(part, Signature | Flow) for part in found):
+    if not all(isinstance(part, Signature | Flow) for part in (found if then is None else (*found, then))):
         raise ConfigError(f"each part of a {kind} must be a signature (task.s(…)), a chain, a group or a chord")
     return Flow(kind, found, then)

@@ -13,7 +13,10 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import submit_many
+from orbit_sdk.tasks.schedules import task_name_in_errors
+from orbit_sdk.tasks.submission_rules import check_submission
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
@@ -41,10 +44,11 @@ class OutboxWriter(Protocol):
 
 
 class Outbox(NamedTuple):
-    """How to write to an outbox, and the error raised if a key was used with different content."""
+    """How to write to an outbox, its error for a key that has other content, and the policy of its namespace."""
 
     writer: OutboxWriter
     conflict: type[OrbitError]
+    find_policy: Callable[[], Policy | None]
 
 
 _outbox: Outbox | None = None
@@ -61,6 +65,7 @@ def send(app: App, key: str | None, task: SubmitTask, *, legacy_form: Callable[[
     submit: Callable[[SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
     if app.config.outbox:
+        check_before_sending(app, task)
         outbox = _registered_outbox()
         submit, conflict = partial(outbox.writer.write, app, key), outbox.conflict
     else:
@@ -75,6 +80,8 @@ def send(app: App, key: str | None, task: SubmitTask, *, legacy_form: Callable[[
 def send_many(app: App, submissions: Sequence[Submission], *, legacy_form: LegacyForm) -> list[TaskHandle[Any]]:
     """Like `send` for each submission, with few statements or requests."""
     if app.config.outbox:
+        for _, task in submissions[:1]:  # The others differ only in their arguments and keys, which are checked.
+            check_before_sending(app, task)
         return _registered_outbox().writer.write_many(app, submissions, legacy_form)
 
     def submit_one(item: BatchItem) -> Accepted:
@@ -83,6 +90,22 @@ def send_many(app: App, submissions: Sequence[Submission], *, legacy_form: Legac
     items = [BatchItem(key or f"app:{secrets.token_hex(16)}", task) for key, task in submissions]
     receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)
     return [TaskHandle(app, accepted) for accepted in receipts]
+
+
+def check_before_sending(app: App, task: SubmitTask) -> None:
+    """Raise ConfigError if Orbit would refuse a task that reaches it later, from the outbox or from a flow."""
+    with task_name_in_errors(task.handler):
+        check_submission(task, partial(policy_of_app, app))
+
+
+def policy_of_app(app: App) -> Policy | None:
+    """The policy of the namespace that receives the App's tasks, if it is known without a request."""
+    if app.config.outbox:
+        return _registered_outbox().find_policy()
+    try:
+        return app.credentials.policy
+    except ConfigError:  # `manage.py check` needs no credentials.
+        return None
 
 
 def find(app: App, result_id: str) -> Found:

@@ -26,6 +26,7 @@ from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
+from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -80,6 +81,7 @@ class AppTask(Generic[P, R]):
             raise ConfigError(f"task {self.name!r}: takes_context needs a first parameter for the context")
         self._takes_context = takes_context or (bool(parameters) and parameters[0].name == "ctx")
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
+        self._parameters = parameters_of(function, takes_context=self._takes_context)
         if "priority" in signature.parameters:
             # `delay(priority=…)` would be ambiguous: it could set the task's priority or the argument.
             raise ConfigError(f"{self.name}: a parameter cannot be called priority, which is an option of delay()")
@@ -156,7 +158,7 @@ class AppTask(Generic[P, R]):
         if given_key is not None and not callable(given_key):
             check_key(given_key)  # Callers catch InvalidRequest for this, as with the client.
         task = self.request(args, kwargs, priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
-        key = self._options_for_call(options).key_for(args, kwargs or {})
+        key = self._options_for_call(options).key_for(args, kwargs or {}, self._parameters)
         handle = send(self.app, key, task, legacy_form=lambda: replace(task, payload=unmarked(task.payload)))
         handle._restore = self._restored_result
         return handle
@@ -176,7 +178,7 @@ class AppTask(Generic[P, R]):
 
         def submission(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Submission:
             request = self.request(args, kwargs)
-            return self.options.key_for(args, kwargs), request
+            return self.options.key_for(args, kwargs, self._parameters), request
 
         submissions = for_each_call(calls, submission)
         handles = send_many(self.app, submissions, legacy_form=lambda one: replace(one, payload=unmarked(one.payload)))
@@ -215,7 +217,7 @@ class AppTask(Generic[P, R]):
             priority=self._default_priority(queue) if priority is None else priority,
         )
         submission = with_start_time(submission, delay, run_after)
-        return self._options_for_call(options).apply(submission, args, kwargs or {}, self._signature)
+        return self._options_for_call(options).apply(submission, args, kwargs or {}, self._parameters)
 
     def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
         return TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue")).over(self.options)
@@ -230,8 +232,14 @@ class AppTask(Generic[P, R]):
         is_misread = isinstance(args, str | bytes | Mapping | Iterator) and list(args)  # An empty one does no harm.
         if is_misread or not isinstance(args, Iterable):
             raise TypeError(f"{self.name}: args must be a list or a tuple, not {type(args).__name__}")
-        self._signature.bind(*args, **(kwargs or {}))
+        self._check_arguments(args, kwargs or {})
         return {"args": marked(list(args)), "kwargs": marked(dict(kwargs or {}))}
+
+    def _check_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        if not self._parameters.differ_from_signature:
+            self._signature.bind(*args, **kwargs)
+        elif not self.app.config.middleware:  # Middleware may make a call fit the decorators.
+            self._parameters.check(args, kwargs)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -285,7 +293,7 @@ class AppTask(Generic[P, R]):
         if not has_expected_keys or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"args": […], "kwargs": {…}}')
         try:
-            self._signature.bind(*payload["args"], **payload["kwargs"])
+            self._check_arguments(payload["args"], payload["kwargs"])
         except TypeError as error:
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
         args, kwargs = self._restored_arguments(payload["args"], payload["kwargs"])
@@ -304,7 +312,10 @@ class AppTask(Generic[P, R]):
     def _restored_arguments(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Each argument is passed as it was sent, by position or by name, because a decorator may rely on that."""
         parameters, hints = self._signature.parameters.values(), self._annotations
-        by_position = [hints[one.name] for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
+        names: Sequence[str] = [one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
+        if self._parameters.positional and set(self._parameters.positional) < set(names):
+            names = self._parameters.positional  # A decorator supplies the others.
+        by_position = [hints[name] for name in names]
         by_kind = {one.kind: hints[one.name] for one in parameters}
         by_position += [by_kind.get(inspect.Parameter.VAR_POSITIONAL)] * (len(args) - len(by_position))
         other_names = by_kind.get(inspect.Parameter.VAR_KEYWORD)

@@ -20,9 +20,10 @@ from orbit_sdk.shared import cron
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
+from orbit_sdk.tasks.keys import KeyedCall
+from orbit_sdk.tasks.parameters import NO_PARAMETERS, Parameters, parameters_of
 from orbit_sdk.tasks.settled import can_take_calls
 from orbit_sdk.tasks.settled import signature_of as task_signature
-from orbit_sdk.tasks.unique import key_of_arguments
 from orbit_sdk.worker.handling.atomic import checked_database
 from orbit_sdk.worker.handling.reconciling import AFTER_MS_MAX
 
@@ -35,7 +36,6 @@ BACKOFF_MS_MAX = timedelta(days=1) // _MILLISECOND
 MULTIPLIER_MAX = 10
 INTERVAL_MIN, INTERVAL_MAX = timedelta(seconds=1), timedelta(days=366)
 HORIZON = timedelta(milliseconds=limits.HORIZON_MS_MAX)
-_NO_PARAMETERS = inspect.Signature()
 
 
 class NamedTask(Protocol):
@@ -71,6 +71,7 @@ class DefinitionOptions(CallOptions, total=False):
     aliases: list[str] | tuple[str, ...] | None
     schedule: str | timedelta | None
     timezone: str | ZoneInfo | None
+    ignore_in_keys: list[str] | tuple[str, ...] | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,6 +99,7 @@ class TaskOptions:
     atomic: bool | str | None = None
     reconcile: Callable[..., object] | str | None = None
     reconcile_after: timedelta | None = None
+    ignore_in_keys: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
         for name, value in self.given().items():
@@ -149,7 +151,11 @@ class TaskOptions:
         self._check_outcome_options(function, takes_context=takes_context)
         if self.schedule is not None:
             try:
-                signature_of(function).bind(*([None] if takes_context else []))
+                parameters = parameters_of(function, takes_context=takes_context)
+                if parameters.differ_from_signature:
+                    parameters.check((), ())
+                else:
+                    signature_of(function).bind(*([None] if takes_context else []))
             except TypeError as error:
                 raise ConfigError(f"schedule needs a function that can be called without arguments: {error}") from None
 
@@ -197,11 +203,11 @@ class TaskOptions:
         submission: SubmitTask,
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
-        signature: inspect.Signature | None = None,
+        parameters: Parameters = NO_PARAMETERS,
     ) -> SubmitTask:
         """Return `submission` with the options that Orbit enforces. Raises ConfigError or InvalidRequest.
 
-        `unique=True` needs the task's `signature`, without the context, to match positional and named arguments.
+        Keys need the task's `parameters` to match positional and named arguments.
         """
         self._check_unique()
         self._check_reconcile_is_asked()
@@ -209,48 +215,41 @@ class TaskOptions:
             raise ConfigError("debounce sets the task's start time, so it cannot be combined with delay or run_after")
         if self.expires_in is not None:
             self._check_expiry(self._start_delay(submission))
+        call = self._call(args, kwargs, parameters)
         members: dict[str, Any] = {
             "retry": self.retry_policy,
             "attempt_timeout_ms": _milliseconds(self.timeout),
             "expires_in_ms": _milliseconds(self.expires_in),
-            "resource_key": _evaluated(self.resource_key, "resource_key", checked_name, args, kwargs),
-            "fairness_key": self.fairness_key_for(args, kwargs),
-            "debounce": self.debounce_for(args, kwargs),
-            "unique_key": self._unique_key_for(args, kwargs, signature or _NO_PARAMETERS),
+            "resource_key": call.key(self.resource_key, "resource_key"),
+            "fairness_key": call.key(self.fairness_key, "fairness_key"),
+            "debounce": self._debounce_for(call),
+            "unique_key": call.digest() if self.unique is True else call.key(self.unique or None, "unique"),
         }
         return replace(submission, **{name: value for name, value in members.items() if value is not None})
 
-    def key_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    def key_for(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters = NO_PARAMETERS
+    ) -> str | None:
         """The idempotency key of a call with these arguments, if the task has one. Raises ConfigError."""
-        return _evaluated(self.key, "key", _idempotency_key, args, kwargs)
+        return self._call(args, kwargs, parameters).key(self.key, "key", _idempotency_key)
 
-    def fairness_key_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-        """The fairness key of a call with these arguments, if the task has one. Raises ConfigError."""
-        return _evaluated(self.fairness_key, "fairness_key", checked_name, args, kwargs)
-
-    def debounce_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Debounce | None:
-        """The task's debounce, with the key of a call with these arguments. Raises ConfigError."""
+    def _debounce_for(self, call: KeyedCall) -> Debounce | None:
         if self.debounce is None or not callable(self.debounce.key):
             return self.debounce
-        key = _result_of(self.debounce.key, "debounce.key", checked_name, args, kwargs)
-        return replace(self.debounce, key=key)
+        return replace(self.debounce, key=call.result_of(self.debounce.key, "debounce.key"))
 
-    def _unique_key_for(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], signature: inspect.Signature
-    ) -> str | None:
-        if isinstance(self.unique, bool):
-            return key_of_arguments(signature, args, kwargs) if self.unique else None
-        return _evaluated(self.unique, "unique", checked_name, args, kwargs)
+    def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> KeyedCall:
+        return KeyedCall(parameters, args, kwargs, self.ignore_in_keys or ())
 
     @property
     def depends_on_arguments(self) -> bool:
         """Whether `apply` derives a key from the task's arguments."""
         return self.unique is True or bool(self._key_functions)
 
-    @property
-    def keys_that_need_arguments(self) -> list[str]:
+    def keys_that_need_arguments(self, parameters: Parameters) -> list[str]:
         """The names of the options that `apply` cannot evaluate for a scheduled run, which has no arguments."""
-        return [name for name, function in self._key_functions.items() if _needs_arguments(function)]
+        call = self._call((), {}, parameters)
+        return [name for name, function in self._key_functions.items() if call.arguments_for(function) is None]
 
     @property
     def _key_functions(self) -> dict[str, Callable[..., str]]:
@@ -295,41 +294,11 @@ class UnknownOption(ConfigError, TypeError):
     """Also a TypeError, which Python raises for any other unexpected keyword argument."""
 
 
-def _evaluated(
-    option: Key | None, name: str, check: Callable[[Any, str], str], args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> str | None:
-    return _result_of(option, name, check, args, kwargs) if callable(option) else option
-
-
-def _result_of(
-    function: Callable[..., str],
-    name: str,
-    check: Callable[[Any, str], str],
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-) -> str:
-    try:
-        value = function(*args, **kwargs)
-    except TypeError as error:
-        raise ConfigError(f"the {name} function failed with the task's arguments: {error}") from error
-    return check(value, f"the result of the {name} function")
-
-
-def _needs_arguments(function: Callable[..., str]) -> bool:
-    try:
-        signature_of(function).bind()
-    except TypeError:
-        return True
-    except ValueError:  # Some built-in functions have no signature.
-        return False
-    return False
-
-
 def _milliseconds(duration: timedelta | None) -> int | None:
     return None if duration is None else round(duration.total_seconds() * 1000)
 
 
-def _retry(value: object, name: str) -> RetryPolicy:
+def checked_retry(value: object, name: str) -> RetryPolicy:
     if type(value) is int and 1 <= value <= limits.RETRY_ATTEMPTS_MAX:
         return RetryPolicy.safe(value)
     if not isinstance(value, RetryPolicy):
@@ -407,6 +376,12 @@ def _names(value: object, name: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(checked_name(one, f"each name in {name}") for one in value))
 
 
+def _keywords(value: object, name: str) -> tuple[str, ...]:
+    if not isinstance(value, list | tuple) or not all(isinstance(one, str) and one.isidentifier() for one in value):
+        raise ConfigError(f"{name} must be a list of the names of keyword arguments, not {value!r}")
+    return tuple(value)
+
+
 def _schedule(value: object, name: str) -> str | timedelta:
     if isinstance(value, timedelta):
         if not INTERVAL_MIN <= value <= INTERVAL_MAX:
@@ -429,7 +404,7 @@ def _time_zone(value: object, name: str) -> str:
 
 
 _CHECKS: dict[str, Callable[[Any, str], Any]] = {
-    "retry": _retry,
+    "retry": checked_retry,
     "retry_on": _exception_classes,
     "timeout": partial(checked_duration, TIMEOUT_MIN, TIMEOUT_MAX),
     "expires_in": partial(checked_duration, _MILLISECOND, HORIZON),
@@ -438,6 +413,7 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "fairness_key": partial(string_or_function, checked_name),
     "debounce": _debounce,
     "unique": _unique,
+    "ignore_in_keys": _keywords,
     "process": _boolean,
     "steps": _boolean,
     "atomic": checked_database,

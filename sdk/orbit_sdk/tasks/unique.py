@@ -4,33 +4,34 @@ The format must never change: during a deploy, two versions of the SDK must give
 """
 
 import hashlib
-from collections.abc import Mapping, Sequence
-from inspect import Signature
+from collections.abc import Collection, Mapping, Sequence
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, canonical, encode, invalid_value_path
 from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.tasks.parameters import Parameters
 
 
-def key_of_arguments(signature: Signature, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
+def key_of_arguments(
+    parameters: Parameters, args: Sequence[object], kwargs: Mapping[str, object], ignored: Collection[str]
+) -> str:
     """A digest that is equal for calls that give each parameter the same JSON value. Raises InvalidRequest."""
     as_passed = {"args": list(args), "kwargs": dict(kwargs)}
     try:
         encode(as_passed)
     except InvalidJson as error:
         raise InvalidRequest("task", f"{invalid_value_path({'payload': as_passed}) or 'payload'}: {error}") from None
-    try:
-        bound = signature.bind(*args, **kwargs).arguments
-    except TypeError:  # A decorator can accept other arguments than the function that it wraps.
-        return _digest(list(as_passed.values()))
+    named = parameters.by_name(args, {name: value for name, value in kwargs.items() if name not in ignored})
     # Defaults are left out, so that keys stay the same when the function gains an optional parameter.
-    parameters = signature.parameters
-    return _digest({name: value for name, value in bound.items() if not _is_default(value, parameters[name].default)})
+    defaults = parameters.defaults_for(args)
+    left_out = {name for name in named.keys() & defaults.keys() if _is_default(named[name], defaults[name])}
+    left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
+    return _digest({name: value for name, value in named.items() if name not in left_out})
 
 
 def _is_default(value: object, default: object) -> bool:
     try:
         encode(default)
-    except InvalidJson:  # No call can pass this default, or the parameter has none.
+    except InvalidJson:  # No call can pass this default.
         return False
     return canonical(value) == canonical(default)
 

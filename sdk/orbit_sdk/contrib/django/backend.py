@@ -64,6 +64,7 @@ from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.tasks.options import HORIZON, TaskOptions
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.tasks.submission_rules import check_submission
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
@@ -229,14 +230,16 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     ) -> OrbitTaskResult:
         """Write the task to the outbox. It is submitted if and only if the current transaction commits.
 
+        Raises TypeError for arguments that do not fit the function.
         Raises InvalidRequest for arguments that cannot be sent, and OutboxConflict if the key was used with different
         content. Without the outbox (see `uses_outbox`), it calls `submit_task_until_known` and raises its errors.
         """
         self.validate_task(task)
         options = options_of(task, self)
         result = self._result(task, "", args=args, kwargs=kwargs)
+        submissions.check_arguments(task, self, result.args, result.kwargs)
         with as_invalid_task(task):
-            key = options.key_for(result.args, result.kwargs)
+            key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
         if self.uses_outbox:
             self._write_to_outbox(result, key, options)
         else:
@@ -261,6 +264,8 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         reference = entries.reference_of(key)
         call = Call(result.args, result.kwargs, result.task.priority, reference)
         request = self._submission(result.task, call, options)
+        with as_invalid_task(result.task):
+            check_submission(request)
         if given_key is None:
             enqueued_at = batches.add_new(key, request, backend=self.alias)
             update_result(result, id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})

@@ -19,6 +19,7 @@ from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
+from orbit_sdk.tasks.submission_rules import check_submission
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
@@ -50,6 +51,7 @@ class _ManyCalls:
         from orbit_sdk.contrib.django.outbox import entries as outbox
 
         template = self._template()
+        check_submission(template)
         priority, keys = outbox.sending_priority(template), keys_of(template)
         encode = None if self._options.depends_on_arguments else batches.request_encoder(template)
 
@@ -99,7 +101,8 @@ class _ManyCalls:
     ) -> tuple[str, bool, Call]:
         """Add the call's result. Return its key, whether that was generated, and the call with JSON arguments."""
         result = building.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
-        given_key = self._options.key_for(result.args, result.kwargs)
+        submissions.check_arguments(self._task, self._backend, result.args, result.kwargs)
+        given_key = self._options.key_for(result.args, result.kwargs, submissions.task_parameters(self._task))
         key = given_key or f"{building.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
         reference = reference_of(key) if has_reference else None
         update_result(result, id=reference or "")

@@ -12,17 +12,26 @@ from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.db import connections, router
 from django.urls import get_script_prefix, is_valid_path
 
+from orbit_sdk.app.sending import policy_of_app
 from orbit_sdk.app.settled import signature_warnings
 from orbit_sdk.contrib.django.defining.options import options_of, setting_errors, unused_patterns
 from orbit_sdk.contrib.django.defining.payloads import known_task
+from orbit_sdk.contrib.django.defining.submissions import task_parameters
+from orbit_sdk.contrib.django.destinations import main_policy
 from orbit_sdk.contrib.django.mounts import mounts
+from orbit_sdk.contrib.django.outbox_checks import check_tenant_apps, check_unread_outboxes
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.settled import SIGNATURE_WARNING, can_follow, signature_of
+from orbit_sdk.tasks.submission_rules import check_submission
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
     from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
+
+register(check_tenant_apps)
+register(check_unread_outboxes, Tags.database)
 
 
 @register
@@ -42,6 +51,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield from _check_outcome_options(project)
         yield from _check_on_settled_signatures(project)
         yield from _check_schedules(project)
+        yield from _check_submissions(project)
         yield from _check_execution(project)
 
 
@@ -158,15 +168,32 @@ def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessa
 
 
 def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
-    options_by_name = {path: options_of(task, project.backend) for path, task in project.tasks.items()}
-    options_by_name |= {task.name: task.options for app in project.apps for task in app.tasks.values()}
-    for name, options in options_by_name.items():
-        if options.schedule is not None and (keys := options.keys_that_need_arguments):
+    tasks = [(path, options_of(task, project.backend), task_parameters(task)) for path, task in project.tasks.items()]
+    tasks += [(task.name, task.options, task._parameters) for app in project.apps for task in app.tasks.values()]
+    for name, options, parameters in tasks:
+        if options.schedule is not None and (keys := options.keys_that_need_arguments(parameters)):
             yield Warning(
                 f"{name}: the function in {' and '.join(keys)} needs arguments, but a scheduled run has none.",
                 hint="Give its parameters default values. Until then, workers cannot update any of the schedules.",
                 id="orbit_sdk.W013",
             )
+
+
+def _check_submissions(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    """Report tasks that Orbit would refuse. These are warnings, because a call can set other options."""
+    for path, task in project.tasks.items():
+        try:
+            check_submission(SubmitTask(task.queue_name, path, None, retry=options_of(task, project.backend).retry))
+        except ConfigError as error:
+            yield Warning(f"{path}: {error}", id="orbit_sdk.W015")
+    for one in (task for app in project.apps for task in app.tasks.values()):
+        submission = SubmitTask(one.queue, one.name, None, priority=one._default_priority(one.queue), retry=one.retry)
+        # The project's worker submits these itself, whichever credentials the App has.
+        is_sent_by_project = one.app.config.outbox or one.options.schedule is not None
+        try:
+            check_submission(submission, main_policy if is_sent_by_project else partial(policy_of_app, one.app))
+        except ConfigError as error:
+            yield Warning(f"{one.name}: {error}", id="orbit_sdk.W015")
 
 
 def _check_execution(project: "ProjectTasks") -> Iterator[CheckMessage]:

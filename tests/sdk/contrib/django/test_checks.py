@@ -43,7 +43,7 @@ def test_a_scheduled_task_whose_key_needs_arguments_is_named(is_django_task, set
     monkeypatch.setattr(OrbitBackend, "known_tasks", {})  # later tests must not find this task
     settings.TASKS = {"default": {"BACKEND": BACKEND}}
     project, app = SimpleNamespace(backend=task_backends["default"], tasks={}, apps=[]), App()
-    options = {"schedule": "0 3 * * *", "fairness_key": lambda customer: customer, "resource_key": lambda *args: "r"}
+    options = {"schedule": "0 3 * * *", "fairness_key": lambda customer, day: day, "resource_key": lambda *args: "r"}
     if is_django_task:
         project.tasks["shop.report"] = task(**options)(report)
     else:

@@ -88,6 +88,7 @@ def task(
     - `debounce`: a `Debounce(key, wait, max_wait)`. Only the last call of a burst runs.
     - `unique`: while a task is unfinished, a further call creates nothing and follows it. True compares the arguments.
       A string, or a function as for `key`, gives the key to compare.
+    - `ignore_in_keys`: keyword arguments, such as a request id, that `unique=True` and key functions do not see.
     - `process`: run the function in a child process.
     - `steps`: the task can use steps, waits and children. It is safe to repeat unless you set `retry`.
     - `atomic`: True or a database alias. The function runs in one transaction, which commits exactly once.

@@ -6,6 +6,7 @@ namespace's policy.
 """
 
 import hashlib
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -21,10 +22,10 @@ from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.options import TaskOptions
-from orbit_sdk.tasks.settled import signature_of
+from orbit_sdk.tasks.parameters import Parameters, parameters_of
 
 if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.compat import DjangoTask
+    from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 
 
 def submission_of(
@@ -40,8 +41,24 @@ def submission_of(
         available_at=aware_run_after(task),
     )
     options = options or options_of(task)
-    signature = signature_of(task.func, takes_context=task.takes_context) if options.unique is True else None
-    return options.apply(submission, call.args, call.kwargs, signature)
+    return options.apply(submission, call.args, call.kwargs, task_parameters(task))
+
+
+def task_parameters(task: "DjangoTask") -> Parameters:
+    return parameters_of(task.func, takes_context=task.takes_context)
+
+
+def check_arguments(
+    task: "DjangoTask", backend: "DjangoBackend", args: Sequence[object], kwargs: Mapping[str, object]
+) -> None:
+    """Raise TypeError if the task's function certainly cannot be called with these arguments."""
+    has_own_call = type(task).call.__module__ not in ("django.tasks.base", "django_tasks.base")
+    if has_own_call or backend.options.get("MIDDLEWARE"):  # Either can change the arguments in any way.
+        return
+    try:
+        task_parameters(task).check(args, kwargs)
+    except TypeError as error:
+        raise TypeError(f"{task.module_path} does not accept these arguments: {error}") from None
 
 
 def aware_run_after(task: "DjangoTask") -> datetime | None:

@@ -83,6 +83,7 @@ class OrbitTask(_DeferrableTask):
     reconcile: Any = None
     reconcile_after: Any = None
     unique: Any = None
+    ignore_in_keys: Any = None
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
         # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
@@ -98,6 +99,7 @@ class OrbitTask(_DeferrableTask):
         # Tuples keep the task hashable.
         object.__setattr__(self, "retry_on", options.retry_on)
         object.__setattr__(self, "aliases", options.aliases)
+        object.__setattr__(self, "ignore_in_keys", options.ignore_in_keys)
         # Not `super()`: a dataclass with slots is not the class that this function was written in.
         Task.__post_init__(self)
 

@@ -1,0 +1,128 @@
+"""Reads from a decorator's source how its wrapper passes on `*args` and `**kwargs`.
+
+A signature cannot show this: with `functools.wraps`, a wrapper that calls `function(session, *args)` has the same one
+as a wrapper that calls `function(*args)`.
+"""
+
+import ast
+import inspect
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from tokenize import TokenError
+from types import FunctionType
+from typing import Any, NamedTuple
+
+
+class OwnArguments(NamedTuple):
+    """What a wrapper passes besides `*args` and `**kwargs`."""
+
+    leading: int
+    keywords: frozenset[str]
+
+
+@dataclass(frozen=True)
+class Forwarding:
+    """How a wrapper calls `target`. The defaults describe a wrapper whose source cannot be read."""
+
+    target: Callable[..., Any]
+    calls: frozenset[OwnArguments] = frozenset()  # empty unless it calls the target itself, in a plain form
+    rearranges_args: bool = False
+    changes_any_keyword: bool = False
+    mentions: frozenset[str] = frozenset()  # the other keywords that it may read or change
+    only_forwards: bool = False  # It uses `args` and `kwargs` for nothing but these calls.
+
+
+def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
+    """Return None if `wrapper` wraps no function. Without `functools.wraps`, that function is found in its closure."""
+    wrapped, closure = getattr(wrapper, "__wrapped__", None), _closure_of(wrapper)
+    source = _source_of(wrapper) if closure and isinstance(wrapper, FunctionType) else None
+    if source is None:
+        return None if wrapped is None else Forwarding(wrapped)
+    if wrapped is not None:
+        return source.forwarding(wrapped, source.calls_of([name for name in closure if closure[name] is wrapped]))
+    called = [name for name in closure if any(map(source.own_arguments, source.calls_of([name])))]
+    if len(called) != 1 or not inspect.isfunction(target := closure[called[0]]):
+        return None
+    return source.forwarding(target, source.calls_of(called))
+
+
+def _closure_of(function: object) -> dict[str, object]:
+    closure: dict[str, object] = {}
+    if isinstance(function, FunctionType):
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # The variable has no value.
+                closure[name] = cell.cell_contents
+    return closure
+
+
+def _source_of(function: FunctionType) -> "_Source | None":
+    try:
+        # A closure's source is indented, and dedent() fails on a multi-line string.
+        tree = ast.parse(f"if True:\n{inspect.getsource(function.__code__)}")
+    except (OSError, SyntaxError, TokenError):  # The file is missing, or has changed since its import.
+        return None
+    match tree.body:
+        case [ast.If(body=[ast.FunctionDef() | ast.AsyncFunctionDef() as definition])]:
+            return _Source(definition) if definition.name == function.__code__.co_name else None
+    return None
+
+
+class _Source:
+    """The body of a wrapper."""
+
+    def __init__(self, definition: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
+        self._nodes = [node for statement in definition.body for node in ast.walk(statement)]
+        self._args = definition.args.vararg.arg if definition.args.vararg else None
+        self._kwargs = definition.args.kwarg.arg if definition.args.kwarg else None
+
+    def calls_of(self, names: Sequence[str]) -> list[ast.Call]:
+        return [node for node in self._nodes if isinstance(node, ast.Call) and _name(node.func) in names]
+
+    def forwarding(self, target: Callable[..., Any], calls: Sequence[ast.Call]) -> Forwarding:
+        plain = [found for call in calls if (found := self.own_arguments(call))]
+        are_plain = bool(calls) and len(plain) == len(calls)
+        variables = [name for name in (self._args, self._kwargs) if name]
+        uses = sum(_name(node) in variables for node in self._nodes)
+        strings = {node.value for node in self._nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+        keywords = {node.arg for node in self._nodes if isinstance(node, ast.keyword) and node.arg}
+        return Forwarding(
+            target,
+            calls=frozenset(plain if are_plain else ()),
+            rearranges_args=any(map(self._rebinds_args, self._nodes)) or not all(map(self._passes_args, calls)),
+            changes_any_keyword=any(map(self._changes_any_keyword, self._nodes)),
+            mentions=frozenset(strings | keywords),
+            only_forwards=are_plain and uses == len(variables) * len(calls),
+        )
+
+    def own_arguments(self, call: ast.Call) -> OwnArguments | None:
+        """Return None unless the call has the plain form `function(a, b, *args, c=c, **kwargs)`."""
+        unpacked = [_name(keyword.value) for keyword in call.keywords if keyword.arg is None]
+        if not self._passes_args(call) or unpacked != ([self._kwargs] if self._kwargs else []):
+            return None
+        leading = sum(not isinstance(one, ast.Starred) for one in call.args)
+        return OwnArguments(leading, frozenset(keyword.arg for keyword in call.keywords if keyword.arg))
+
+    def _passes_args(self, call: ast.Call) -> bool:
+        unpacked = [_name(one.value) for one in call.args if isinstance(one, ast.Starred)]
+        return unpacked == [self._args] and isinstance(call.args[-1], ast.Starred) if self._args else not unpacked
+
+    def _rebinds_args(self, node: ast.AST) -> bool:
+        return isinstance(node, ast.Name) and node.id == self._args and isinstance(node.ctx, ast.Store)
+
+    def _changes_any_keyword(self, node: ast.AST) -> bool:
+        """Whether the node can set a keyword whose name is not in the source."""
+        match node:
+            case ast.Name(id=self._kwargs, ctx=ast.Store()):
+                return True
+            case ast.Subscript(value=ast.Name(id=self._kwargs), ctx=ast.Store(), slice=key):
+                return not isinstance(key, ast.Constant)
+            case ast.Call(func=ast.Attribute(ast.Name(id=self._kwargs), "setdefault" | "update"), args=[key, *_]):
+                return not isinstance(key, ast.Constant)
+            case ast.keyword(arg=None, value=unpacked):
+                return _name(unpacked) != self._kwargs
+        return False
+
+
+def _name(node: ast.AST) -> str:
+    return node.id if isinstance(node, ast.Name) else ""

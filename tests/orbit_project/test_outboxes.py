@@ -38,7 +38,7 @@ def test_what_a_project_committed_becomes_one_task_and_what_cannot_be_is_refused
     place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())
     with transaction.atomic():
         outbox.submit("good", SubmitTask("made with its first task", "h", {"n": Decimal("1.10")}))
-        outbox.submit("bad", SubmitTask("made with its first task", "h", None, priority=99))
+        outbox.add("bad", SubmitTask("made with its first task", "h", None, priority=99))
 
     node = Outbox(place)
     assert node.send()

@@ -11,7 +11,7 @@ from django.db import IntegrityError, connections, router, transaction
 from django.db.models import QuerySet
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.destinations import destination_of, main_policy
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.comparison import different_members, is_same_content
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
@@ -24,6 +24,7 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.submission_rules import check_request
 
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 # An entry stores only the code of a refusal. The other codes have the status 409.
@@ -58,6 +59,7 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
     if not transaction.get_connection(alias).in_atomic_block:
         raise transaction.TransactionManagementError("outbox.submit() must be called inside transaction.atomic()")
     check_key(key)
+    check_request(decode_request(encode_request(task)), main_policy)  # as the relay will read it
     return add(key, task, using=alias)
 
 

@@ -22,6 +22,7 @@ def _submission(
 ) -> SubmitTask:
     """A task with the default priority inherits its parent's."""
     converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
+    submissions.check_arguments(task, task.get_backend(), converted.args, converted.kwargs)
     call = Call(converted.args, converted.kwargs, task.priority)
     submission = submissions.submission_of(task, call, publisher.policy)
     publisher.create_missing_queues()

@@ -82,6 +82,8 @@ class AppTask(Generic[P, R]):
         self._takes_context = takes_context or (bool(parameters) and parameters[0].name == "ctx")
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
         self._parameters = parameters_of(function, takes_context=self._takes_context)
+        if app.config.middleware:
+            self._parameters = self._parameters.behind_middleware()
         if "priority" in signature.parameters:
             # `delay(priority=…)` would be ambiguous: it could set the task's priority or the argument.
             raise ConfigError(f"{self.name}: a parameter cannot be called priority, which is an option of delay()")

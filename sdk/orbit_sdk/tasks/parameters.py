@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from inspect import Parameter, Signature
-from itertools import dropwhile, takewhile
+from itertools import combinations, dropwhile, takewhile
 from types import FunctionType
 from typing import Any
 
@@ -55,6 +55,14 @@ class Parameters:
         """The values that a call with these positional arguments could omit without changing its meaning."""
         doubtful = self.presumed_positions.intersection(self.positional[: len(args)])
         return {name: value for name, value in self.defaults.items() if name not in doubtful}
+
+    def behind_middleware(self) -> "Parameters":
+        """Middleware may insert arguments, which moves the caller's to later parameters with other defaults."""
+        optional = [name for name in self.positional if name in self.defaults]
+        doubtful = {
+            name for name, later in combinations(optional, 2) if self.defaults[name] is not self.defaults[later]
+        }
+        return replace(self, presumed_positions=self.presumed_positions | doubtful) if doubtful else self
 
     def spellings(
         self, args: Sequence[object], kwargs: Mapping[str, object]

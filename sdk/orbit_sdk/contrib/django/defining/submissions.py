@@ -6,7 +6,9 @@ namespace's policy.
 """
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -27,6 +29,8 @@ from orbit_sdk.tasks.parameters import Parameters, parameters_of
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 
+_checks_arguments = ContextVar("orbit_checks_arguments", default=True)
+
 
 def submission_of(
     task: "DjangoTask", call: Call, policy: Policy | None, options: TaskOptions | None = None
@@ -41,7 +45,10 @@ def submission_of(
         available_at=aware_run_after(task),
     )
     options = options or options_of(task)
-    return options.apply(submission, call.args, call.kwargs, task_parameters(task))
+    parameters = task_parameters(task)
+    if options.unique is True and task.get_backend().options.get("MIDDLEWARE"):
+        parameters = parameters.behind_middleware()
+    return options.apply(submission, call.args, call.kwargs, parameters)
 
 
 def task_parameters(task: "DjangoTask") -> Parameters:
@@ -52,6 +59,8 @@ def check_arguments(
     task: "DjangoTask", backend: "DjangoBackend", args: Sequence[object], kwargs: Mapping[str, object]
 ) -> None:
     """Raise TypeError if the task's function certainly cannot be called with these arguments."""
+    if not _checks_arguments.get():
+        return
     has_own_call = type(task).call.__module__ not in ("django.tasks.base", "django_tasks.base")
     if has_own_call or backend.options.get("MIDDLEWARE"):  # Either can change the arguments in any way.
         return
@@ -59,6 +68,16 @@ def check_arguments(
         task_parameters(task).check(args, kwargs)
     except TypeError as error:
         raise TypeError(f"{task.module_path} does not accept these arguments: {error}") from None
+
+
+@contextmanager
+def unchecked_arguments() -> Iterator[None]:
+    """For a call that Orbit makes itself. Nobody would see a TypeError, but a failed task can be replayed."""
+    token = _checks_arguments.set(False)
+    try:
+        yield
+    finally:
+        _checks_arguments.reset(token)
 
 
 def aware_run_after(task: "DjangoTask") -> datetime | None:

@@ -19,6 +19,7 @@ from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import known_task, read_payload
+from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import FeedPosition
@@ -135,7 +136,8 @@ def _position_of(destination: str) -> FeedPosition:
 def _enqueue(follower: OrbitTask, args: list[Any], kwargs: dict[str, Any]) -> None:
     """Raise only an error that a retry can fix, because the feed does not move on until this returns."""
     try:
-        follower.enqueue(*args, **kwargs)
+        with unchecked_arguments():
+            follower.enqueue(*args, **kwargs)
     except (OutboxConflict, IdempotencyConflict):
         _log.info("Another version of the code has enqueued %s (key %s).", follower.module_path, follower.key)
     except Exception as error:  # The arguments may be too large, and a `resource_key` function can raise anything.

@@ -183,11 +183,27 @@ def test_an_added_tenant_counts_and_an_ignored_request_id_does_not(orbit, settin
     settings.TASKS = settings_of(f"{__name__}.CallerBackend", **options)
     syncing = task(unique=unique)(sync)
 
-    assert count_tasks(orbit, [syncing.enqueue(1), syncing.enqueue(account=1), syncing.enqueue(1, False)]) == 1
+    assert count_tasks(orbit, [syncing.enqueue(1), syncing.enqueue(account=1), syncing.enqueue(1, full=False)]) == 1
     other = syncing.enqueue(1, _tenant="b")
 
     assert orbit.run_pending() == 2
     assert orbit.get_task(other.id).result == sync(1)
+
+
+@contextmanager
+def add_session(execution):
+    execution.args.insert(0, "session")
+    yield
+
+
+def test_different_calls_do_not_join_if_middleware_moves_their_arguments(orbit, settings):
+    settings.TASKS = settings_of(MIDDLEWARE=[add_session])
+    syncing = task(unique=True)(sync_in)
+
+    results = [syncing.enqueue(1, True), syncing.enqueue(1, True, False)]
+    orbit.run_pending()
+
+    assert [orbit.get_task(result.id).result for result in results] == [[1, True, True], [1, True, False]]
 
 
 def test_an_ignored_parameter_may_be_passed_by_position(orbit, define):

@@ -163,3 +163,17 @@ def test_backends_in_different_namespaces_keep_their_own_cursors(
 
     assert events_read == [1, 1, 1, 0, 0, 0]
     assert restarts(caplog) == []
+
+
+def record_without_order(outcome: str) -> None:
+    RECORDED.append(0)
+
+
+def test_a_follower_with_the_wrong_parameters_fails_and_is_not_skipped(orbit: InMemoryOrbit) -> None:
+    charged = task(on_settled=task(record_without_order))(charge).enqueue(order=1)
+    orbit.run_pending()
+
+    settle(orbit, charged.id)
+    orbit.run_pending()
+
+    assert [one.handler for one in orbit.list_tasks() if one.state == "FAILED"] == [f"{__name__}.record_without_order"]

@@ -18,11 +18,26 @@ from tasks_app.databases.postgresql.session import SCHEMA
 VERSION_MIN: Final = 15
 _ROLE_REFUSED_STATES: Final = (PERMISSION_DENIED, "22023", "42704")  # The last two mean that the role does not exist.
 
-_SERVER: Final = """
+# Neon turns fsync off, because its storage service makes each commit durable.
+IS_DURABLE: Final = "current_setting('fsync')::bool OR coalesce(current_setting('neon.timeline_id', true), '') <> ''"
+
+_SERVER: Final = f"""
     SELECT quote_ident(current_database()), quote_ident(current_user), quote_ident(session_user),
         current_setting('server_version_num')::int / 10000, current_setting('server_encoding'),
-        current_setting('fsync')::bool, current_setting('standard_conforming_strings')::bool,
+        {IS_DURABLE}, current_setting('standard_conforming_strings')::bool,
         current_setting('DateStyle'), (SELECT reset_val FROM pg_settings WHERE name = 'search_path')
+"""
+# The logins that can read every table, but could not read those that this role creates in a new schema.
+_BACKUP_ROLES: Final = """
+    SELECT string_agg(quote_ident(rolname), ', ' ORDER BY rolname) FROM pg_roles AS r
+    WHERE rolcanlogin AND rolname <> session_user AND has_database_privilege(r.oid, current_database(), 'CONNECT')
+        AND NOT pg_has_role(r.oid, current_user, 'USAGE') AND NOT pg_has_role(r.oid, 'pg_read_all_data', 'USAGE')
+        AND (
+            SELECT bool_and(has_schema_privilege(r.oid, n.oid, 'USAGE') AND has_table_privilege(r.oid, t.oid, 'SELECT'))
+            FROM pg_class AS t JOIN pg_namespace AS n ON n.oid = relnamespace
+            WHERE relkind IN ('r', 'p') AND nspname !~ '^(pg_|information_schema$)' AND relname !~ '^orbit_outbox_'
+                AND t.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
+        )
 """
 
 
@@ -33,7 +48,7 @@ class Server:
     login: str
     version: int
     encoding: str
-    has_fsync: bool
+    is_durable: bool
     has_standard_strings: bool
     date_style: str
     default_search_path: str
@@ -80,7 +95,7 @@ def _setting_faults(server: Server) -> list[str]:
             f"the database's encoding is {server.encoding}, but Orbit needs UTF8. Give it another database."
             f" Run: CREATE DATABASE orbit_utf8 OWNER {server.role} ENCODING 'UTF8' LOCALE 'C' TEMPLATE template0"
         )
-    if not server.has_fsync and not settings.ORBIT.accept_relaxed_durability:
+    if not server.is_durable and not settings.ORBIT.accept_relaxed_durability:
         found.append(
             "fsync is off, so a power failure can lose commits and corrupt the database"
             " (ORBIT_ACCEPT_RELAXED_DURABILITY=1 accepts that)."
@@ -122,6 +137,8 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
     )
     if may_use is None:
         problem, statement = "create the schema", f"CREATE SCHEMA {SCHEMA} AUTHORIZATION {server.role}"
+        if backup_faults := _backup_faults(connection, server, statement):
+            return backup_faults
         is_allowed = may_create
     else:
         problem, statement = "use the schema", f"GRANT USAGE, CREATE ON SCHEMA {SCHEMA} TO {server.role}"
@@ -129,6 +146,20 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
     if is_allowed:
         return []
     return [f"{server.role} may not {problem} {SCHEMA}. Connect to {server.database} as its owner. Run: {statement}"]
+
+
+def _backup_faults(connection: BaseDatabaseWrapper, server: Server, creation: str) -> list[str]:
+    """pg_dump fails at a schema that it cannot read. The tables hold secrets, so Orbit grants nothing by itself."""
+    (roles,) = first_row(connection, _BACKUP_ROLES)
+    if roles is None:
+        return []
+    grant = f"ALTER DEFAULT PRIVILEGES FOR ROLE {server.role} IN SCHEMA {SCHEMA} GRANT SELECT ON"
+    return [
+        f"creating the schema {SCHEMA} would make pg_dump fail for {roles}, who can read every table so far. Connect to"
+        f" {server.database} as its owner. If no such role makes backups, the first statement is enough."
+        f" Run: {creation}; GRANT USAGE ON SCHEMA {SCHEMA} TO {roles}; {grant} TABLES TO {roles};"
+        f" {grant} SEQUENCES TO {roles}"
+    ]
 
 
 def _table_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:

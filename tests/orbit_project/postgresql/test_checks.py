@@ -65,6 +65,26 @@ def test_a_role_that_may_not_create_the_schema_migrates_once_it_exists(url, name
     assert admin.execute("SELECT app FROM orbit.django_migrations").fetchall() == [("sessions",)]
 
 
+def test_the_schema_is_not_created_until_the_role_that_makes_backups_can_read_it(url, name, admin, use):
+    backup = f"{name}_backup"
+    admin.execute(f"CREATE ROLE {backup} LOGIN; CREATE TABLE public.one (); CREATE TABLE public.other ()")
+    use(url)
+    try:
+        admin.execute(f"GRANT CONNECT ON DATABASE {name} TO {backup}; GRANT SELECT ON public.one TO {backup}")
+        assert server_faults(connection) == []  # It cannot dump the database.
+        admin.execute(f"GRANT SELECT ON public.other TO {backup}")
+
+        (fault,) = server_faults(connection)
+        with connect(url) as owner:
+            owner.execute(fix(fault))
+            owner.execute("CREATE TABLE orbit.item (id serial)")
+
+        assert server_faults(connection) == []
+        admin.execute(f"SET ROLE {backup}; SELECT FROM orbit.item, orbit.item_id_seq")
+    finally:
+        admin.execute(f"RESET ROLE; DROP OWNED BY {backup}; DROP ROLE {backup}")
+
+
 def test_a_role_that_may_not_change_the_tables_is_told_when_it_must(url, name, admin):
     manage(url, "migrate", "contenttypes", "0001")
     admin.execute(f"ALTER TABLE django_content_type OWNER TO current_user; GRANT ALL ON django_content_type TO {name}")

@@ -90,6 +90,14 @@ def test_a_server_without_fsync_is_refused_unless_that_is_accepted(server, use, 
         assert "fsync off" in connection.upkeep.summary()
 
 
+def test_neon_is_durable_without_fsync(server, use, settings):
+    use(server.url)
+    settings.ORBIT = replace(settings.ORBIT, accept_relaxed_durability=False)
+    with configured(server, fsync="off", **{"neon.timeline_id": "a" * 32}):
+        assert server_faults(connection) == []
+        assert "durable" in connection.upkeep.summary()
+
+
 def test_tls_options_are_enforced(server, use, tmp_path):
     issued = CertificateAuthority(tmp_path).issue("127.0.0.1")
     for source, name in ((issued.certificate, "server.crt"), (issued.key, "server.key")):

@@ -14,6 +14,8 @@ from typing import Protocol, Self
 
 CHECK_SECONDS = 1.0  # for how long a running process relies on a comparison
 HISTORY_MAX = 256  # of servers and of keys; a process adds its own again if they were forgotten
+OUTBOX_VARIABLE = "_ORBIT_PROJECT_OUTBOX"  # gives `orbit_recover` the fingerprint of the project that runs it
+_LOADED = " loaded "
 
 
 class Cursor(Protocol):
@@ -50,8 +52,13 @@ class Fingerprint:
         return (
             set(self.places).isdisjoint(stored.places)
             or any(stored.clusters.get(version, cluster) != cluster for version, cluster in self.clusters.items())
-            or (set(self.servers).isdisjoint(stored.servers) and set(self.keys).isdisjoint(stored.keys))
+            or (not self._is_on_server_of(stored) and set(self.keys).isdisjoint(stored.keys))
         )
+
+    def _is_on_server_of(self, stored: Self) -> bool:
+        """Release 1.5.0 stores a MySQL server without the time at which the table was loaded."""
+        has_times = any(_LOADED in server for server in stored.servers)
+        return any((server if has_times else server.partition(_LOADED)[0]) in stored.servers for server in self.servers)
 
     def added_to(self, stored: Self) -> Self:
         """What to store, so that a failover today and a key rotation next month do not add up to a copy."""
@@ -70,24 +77,33 @@ def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[b
 
 def _postgresql(connection: Connection, table: str) -> Fingerprint:
     """Standbys and pg_upgrade keep a table's object id. Loading a dump assigns another, even in the same database."""
-    database_id, name, table_id, started_at, version, may_read_cluster = _row(
+    database_id, name, table_id, started_at, version, may_read_cluster, branch, instance = _row(
         connection,
         "SELECT oid, datname, %s::regclass::oid, extract(epoch FROM pg_postmaster_start_time()),"
         " current_setting('server_version_num')::int / 10000, has_function_privilege('pg_control_system()', 'EXECUTE')"
+        ", current_setting('neon.timeline_id', true), concat_ws(' ', inet_server_addr(), current_setting('port'),"
+        " extract(epoch FROM coalesce(pg_stat_get_bgwriter_stat_reset_time(), pg_postmaster_start_time())))"
         " FROM pg_database WHERE datname = current_database()",
         table,
     )
-    clusters = {}
+    clusters = {"neon": str(branch)} if branch else {}  # Neon's branches share a system identifier.
     if may_read_cluster:
         clusters[str(version)] = str(_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
-    # A server has no name of its own. It is the same one if it has kept running, or has the same address.
-    servers = [f"started {started_at}", _address(connection)]
+    # A server has no name of its own. An address alone proves nothing: `localhost` or `db` exists everywhere.
+    # Its statistics survive a clean restart, but are reset when a base backup or a snapshot starts.
+    servers = [f"started {started_at}", f"{_address(connection)} reaches {instance}"]
     return Fingerprint([f"{table_id} in {database_id}", f"{table_id} in {name}"], servers, clusters=clusters)
 
 
 def _mysql(connection: Connection, table: str) -> Fingerprint:
-    name, *server = _row(connection, "SELECT DATABASE(), @@hostname, @@port, @@server_id")
-    return Fingerprint([str(name)], [" ".join(map(str, server))])
+    """Containers can have the same host name in each environment, but a clone's table was created later."""
+    name, *server, created_at = _row(
+        connection,
+        "SELECT DATABASE(), @@hostname, @@port, @@server_id, (SELECT UNIX_TIMESTAMP(create_time)"
+        " FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = %s)",
+        table,
+    )
+    return Fingerprint([str(name)], [f"{' '.join(map(str, server))}{_LOADED}{created_at}"])
 
 
 def _sqlite(connection: Connection, table: str) -> Fingerprint:

@@ -4,12 +4,14 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from django.db import connection as default_connection
 from django.db.utils import ConnectionHandler
 
 from orbit_sdk.shared.fingerprints import Fingerprint, take_fingerprint
 from tests.support import postgres_databases
 from tests.support.postgres import USER, PrivatePostgres, private_postgres
 from tests.support.server import free_port
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.each_engine
 
@@ -69,3 +71,56 @@ def test_a_promoted_standby_is_the_original_but_a_restored_dump_is_not(django_db
             assert not fingerprint_on(primary, b"new key").is_copy_of(stored)
             admin.execute(f"DROP TABLE public.marked; {postgres_databases.dump(primary.url)}")
         assert fingerprint_on(primary, b"key").is_copy_of(stored)
+
+
+@pytest.mark.slow
+@pytest.mark.database
+@pytest.mark.postgresql_only("clones a server")
+def test_a_restarted_server_is_the_original_but_a_clone_at_its_address_is_not(django_db_blocker):
+    with private_postgres() as server, django_db_blocker.unblock():
+        with postgres_databases.connect(server.url) as admin:
+            admin.execute("CREATE TABLE public.marked (id int)")
+        stored = fingerprint_on(server, b"key")
+        original, clone = (f"--pgdata={server.home / name}" for name in ("data", "clone"))
+
+        server.run("pg_ctl", "restart", original)
+        assert not fingerprint_on(server, b"new key").is_copy_of(stored)
+
+        server.run("pg_basebackup", clone, f"--dbname={server.url}", "--checkpoint=fast", "--no-sync")
+        server.run("pg_ctl", "stop", original)
+        server.run("pg_ctl", "start", clone, "-o", f"-p {server.port}")
+        try:
+            assert fingerprint_on(server, b"staging's key").is_copy_of(stored)
+            assert not fingerprint_on(server, b"key").is_copy_of(stored)  # a failover
+        finally:
+            server.run("pg_ctl", "stop", clone, "--mode=immediate")
+            server.run("pg_ctl", "restart", original)
+
+
+@pytest.mark.postgresql_only("imitates Neon")
+def test_a_neon_branch_is_a_copy_even_with_the_same_key(db):
+    def on_branch(timeline: str) -> Fingerprint:
+        default_connection.cursor().execute("SELECT set_config('neon.timeline_id', %s, true)", [timeline])
+        return take_fingerprint(default_connection, "orbit_database_identity", [b"key"])
+
+    assert on_branch("b" * 32).is_copy_of(on_branch("a" * 32))
+    assert not on_branch("a" * 32).is_copy_of(on_branch(""))
+
+
+@pytest.mark.mariadb_only("identifies a server by its host name")
+def test_a_clone_with_the_same_host_name_is_a_copy(transactional_db):
+    def loaded(key: bytes) -> Fingerprint:
+        cursor.execute("CREATE TABLE marked (id int)")
+        try:
+            return take_fingerprint(default_connection, "marked", [key])
+        finally:
+            cursor.execute("DROP TABLE marked")
+
+    with default_connection.cursor() as cursor:
+        stored = loaded(b"key")
+        cursor.execute("SELECT CONCAT_WS(' ', @@hostname, @@port, @@server_id)")
+        of_release = replace(stored, servers=list(cursor.fetchone()))
+
+        assert not loaded(b"new key").is_copy_of(of_release)
+        # The server reports whole seconds.
+        eventually(lambda: loaded(b"staging's key").is_copy_of(stored.added_to(of_release)), 10)

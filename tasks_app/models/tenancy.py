@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models import F, Q
 
 from tasks_app import limits
-from tasks_app.fields import AsciiField, DigestField, ExactTextField, IdField, InstantField, Reference
+from tasks_app.fields import AsciiField, DigestField, ExactTextField, IdField, InstantField, LongTextField, Reference
 from tasks_app.models.constraints import at_least, bucket_is_whole, check, in_range, is_member
 from tasks_app.states import Policy, RetryPriority
 
@@ -76,6 +76,7 @@ class Namespace(models.Model):
         null=True, db_default=limits.NAMESPACE_PLANS_DEFAULT, db_comment="most plans not paused; NULL: no limit"
     )
     weekly_limit = models.BigIntegerField(null=True, db_comment="operations per requester and ISO week; NULL: no limit")
+    outbox = LongTextField(null=True, db_comment="JSON: fingerprint of the Django project's outbox; empty: released")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:

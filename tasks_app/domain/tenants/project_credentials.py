@@ -24,6 +24,7 @@ from tasks_app.domain.tenants.credentials import (
     issue_credential,
     token_digest,
 )
+from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, require_own_namespace
 from tasks_app.errors import FailedPrecondition
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import Application, Credential, Namespace
@@ -35,10 +36,18 @@ OVERLAP_SECONDS: Final = 3_600  # how long the processes of the previous deploy 
 RENEWAL_SECONDS: Final = 300
 
 
-def set_up_project(*, application: str, namespace: str, policy: str, tokens: Sequence[str], actor: Actor) -> None:
+def set_up_project(
+    *,
+    application: str,
+    namespace: str,
+    policy: str,
+    tokens: Sequence[str],
+    actor: Actor,
+    outbox: ProjectOutbox | None = None,
+) -> None:
     """Creates what is missing. `tokens` begins with that of the current key, followed by those of the fallbacks.
 
-    Raises FailedPrecondition if the namespace has another policy, or an operator has withdrawn the current credential.
+    Raises FailedPrecondition if the namespace has another policy or outbox, or the current credential was withdrawn.
     """
 
     def run(tx: Tx) -> None:
@@ -46,6 +55,9 @@ def set_up_project(*, application: str, namespace: str, policy: str, tokens: Seq
         application_id, _ = applications.ensure_application(tx, application, actor=actor)
         settings = NamespaceSettings(environment="production", policy=Policy(policy))
         namespace_id = applications.ensure_namespace(tx, application_id, namespace, settings, actor=actor)
+        if outbox is not None:
+            require_own_namespace(application, namespace, outbox, tokens)
+            Namespace.objects.filter(namespace_id=namespace_id).update(outbox=outbox.fingerprint)
         actual = Namespace.objects.get(namespace_id=namespace_id).policy
         if actual != policy:
             advice = 'set OPTIONS["POLICY"] to it, or name a new namespace in NODE["NAMESPACE"]'

@@ -12,8 +12,10 @@ from django.conf import settings
 from django.db import ProgrammingError, connections
 
 from tasks_app.databases import transactions
-from tasks_app.databases.transactions import DATABASE, run_idempotent_transaction
+from tasks_app.databases.transactions import DATABASE, Tx, run_idempotent_transaction
+from tasks_app.domain.tenants.project_outboxes import RELEASED
 from tasks_app.domain.upkeep.identity import create_identity
+from tasks_app.models import Namespace
 from tasks_app.models.nodes import DatabaseIdentity
 from tasks_app.runtime import readiness
 from tasks_app.runtime.readiness import DatabaseHeld
@@ -53,7 +55,12 @@ class CopyGuard:
         row = DatabaseIdentity.objects.filter(database_id=database_id)
         if self.is_copy():
             fingerprint = self._current().to_json()
-            run_idempotent_transaction(lambda tx: row.update(fingerprint=fingerprint))
+
+            def run(tx: Tx) -> None:
+                if row.update(fingerprint=fingerprint):  # The recorded outboxes are those of the original.
+                    Namespace.objects.exclude(outbox=None).update(outbox=RELEASED)
+
+            run_idempotent_transaction(run)
         return row.exists()
 
     def _compare(self) -> None:

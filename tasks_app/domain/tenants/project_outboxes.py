@@ -1,0 +1,59 @@
+"""Ties the namespace of a Django project to one outbox.
+
+Two environments that reach the same Orbit database would otherwise run each other's tasks on their own tables.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain import audit
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tenants.credentials import derived_credentials, token_digest
+from tasks_app.errors import FailedPrecondition
+from tasks_app.models import Namespace
+from tasks_app.shared.fingerprints import Fingerprint
+
+RELEASED: Final = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ProjectOutbox:
+    fingerprint: str
+    is_new: bool = False  # whether the project has no record of having used the namespace
+
+
+def require_own_namespace(application: str, namespace: str, outbox: ProjectOutbox, tokens: Sequence[str] = ()) -> None:
+    """Raises FailedPrecondition if the namespace belongs to another outbox."""
+    row = Namespace.objects.filter(application__name=application, name=namespace).first()
+    if row is not None and _belongs_to_another(row, outbox, tokens):
+        raise FailedPrecondition(
+            f"the namespace {application}/{namespace} belongs to another outbox, whose tasks must not run on this "
+            'project\'s tables. Give each environment its own NODE["NAMESPACE"] or NODE["DATABASE_URL"]. If the '
+            "project's database has only moved, stop every process that uses the old one, and run "
+            f"`manage.py orbit_server orbit_release_namespace {application}/{namespace}`"
+        )
+
+
+def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[str]) -> bool:
+    if row.outbox is None:  # Nodes of earlier releases record no outbox, but their credentials show who came first.
+        known = set(derived_credentials(row.pk).values_list("token_digest", flat=True))
+        return outbox.is_new and bool(known) and known.isdisjoint(map(token_digest, tokens))
+    if row.outbox == RELEASED:
+        return False
+    return Fingerprint.from_json(outbox.fingerprint).is_copy_of(Fingerprint.from_json(row.outbox))
+
+
+def release_namespace(application: str, namespace: str, *, actor: Actor) -> bool:
+    """Gives the namespace to the next project that starts a node. Returns False if it does not exist."""
+
+    def run(tx: Tx) -> bool:
+        row = Namespace.objects.filter(application__name=application, name=namespace).first()
+        if row is None:
+            return False
+        Namespace.objects.filter(pk=row.pk).update(outbox=RELEASED)
+        audit.write(tx, actor, "namespace.set", "namespace", row.pk, namespace_id=row.pk, data={"outbox": None})
+        return True
+
+    return run_transaction(run)

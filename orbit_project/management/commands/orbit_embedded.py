@@ -6,6 +6,7 @@ the parent sends one line of JSON:
     listener    the file descriptor of the listening socket
     parent      the parent's process id
     tenant      in production: `application`, `namespace`, `policy` and `tokens`
+    outbox      with `tenant`: the `fingerprint` of the project's outbox, and whether it `is_new` to the namespace
     bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
     login_keys  the keys with which the project signs its users' requests to the admin site
     site_url    the default of ORBIT_SITE_URL; only a path if the project does not know its host
@@ -56,6 +57,7 @@ from tasks_app.databases.pool import pooling
 from tasks_app.domain import audit
 from tasks_app.domain.recovery.detection import has_lost
 from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
+from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, require_own_namespace
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
@@ -107,7 +109,12 @@ def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
     # A development database is left unmarked, so that the project's folder can be copied.
     guard = CopyGuard(setup.get("old_keys", ()), adopts="tenant" in setup)
     own_id = database_id()
-    if guard.is_copy():
+    is_copy = guard.is_copy()
+    if not is_copy and (outbox := _outbox(setup)):  # This comes first, or the project would record the database.
+        tenant = setup["tenant"]
+        with as_command_errors():
+            require_own_namespace(tenant["application"], tenant["namespace"], outbox, tenant["tokens"])
+    if is_copy:
         if "old_keys" not in setup:
             raise CommandError(
                 f"the database is a copy; to use it, run `manage.py orbit_server orbit_confirm_copy {own_id}`"
@@ -123,10 +130,14 @@ def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
     return guard
 
 
+def _outbox(setup: dict[str, Any]) -> ProjectOutbox | None:
+    return ProjectOutbox(**setup["outbox"]) if "outbox" in setup else None
+
+
 def _set_up(setup: dict[str, Any]) -> None:
     if "tenant" in setup:
         with as_command_errors():
-            set_up_project(**setup["tenant"], actor=audit.command("orbit"))
+            set_up_project(**setup["tenant"], outbox=_outbox(setup), actor=audit.command("orbit"))
         renewal(setup["tenant"]["tokens"], actor=audit.command("orbit")).start()
     elif not Path(setup["bootstrap"]["credentials"]).exists():
         call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])

@@ -1,8 +1,10 @@
 """Checks `OPTIONS["NODE"]` for `manage.py check`."""
 
+import sys
 from collections.abc import Iterator
 from typing import Any
 
+from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning, register
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
@@ -29,10 +31,16 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         if first != node:
             problem = f'NODE differs from that of {first_place}, so it needs its own NODE["NAMESPACE"]'
             yield Error(f"{place}: {problem}", id="orbit_sdk.E020")
-        if node.has_weak_key:
+        if node.has_weak_key and not _is_development():
             yield Warning(f"{place}: {WEAK_KEY}", id="orbit_sdk.W020")
         if node.is_embedded:
             yield from _check_server(place, node)
+
+
+def _is_development() -> bool:
+    """Django's test runner turns DEBUG off, but not in the settings module."""
+    module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
+    return bool(settings.DEBUG or getattr(module, "DEBUG", False))
 
 
 def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:

@@ -18,6 +18,7 @@ from orbit_sdk.errors import ConfigError
 
 FOLDER = ".orbit"  # in the project; holds the development node's database, credential and log
 SECRET_KEY_FILE = "secret-key"  # noqa: S105 (the name of a file in FOLDER)
+DATABASE_FILE = "orbit.sqlite3"
 
 
 def development_folder() -> Path:
@@ -31,10 +32,10 @@ def development_credentials() -> Path:
 def is_configured(options: Mapping[str, Any]) -> bool:
     """Whether the options or the environment configure a server, so that no development node is needed."""
     in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
-    return in_environment or _is_in_options(options)
+    return in_environment or is_in_options(options)
 
 
-def _is_in_options(options: Mapping[str, Any]) -> bool:
+def is_in_options(options: Mapping[str, Any]) -> bool:
     is_given = "CLIENT" in options or options.get("NODE") is not None
     return is_given or bool(options.get("URL") or options.get("CREDENTIALS_FILE"))
 
@@ -46,7 +47,7 @@ def needs_development_node(options: Mapping[str, Any]) -> bool:
     """
     if not is_configured(options):
         return True
-    if _is_in_options(options) or os.environ.get(URL_VARIABLE, "").strip():
+    if is_in_options(options) or os.environ.get(URL_VARIABLE, "").strip():
         return False
     is_users_file = development_credentials().exists() and not (development_folder() / SECRET_KEY_FILE).exists()
     return environment_names_development_node() and not is_users_file

@@ -3,6 +3,7 @@
 import hashlib
 import math
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from django.apps import apps
@@ -20,11 +21,10 @@ if TYPE_CHECKING:  # Backends are imported before models are.
 
 
 class ProjectGuard:
-    """Checks the database `using`, by default the outbox's. Without `adopts`, an unmarked database stays so."""
+    """Checks the database `using`, by default the outbox's."""
 
-    def __init__(self, using: str | None = None, *, adopts: bool = True) -> None:
+    def __init__(self, using: str | None = None) -> None:
         self._using = using or router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
-        self._adopts = adopts
         self._was_marked = False
         self._passed_at = -math.inf
 
@@ -42,11 +42,21 @@ class ProjectGuard:
     def copy_id(self) -> str:
         return hashlib.sha256(self._current().places[0].encode()).hexdigest()[:32]
 
+    def outbox_fingerprint(self) -> str:
+        """What a namespace knows this outbox by. It survives failovers, new keys and recreated tables."""
+        current, row = self._current(), self._rows().first()
+        stored = current if row is None else Fingerprint.from_json(row.fingerprint)
+        keys = current.keys if current.is_copy_of(stored) else current.added_to(stored).keys
+        return replace(current, places=[*current.places, *self._schema_names()], servers=[], keys=keys).to_json()
+
+    def objection(self) -> str:
+        """Why no task may run on this database, or an empty string. Changes nothing."""
+        return self.refusal() if self.is_copy() else ""
+
     def refusal(self) -> str:
-        database = "" if self._using == "default" else f" --database {self._using}"
         return (
             "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To send the "
-            f"copied outbox from here, run `manage.py orbit_confirm_database{database} {self.copy_id()}`"
+            f"copied outbox from here, run `manage.py {self._confirmation()}`"
         )
 
     def confirm(self) -> None:
@@ -55,6 +65,21 @@ class ProjectGuard:
             with transaction.atomic(using=self._using):
                 apps.get_model("orbit_outbox", "NodeAddress").objects.using(self._using).delete()
                 self._rows().update(fingerprint=self._current().to_json())
+
+    def _confirmation(self) -> str:
+        database = "" if self._using == "default" else f" --database {self._using}"
+        return f"orbit_confirm_database{database} {self.copy_id()}"
+
+    def _schema_names(self) -> list[str]:
+        if connections[self._using].vendor != "postgresql":
+            return []
+        with connections[self._using].cursor() as cursor:
+            cursor.execute(
+                "SELECT concat(current_database(), '.', relnamespace::regnamespace) FROM pg_class"
+                " WHERE oid = %s::regclass",
+                [self._rows().model._meta.db_table],
+            )
+            return list(cursor.fetchone())
 
     def _compare(self) -> None:
         row = self._rows().first()
@@ -71,9 +96,8 @@ class ProjectGuard:
     def _adopt(self) -> None:
         if self._was_marked:  # A dump may be loading, and a new row would take the place of its fingerprint.
             raise ConfigError("the project's database was emptied or is being replaced; restart this command")
-        if self._adopts:
-            self._rows().get_or_create(pk=1, defaults={"fingerprint": self._current().to_json()})
-            self._was_marked = True
+        self._rows().get_or_create(pk=1, defaults={"fingerprint": self._current().to_json()})
+        self._was_marked = True
 
     def _current(self) -> Fingerprint:
         return take_fingerprint(connections[self._using], self._rows().model._meta.db_table, _secret_keys())

@@ -18,7 +18,12 @@ from typing import IO, Self
 from urllib.parse import urlsplit
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.server.connection import SECRET_KEY_FILE, development_credentials, development_folder
+from orbit_sdk.contrib.django.server.connection import (
+    DATABASE_FILE,
+    SECRET_KEY_FILE,
+    development_credentials,
+    development_folder,
+)
 from orbit_sdk.contrib.django.server.environment import (
     inherited_environment,
     installer_environment,
@@ -121,7 +126,7 @@ class DevelopmentNode:
     def _environment(self, server: list[str], address: str) -> dict[str, str]:
         has_own_packages = Path(server[0]).is_relative_to(self.folder)
         return {
-            "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / 'orbit.sqlite3'}",
+            "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / DATABASE_FILE}",
             **(isolated_environment() if has_own_packages else inherited_environment()),
             "ORBIT_DEBUG": "1",
             "ORBIT_SECRET_KEY": self._secret(SECRET_KEY_FILE),

@@ -68,8 +68,13 @@ def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
 
 def known_url(node: NodeOptions) -> str:
     """The URL of this process's own node, or else NODE["URL"]. Empty if the database must be asked."""
+    return own_url(node) or node.url
+
+
+def own_url(node: NodeOptions) -> str:
+    """The URL of the node that this process or its parent runs, or an empty string."""
     own_nodes: dict[str, str] = json.loads(os.environ.get(OWN_NODE_VARIABLE, "{}"))
-    return own_nodes.get(node.name, node.url)
+    return own_nodes.get(node.name, "")
 
 
 class NodeTransport:

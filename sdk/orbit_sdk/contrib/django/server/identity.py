@@ -15,6 +15,7 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
+from orbit_sdk.contrib.django.server.development_tasks import left_in_development
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
@@ -22,8 +23,8 @@ from orbit_sdk.errors import ConfigError
 _log = logging.getLogger("orbit_sdk.node")
 RECENT_ENTRIES = 1000  # Entries are not sent strictly in order, and the calls of a unique task share an older id.
 _RESTORED = (
-    "Orbit's database does not know a task that the outbox has sent to it, so it seems to be a restored backup. "
-    "To use it as it is, and repeat the work done since the backup"
+    "Orbit's database does not know a task that the outbox has sent. Either the task went to another server, such as "
+    "the development server, or this is a restored backup, which repeats the work done since. To use it as it is"
 )
 
 
@@ -42,10 +43,23 @@ class DatabaseGuard:
         """The id of a recent task that the project's Orbit database must know, if any. Raises ConfigError."""
         entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
         sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias)).order_by("-pk")
+        elsewhere = left_in_development()
         try:
             if not _databases().filter(namespace=self._namespace).exists():
                 return None  # The entries went to a server that the project used before.
-            return max(filter(is_id, sent.values_list("task_id", flat=True)[:RECENT_ENTRIES]), default=None)
+            recent = set(sent.values_list("task_id", flat=True)[:RECENT_ENTRIES])
+            return max(filter(is_id, recent - elsewhere), default=None)
+        except DatabaseError as error:
+            raise _not_ready(error) from None
+        finally:
+            release_connections()
+
+    def outbox(self) -> dict[str, str | bool]:
+        """Describes the project to its node, which refuses a namespace that has another outbox. Raises ConfigError."""
+        project = ProjectGuard()
+        try:
+            is_new = project.is_copy() or not _databases().filter(namespace=self._namespace).exists()
+            return {"fingerprint": project.outbox_fingerprint(), "is_new": is_new}
         except DatabaseError as error:
             raise _not_ready(error) from None
         finally:
@@ -130,9 +144,9 @@ def _objection(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: 
     return _RESTORED if is_restored and not row.accepts_copy else ""
 
 
-def confirm_database(namespace: str | None, database_id: str, using: str | None = None) -> None:
+def confirm_database(namespace: str | None, database_id: str, project: ProjectGuard | None = None) -> None:
     """Accept the database that was refused last. Raises ConfigError for another id, so that a typo stops nothing."""
-    project = ProjectGuard(using)
+    project = project or ProjectGuard()
     try:
         is_confirmed = is_id(database_id) and (database_id == project.copy_id() or _switch(namespace, database_id))
         if is_confirmed:

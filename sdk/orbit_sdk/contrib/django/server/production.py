@@ -27,9 +27,8 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
 
     The node is ready when the block begins. This process and its children then connect to it.
     """
-    backend = orbit_backends().get(alias)
-    node = node_options(backend.options) if starts and backend is not None else None
-    if node is None or not node.is_embedded or discovery.known_url(node) != node.url:
+    node = node_to_start(alias) if starts else None
+    if node is None:
         yield
         return
     if sys.platform == "win32":
@@ -52,6 +51,7 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
             "site_url": site_url(orbit_backends()[alias].options, alias),
             "old_keys": node.old_server_secret_keys,
             "last_sent": guard.last_sent(),
+            "outbox": guard.outbox(),
         }
         process = stack.enter_context(NodeProcess(server, environ, listener, setup, admit=guard.admit, report=report))
         guard.end_confirmation()
@@ -63,6 +63,13 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         site = f"{mounted} in your project" if mounted else own_site
         report(f"node ready on {url}; admin site: {site}")
         yield
+
+
+def node_to_start(alias: str) -> NodeOptions | None:
+    """The backend's NODE, if it has a database and no parent of this process runs it. Raises ConfigError."""
+    backend = orbit_backends().get(alias)
+    node = None if backend is None else node_options(backend.options)
+    return node if node is not None and node.is_embedded and not discovery.own_url(node) else None
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection
 
 from orbit_sdk.version import VERSION
 
@@ -73,6 +74,7 @@ def project(tmp_path, settings, monkeypatch):
     monkeypatch.syspath_prepend(project.metadata.parent)
     monkeypatch.setattr(sys, "executable", str(project.python))
     monkeypatch.setattr("signal.signal", lambda *arguments: None)  # the command would replace pytest's handlers
+    monkeypatch.setitem(connection.settings_dict, "ENGINE", "django.db.backends.dummy")  # a project without a database
     monkeypatch.setenv("PATH", f"{tmp_path / 'path'}:/usr/bin:/bin")
     monkeypatch.delenv("ORBIT_DATABASE_URL")
     return project

@@ -1,12 +1,12 @@
 """`manage.py orbit`: relays the outbox and runs the project's tasks.
 
-In development it also starts an Orbit node, and restarts the worker when the code changes.
+It can also start an Orbit node. With DEBUG, it then restarts the worker when the code changes.
 """
 
 import signal
 import sys
 from argparse import ArgumentParser
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -18,7 +18,9 @@ from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, list_queues_in_credentials
-from orbit_sdk.contrib.django.server.production import production_node
+from orbit_sdk.contrib.django.server.guards import DevelopmentGuard, admit_worker, guard_for
+from orbit_sdk.contrib.django.server.options import project_folder
+from orbit_sdk.contrib.django.server.production import node_to_start, production_node
 from orbit_sdk.contrib.django.worker.serving import ProjectService
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
@@ -37,9 +39,9 @@ from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS
 
 class Command(BaseCommand):
     help = (
-        "Relay enqueued tasks to Orbit and run them. On SIGTERM or Ctrl-C, drain and exit. With DEBUG and no "
-        f"Orbit server configured, also start a local node in {connection.FOLDER}/ and restart when the code "
-        'changes. With OPTIONS["NODE"], also run a production node.'
+        "Relay enqueued tasks to Orbit and run them. On SIGTERM or Ctrl-C, drain and exit. Also run the node of "
+        f'OPTIONS["NODE"] or, with DEBUG and no Orbit server configured, a local one in {connection.FOLDER}/. '
+        "With DEBUG and either node, restart the worker when the code changes."
     )
 
     starts_node = True  # for the NODE option, and in development if no Orbit is configured
@@ -78,6 +80,8 @@ class Command(BaseCommand):
                 self._run_supervised(supervised, options)
             elif self.starts_node and settings.DEBUG and needs_node:
                 self._run_development(options["backend"])
+            elif self._reloads(options):
+                self._run_reloading(options["backend"], self._warn if options["json"] else self._report)
             else:
                 # After call_command(), the calling program decides what happens to its process.
                 is_program = self._called_from_command_line  # type: ignore[attr-defined]
@@ -89,10 +93,28 @@ class Command(BaseCommand):
                 ):
                     self._serve(processes, health, options)
 
+    def _reloads(self, options: dict[str, Any]) -> bool:
+        """Health checks mark a deployment, and must be answered by the process that starts the node."""
+        is_program = self._called_from_command_line  # type: ignore[attr-defined]
+        is_development = settings.DEBUG and is_program and not options["health_addr"]
+        return is_development and self.starts_node and node_to_start(options["backend"]) is not None
+
+    def _run_reloading(self, alias: str, report: Callable[[str], None]) -> None:
+        """Start the node of NODE, and run this command again in a child process."""
+        with production_node(alias, report):
+            if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A closing terminal does not signal the child.
+                signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
+            if not mounted_path(alias):
+                report("to log in there, create a user with `manage.py orbit_server createsuperuser`")
+            status = run_reloading(_command_line(), project_folder(), {}, is_service=True)
+        if status:
+            sys.exit(status if status > 0 else 128 - status)
+
     def _run_development(self, alias: str) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
+        admit_worker(DevelopmentGuard())
         folder, credentials = connection.development_folder(), connection.development_credentials()
         # The node and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
@@ -121,6 +143,7 @@ class Command(BaseCommand):
         """Run the background jobs, and either the worker or the supervisor of the worker processes."""
         service = ProjectService(options["backend"], self._warn)
         with service.client:
+            admit_worker(guard_for(service.client.credentials))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
             if connection.is_development_node(service.client.credentials):

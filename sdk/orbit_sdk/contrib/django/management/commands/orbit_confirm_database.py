@@ -7,6 +7,9 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.server.connection import environment_names_development_node, is_configured, is_in_options
+from orbit_sdk.contrib.django.server.copies import ProjectGuard
+from orbit_sdk.contrib.django.server.guards import DevelopmentGuard
 from orbit_sdk.contrib.django.server.identity import confirm_database
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.errors import ConfigError
@@ -28,10 +31,17 @@ class Command(BaseCommand):
         if database is not None and database not in settings.DATABASES:
             raise CommandError(f"--database: DATABASES has no alias {database!r}", returncode=2)
         try:
-            confirm_database(_namespace_of(backend), database_id, database)
+            guard = DevelopmentGuard(database) if _uses_development_server() else ProjectGuard(database)
+            confirm_database(_namespace_of(backend), database_id, guard)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
         self.stdout.write(f"orbit: the database {database_id} is confirmed")
+
+
+def _uses_development_server() -> bool:
+    is_default = environment_names_development_node() or (settings.DEBUG and not is_configured({}))
+    options = [backend.options for backend in orbit_backends().values()] or [{}]
+    return is_default and not all(map(is_in_options, options))
 
 
 def _namespace_of(alias: str) -> str | None:

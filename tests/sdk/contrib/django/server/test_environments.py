@@ -1,0 +1,171 @@
+"""Development, staging and production never run each other's tasks."""
+
+import json
+import re
+import sqlite3
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from unittest.mock import Mock
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.server.copies import ProjectGuard
+from orbit_sdk.contrib.django.server.identity import DatabaseGuard
+from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
+from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.reloading import run_reloading
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tenants.project_credentials import set_up_project
+from tasks_app.domain.tenants.project_outboxes import ProjectOutbox
+from tasks_app.errors import FailedPrecondition
+from tasks_app.models import Namespace
+from tests.support.databases import private_database
+from tests.support.fixtures import copy_schema
+from tests.support.sdk.node_project import SECONDS, SECRET_KEY, execute, project_on
+from tests.support.server import free_port
+
+pytestmark = pytest.mark.database
+BACKEND = {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}
+RELAY = ("orbit_outbox_relay", "--once")
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def development(transactional_db, tmp_path, settings, monkeypatch):
+    """The folder of a development server that has run before. A command that starts to work fails the test."""
+    settings.DEBUG, settings.BASE_DIR, settings.TASKS = True, tmp_path, {"default": BACKEND}
+    folder = tmp_path / ".orbit"
+    folder.mkdir()
+    (folder / "secret-key").touch()
+    (folder / "credentials.json").touch(0o600)
+    (folder / "credentials.json").write_text(json.dumps({"url": f"http://127.0.0.1:{free_port()}", "token": "orbit_a"}))
+    monkeypatch.setattr("signal.signal", lambda *arguments: None)
+    for name in ("DevelopmentNode", "_create_worker"):
+        started = Mock(side_effect=AssertionError("started"))
+        monkeypatch.setattr(f"orbit_sdk.contrib.django.management.commands.orbit.{name}", started)
+    return folder
+
+
+def start_node() -> DatabaseGuard:
+    guard = DatabaseGuard("default", "django/production", Mock())
+    guard.admit("a" * 32)
+    return guard
+
+
+def start_relay() -> None:
+    ProjectGuard().require_original()
+
+
+def load_dump() -> None:
+    start_node()
+    elsewhere = json.loads(ProjectDatabase.objects.get().fingerprint) | {"places": ["production"]}
+    ProjectDatabase.objects.update(fingerprint=json.dumps(elsewhere))
+
+
+@pytest.mark.each_engine
+@pytest.mark.parametrize("use", [start_node, start_relay, load_dump])
+def test_the_development_server_refuses_the_outbox_of_another_until_it_is_confirmed(development, use):
+    use()
+
+    for command in (["orbit"], ["orbit_tasks_worker", "--no-relay"], RELAY):
+        with pytest.raises(CommandError, match="another Orbit server has used") as refusal:
+            call_command(*command)
+        assert refusal.value.returncode == 2
+
+    call_command(*re.findall(r"`manage.py (.*)`", str(refusal.value))[0].split())
+    call_command(*RELAY)
+
+
+def test_the_development_server_runs_beside_the_node_of_another_backend(development, settings):
+    settings.TASKS = {"default": BACKEND, "reports": {**BACKEND, "OPTIONS": {"NODE": {}}}}
+    start_node()
+
+    call_command(*RELAY)
+
+
+def test_a_worker_does_not_run_the_originals_tasks_on_a_copy(development, settings):
+    settings.TASKS = {"default": {**BACKEND, "OPTIONS": {"NODE": {"URL": f"http://127.0.0.1:{free_port()}"}}}}
+    load_dump()
+
+    with pytest.raises(CommandError, match="is a copy"):
+        call_command("orbit_tasks_worker", "--no-relay")
+
+
+def test_tasks_left_in_the_development_server_are_reported_and_not_taken_for_a_restore(development, caplog):
+    guard, own, left = start_node(), "1" * 32, "2" * 32
+    times = dict.fromkeys(("created_at", "updated_at", "next_attempt_at"), timezone.now())
+    for task_id in (own, left):
+        OutboxEntry.objects.create(key_digest=task_id, task_id=task_id, state="SENT", **times)
+    with closing(sqlite3.connect(development / "orbit.sqlite3")) as store:
+        store.execute(f"CREATE TABLE orbit_task AS SELECT '{left}' AS task_id, 'SCHEDULED' AS state")
+
+    assert guard.last_sent() == own
+    assert "unfinished tasks (1)" in caplog.text
+
+
+def test_a_reloading_service_ends_with_a_worker_that_fails_by_itself(tmp_path):
+    assert run_reloading([sys.executable, "-c", "raise SystemExit(2)"], tmp_path, {}, is_service=True) == 2
+
+
+@pytest.mark.each_engine
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_a_namespace_keeps_its_outbox_until_it_is_released(transactional_db, settings, is_upgrade):
+    def deploy(key: str, *, with_empty_tables: bool = False) -> None:
+        settings.SECRET_KEY = key
+        if is_upgrade:  # Release 1.5.0 records no outbox.
+            Namespace.objects.exclude(outbox="").update(outbox=None)
+        if with_empty_tables:
+            NodeDatabase.objects.all().delete()
+            ProjectDatabase.objects.all().delete()
+        outbox = ProjectOutbox(**DatabaseGuard("default", "django/production", Mock()).outbox())
+        tenant = {"application": "django", "namespace": "production", "policy": "AGED"}
+        set_up_project(**tenant, tokens=node_options({"NODE": {}}).tokens, outbox=outbox, actor=SYSTEM)
+        start_node()
+
+    deploy("first")
+    deploy("rotated")
+    deploy("rotated", with_empty_tables=True)
+    with pytest.raises(FailedPrecondition, match="orbit_release_namespace django/production"):
+        deploy("staging", with_empty_tables=True)
+    with pytest.raises(CommandError, match="must name an existing namespace"):
+        call_command("orbit_release_namespace", "production")
+
+    call_command("orbit_release_namespace", "django/production")
+    deploy("staging")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.postgresql_only("has schemas")
+def test_staging_in_a_second_schema_needs_its_own_namespace(tmp_path, stack):
+    url = stack.enter_context(private_database("schemas"))
+    copy_schema(url)
+    execute(url, "CREATE SCHEMA staging")
+    production = project_on(url, tmp_path / "production", stack)
+    staging = project_on(url, tmp_path / "staging", stack, OPTIONS={"options": "-c search_path=staging"})
+    staging.keys = [f"{SECRET_KEY} for staging"]
+    for project in (production, staging):
+        project.manage("migrate", "--skip-checks")
+    original = production.start("service", "orbit", "--skip-checks")
+    original.wait_until_ready()
+
+    with pytest.raises(AssertionError, match=r'belongs to another outbox.*NODE\["NAMESPACE"\]'):
+        staging.start("refused", "orbit", "--skip-checks").wait_until_ready()
+    assert "belongs to another outbox" in staging.manage("orbit_recover", status=1)
+    assert production.rows("SELECT expires_at FROM orbit_credential") == [(None,)]
+
+    staging.node["NAMESPACE"] = "staging"
+    separate = staging.start("service", "orbit", "--skip-checks")
+    separate.wait_until_ready()
+    for service in (original, separate):
+        service.process.terminate()
+        assert service.process.wait(SECONDS) == 0, service.output()

@@ -12,18 +12,24 @@ from orbit_sdk.stop_signals import SIGNAL_POLL_SECONDS, stop_signals
 _SKIPPED = {"__pycache__", "node_modules", "site-packages"}
 
 
-def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, str]) -> int:
-    """Run `command`, with `environ` added to this process's own, until a signal. Returns the last child's exit code."""
+def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, str], *, is_service: bool = False) -> int:
+    """Run `command`, with `environ` added to this process's own, until a signal. Returns the last child's exit code.
+
+    A service whose code has never changed ends with its child, so that a process manager can restart it.
+    """
     code = 0
     with stop_signals() as signals:
         while not signals:
             seen = fingerprint(folder)
             child = subprocess.Popen(command, env={**os.environ, **environ}, start_new_session=True)  # noqa: S603
-            code = _wait(child, folder, seen, signals)
+            code = _wait(child, folder, seen, signals, is_service)
+            is_service = is_service and fingerprint(folder) == seen
+            if is_service and code >= 0:
+                break
     return code
 
 
-def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list[int]) -> int:
+def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list[int], is_service: bool) -> int:
     """Make the child drain after a changed file or a request to stop, and wait. A second request makes it exit.
 
     A child that ended by itself (an error in the code) is not restarted before the code changes; a killed one is.
@@ -34,7 +40,7 @@ def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list
         # A slow scan must not delay a signal: the child may have received its own copy, and would count two requests.
         changed = changed or (not signals and fingerprint(folder) != seen)
         code = child.poll()
-        if code is not None and (changed or signals or code < 0):
+        if code is not None and (changed or signals or code < 0 or is_service):
             return code
         # A second request is repeated, because the child may take it for a duplicate.
         if code is None and (len(signals) > 1 or ((changed or signals) and not is_draining)):

@@ -1,6 +1,8 @@
 """`manage.py orbit_recover`: makes a database that was restored from a backup safe to use."""
 
 import argparse
+import json
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -17,11 +19,13 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.lost_tasks import Entry
 from tasks_app.domain.recovery.period import Fate
+from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, require_own_namespace
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.instants import format_rfc3339, from_datetime, parse_rfc3339
 from tasks_app.management import arguments
 from tasks_app.models import Attempt, Namespace
 from tasks_app.models.nodes import DatabaseIdentity
+from tasks_app.shared.fingerprints import OUTBOX_VARIABLE
 from tasks_app.shared.outbox.exports import ExportedEntry, read_export
 
 FATES: Final = {
@@ -123,6 +127,9 @@ def _require_database_of_project(database_id: str | None, project_copy_id: str |
             f"Orbit database, run `manage.py orbit_confirm_database {project_copy_id}`, and repeat this command",
             returncode=2,
         )
+    if OUTBOX_VARIABLE in os.environ and not CopyGuard().is_copy():
+        application, namespace, fingerprint = json.loads(os.environ[OUTBOX_VARIABLE])
+        require_own_namespace(application, namespace, ProjectOutbox(fingerprint))
 
 
 def _require_possible_stop(stopped_at: int) -> None:

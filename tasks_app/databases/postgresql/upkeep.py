@@ -19,9 +19,9 @@ class PostgreSQLUpkeep(Upkeep):
         return checks.faults(self.connection)
 
     def summary(self) -> str:
-        sql = "SELECT current_setting('server_version'), current_setting('fsync')::bool"
-        version, has_fsync = first_row(self.connection, sql)
-        return f"PostgreSQL {version}, schema {SCHEMA}, READ COMMITTED, UTF8, {'durable' if has_fsync else 'fsync off'}"
+        sql = f"SELECT current_setting('server_version'), {checks.IS_DURABLE}"
+        version, durable = first_row(self.connection, sql)
+        return f"PostgreSQL {version}, schema {SCHEMA}, READ COMMITTED, UTF8, {'durable' if durable else 'fsync off'}"
 
     def probe(self, run: Callable[[str], object]) -> None:
         """The UPDATE matches no row, but is refused whenever a submit would be."""

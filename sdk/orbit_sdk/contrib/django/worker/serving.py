@@ -11,8 +11,8 @@ from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server import connection
-from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
+from orbit_sdk.contrib.django.server.guards import guard_for
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
@@ -68,7 +68,7 @@ class ProjectService:
             project_schedules(self._tasks, self.client).run,
         ]
         if has_relay:
-            guard = ProjectGuard(adopts=not connection.is_development_node(self.client.credentials))
+            guard = guard_for(self.client.credentials)
             relay = Relay(self.client, backend=self._alias, before_round=guard.require_original)
             jobs.append(partial(relay.run, report=health.record_round))
         return jobs

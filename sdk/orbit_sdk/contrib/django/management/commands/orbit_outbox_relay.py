@@ -19,8 +19,8 @@ from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
 from orbit_sdk.contrib.django.outbox.relay.relay import KEPT, POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
-from orbit_sdk.contrib.django.server.connection import create_client, is_development_node
-from orbit_sdk.contrib.django.server.copies import ProjectGuard
+from orbit_sdk.contrib.django.server.connection import create_client
+from orbit_sdk.contrib.django.server.guards import guard_for
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.stop_signals import stop_signals
@@ -65,7 +65,7 @@ class Command(BaseCommand):
             _client(options["backend"]) as client,
         ):
             make_missing_queues(client)
-            guard = ProjectGuard(options["database"], adopts=not is_development_node(client.credentials))
+            guard = guard_for(client.credentials, options["database"])
             relay = Relay(
                 client,
                 using=options["database"],

@@ -1,5 +1,6 @@
 """`manage.py orbit_recover`: after a restore, runs the server's command of that name with the project's outbox."""
 
+import json
 import os
 import subprocess
 import tempfile
@@ -22,6 +23,7 @@ from orbit_sdk.contrib.django.server.installed import server_command, server_env
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.fingerprints import OUTBOX_VARIABLE
 from orbit_sdk.shared.outbox.exports import ExportedEntry, write_export
 
 PAGE_ENTRIES = 500
@@ -84,6 +86,7 @@ class Command(BaseCommand):
                     _export(path, using, destination)
                     command.append(f"--outbox={namespace}={path}")
             environ = server_environment(node, node.port)
+            environ[OUTBOX_VARIABLE] = json.dumps([node.application, node.namespace, guard.outbox_fingerprint()])
             done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
         if done.returncode in FINISHED_STATUSES and not {"--dry-run", "--resume"}.intersection(flags):
             guard.confirm()

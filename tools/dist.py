@@ -125,7 +125,7 @@ def git_source(folder: Path) -> Source:
 
 def try_installation(steps: Steps, source: Source, folder: Path) -> None:
     python, examples = folder / "sdk" / "bin" / "python", folder / "examples"
-    left_out = shutil.ignore_patterns(".orbit", "db.sqlite3", "node_modules")
+    left_out = shutil.ignore_patterns(".orbit", "*.sqlite3*", "node_modules")
     shutil.copytree(ROOT / "examples", examples, ignore=left_out)
     with steps.step("SDK") as step:
         _run([sys.executable, "-m", "venv", folder / "sdk"], folder=folder)
@@ -153,6 +153,8 @@ def try_in_browser(way: str) -> str:
 
 def first_task(python: Path, shop: Path) -> str:
     """Return the line that `manage.py orbit` prints for a task of `examples/shop`. It installs the server first."""
+    settings = shop / "shop" / "settings.py"  # Only the development server installs itself.
+    settings.write_text(settings.read_text().replace('{"NODE": {}}', "{}"))
     order = "from shop import models, tasks; order = models.Order.objects.create(email='a@b.com', total=50)"
     for arguments in (("migrate",), ("shell", "-c", f"{order}; tasks.confirm.enqueue(order.pk)")):
         _run([python, "manage.py", *arguments], folder=shop)

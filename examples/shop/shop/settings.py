@@ -23,7 +23,7 @@ INSTALLED_APPS = [
     "orbit_sdk.contrib.django",
     "shop",
 ]
-TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {}}}
+TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}}}}
 
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",

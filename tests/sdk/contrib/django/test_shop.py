@@ -29,14 +29,17 @@ SECONDS = 180.0  # on a busy machine: five Pythons are started, and a schema is 
 
 
 class Shop:
-    """The example in a folder of its own."""
+    """The example in a folder of its own, by default with the development server in place of its NODE."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, has_node: bool = False) -> None:
         self.folder = folder
         self.port = free_port()
         self.web = httpx2.Client(base_url=f"http://127.0.0.1:{self.port}", timeout=SECONDS)
-        left_out = shutil.ignore_patterns(".orbit", "db.sqlite3", "bank.txt", "sent-mail", "__pycache__")
+        left_out = shutil.ignore_patterns(".orbit", "*.sqlite3*", "bank.txt", "sent-mail", "__pycache__")
         shutil.copytree(ROOT / "examples/shop", folder, ignore=left_out)
+        if not has_node:
+            settings = folder / "shop/settings.py"
+            settings.write_text(settings.read_text().replace('{"NODE": {}}', "{}"))
         # The node for development takes its settings from here.
         self.environ = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("ORBIT_", "DJANGO_"))},
@@ -125,7 +128,7 @@ def settle_in_the_admin(shop: Shop, task: Task) -> None:
 
 
 def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
-    Shop(tmp_path / "shop").manage("test")
+    Shop(tmp_path / "shop", has_node=True).manage("test")
 
 
 @pytest.mark.slow

@@ -82,6 +82,21 @@ def test_a_crash_after_the_commit_of_the_last_attempt_is_a_success(project, work
         assert "SUCCEEDED" not in project.attempt_states(name)
 
 
+def test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues(project, worker):
+    project.submit("follower", function="crash_before_enqueue")
+
+    project.wait_for_point("follower", "after")
+
+    assert project.outcome("follower") == ("SUCCEEDED", None, 1)
+
+
+def test_a_write_through_asyncio_run_is_refused_without_a_retry(project, worker):
+    project.submit("escape", function="escape", attempts=3)
+
+    assert project.outcome("escape") == ("FAILED", None, 0)
+    assert project.attempt_states("escape") == ["FAILED"]
+
+
 @pytest.mark.parametrize("cause", ["cancel", "timeout", "deadline"])
 def test_a_commit_after_a_request_to_stop_is_a_success(project, worker, cause):
     project.submit(cause, hold="inside")

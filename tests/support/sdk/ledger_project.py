@@ -26,8 +26,10 @@ DATABASE_ROUTERS = [Router()]
 TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
 """
 TASKS = """
-import os, time
+import asyncio, os, time
+from functools import partial
 from pathlib import Path
+from asgiref.sync import sync_to_async
 from django.db import connections, transaction
 from orbit_sdk import App
 from orbit_sdk.contrib.django import compat, task
@@ -66,6 +68,15 @@ def crash(name):
 @app.task(atomic=True, process=True)
 def app_crash(name):
     return crash.func(name)
+
+@task(atomic=True, process=True)
+def crash_before_enqueue(name):
+    transaction.on_commit(lambda: os._exit(1), "ledger")
+    transaction.on_commit(partial(credit.enqueue, name), "ledger")
+
+@task(atomic=True)
+def escape(name):
+    return asyncio.run(sync_to_async(write)(name))
 
 signals = __import__(f"{compat.package}.signals", fromlist=["task_started"])
 signals.task_started.connect(lambda task_result, **_: reach(task_result.args[0], "before"), weak=False)

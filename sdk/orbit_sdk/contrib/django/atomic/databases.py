@@ -1,6 +1,6 @@
 """Chooses the database of atomic work, and tells which of its errors are temporary."""
 
-from django.db import connections, router
+from django.db import ProgrammingError, connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
@@ -12,14 +12,34 @@ def database_of(atomic: bool | str) -> str:
     alias = atomic if isinstance(atomic, str) else router.db_for_write(OutboxEntry)
     if alias not in connections.settings:
         raise ConfigError(f"atomic names the database {alias!r}, which is not in DATABASES")
-    if not router.allow_migrate_model(alias, CompletionRecord):
-        model = CompletionRecord._meta.label_lower
-        raise ConfigError(f"atomic needs a table in the database {alias!r}: let your routers migrate {model} there")
     if not connections.settings[alias]["AUTOCOMMIT"]:
         raise ConfigError(f"atomic cannot commit in the database {alias!r}, because its AUTOCOMMIT is off")
     return alias
 
 
+def has_records(alias: str) -> bool:
+    """Whether queries find the table. Routers cannot tell, and django-tenants lists only the tables of one schema."""
+    connection, table = connections[alias], CompletionRecord._meta.db_table
+    if connection.vendor != "postgresql":
+        return table in connection.introspection.table_names()
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT to_regclass(%s) IS NOT NULL", [table])
+        return bool(cursor.fetchone()[0])
+
+
+def require_migration(alias: str) -> None:
+    """For a system check, which must not query. A project may migrate through a second alias, to bypass its pooler."""
+    name = connections.settings[alias]["NAME"]
+    aliases = [other for other, database in connections.settings.items() if database["NAME"] == name]
+    if not any(router.allow_migrate_model(other, CompletionRecord) for other in aliases):
+        raise missing_table(alias)
+
+
+def missing_table(alias: str) -> ConfigError:
+    advice = f"let your routers migrate {CompletionRecord._meta.label_lower} there, and run `manage.py migrate`"
+    return ConfigError(f"atomic needs a table in the database {alias!r}: {advice}")
+
+
 def is_temporary(connection: BaseDatabaseWrapper, error: Exception) -> bool:
-    """Whether waiting can cure an OperationalError. SQLite also raises that class for a missing table."""
-    return connection.vendor != "sqlite" or "locked" in str(error)
+    """Whether waiting can cure an error. SQLite also raises OperationalError for a missing table."""
+    return "locked" in str(error) if connection.vendor == "sqlite" else not isinstance(error, ProgrammingError)

@@ -8,14 +8,15 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 
 from asgiref.sync import sync_to_async
 from django.db import Error as DatabaseError
-from django.db import InterfaceError, OperationalError, connections, transaction
+from django.db import InterfaceError, OperationalError, ProgrammingError, connections, transaction
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.atomic.databases import database_of, is_temporary
+from orbit_sdk.contrib.django.atomic.callbacks import Callbacks
+from orbit_sdk.contrib.django.atomic.databases import database_of, has_records, is_temporary, missing_table
+from orbit_sdk.contrib.django.atomic.escapes import confined_to
 from orbit_sdk.contrib.django.atomic.statements import lock_record, store_result
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
@@ -65,10 +66,11 @@ class _Completion:
                     return record.result
             if token <= record.fences.get(self._ctx.task.task_id, 0):
                 raise Fail("ATTEMPT_FENCED", "Orbit has concluded that this attempt did not commit", retryable=True)
-            earlier_callbacks = len(self._connection.run_on_commit)
-            result = function()
+            callbacks = Callbacks(self._ctx, self._connection)
+            with confined_to(self._connection):
+                result = function()
+            callbacks.before_commit()
             self._store(record, result)
-            callbacks = self._take_callbacks(earlier_callbacks)
             try:
                 open_transaction.close()
             except DatabaseError as error:
@@ -77,11 +79,7 @@ class _Completion:
                     raise
                 if record.attempt_id != self._ctx.attempt_id:
                     return record.result
-        for callback in callbacks:
-            if self._connection.in_atomic_block:  # of a test, or of a caller of the ImmediateBackend
-                self._connection.on_commit(partial(self._call_back, callback))
-            else:
-                self._call_back(callback)
+        callbacks.after_commit()
         return result
 
     def settle(self, last_token: int) -> CompletionRecord:
@@ -115,9 +113,13 @@ class _Completion:
     def _reporting_outages(self) -> Iterator[None]:
         try:
             yield
-        except (OperationalError, InterfaceError) as error:
+        except (OperationalError, InterfaceError, ProgrammingError) as error:
+            if not is_temporary(self._connection, error):
+                if self._connection.needs_rollback or has_records(self._alias):
+                    raise
+                raise missing_table(self._alias) from error
             # Without a worker, waits are skipped, so the caller would spin for as long as the error lasts.
-            if borrowed_blocks(self._alias) is not None or not is_temporary(self._connection, error):
+            if borrowed_blocks(self._alias) is not None:
                 raise
             raise RecordUnavailable(f"the completion record is locked or cannot be reached: {error}") from error
 
@@ -131,15 +133,3 @@ class _Completion:
             return self.settle(token - 1)
         except (RecordUnavailable, DatabaseError) as lookup_error:
             raise CommitUnknown(f"the database did not confirm the commit: {error}") from lookup_error
-
-    def _take_callbacks(self, start: int) -> list[Callable[[], object]]:
-        """Django would drop them after a lost reply, and would raise their errors as if the commit had failed."""
-        callbacks: list[Callable[[], object]] = [entry[1] for entry in self._connection.run_on_commit[start:]]
-        del self._connection.run_on_commit[start:]
-        return callbacks
-
-    def _call_back(self, callback: Callable[[], object]) -> None:
-        try:
-            callback()
-        except BaseException as error:  # Not even SystemExit or Unknown changes the fact that the work is committed.
-            self._ctx.log.error("an on_commit callback raised %s", type(error).__name__, exc_info=error)

@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 from dataclasses import replace
 
+from orbit_sdk import attempt_scope
 from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler
@@ -22,6 +23,7 @@ def execute(handler: Handler, context: Context, *, with_traceback: bool) -> Repo
 
 def _execute(handler: Handler, context: Context, *, with_traceback: bool) -> Report:
     writer.set(context._write_log)
+    attempt_scope.begin(context.fencing_token, context.task.origin)
     with attempt_span(context) as span:
         try:
             payload = handler.checked_payload(context.task.payload)
@@ -37,6 +39,7 @@ def _execute(handler: Handler, context: Context, *, with_traceback: bool) -> Rep
 async def execute_coroutine(handler: Handler, context: Context, *, with_traceback: bool) -> Report:
     """Run a coroutine handler. A cancellation that Orbit asked for is CANCELED; any other is a failure."""
     writer.set(context._write_log)
+    attempt_scope.begin(context.fencing_token, context.task.origin)
     with attempt_span(context) as span:
         try:
             payload = handler.checked_payload(context.task.payload)

@@ -95,8 +95,7 @@ def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) 
             yield from _check_engine(
                 alias, OutboxEntry._meta.db_table, "A task runs even if its transaction is rolled back."
             )
-        if router.allow_migrate_model(alias, CompletionRecord):
-            yield from _check_engine(alias, CompletionRecord._meta.db_table, "An atomic task can commit twice.")
+        yield from _check_engine(alias, CompletionRecord._meta.db_table, "An atomic task can commit twice.")
 
 
 def _check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMessage]:
@@ -133,7 +132,7 @@ def _check_task_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report what cannot be checked at import: the database of `atomic`, and a dotted path in `reconcile`."""
-    from orbit_sdk.contrib.django.atomic.databases import database_of
+    from orbit_sdk.contrib.django.atomic.databases import database_of, require_migration
 
     tasks = [(task.name, task.options, task.load_reconcile) for app in project.apps for task in app.tasks.values()]
     for path, task in project.tasks.items():
@@ -143,7 +142,7 @@ def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
         try:
             load_reconcile()
             if options.atomic:
-                database_of(options.atomic)
+                require_migration(database_of(options.atomic))
         except ConfigError as error:
             yield Error(f"{name}: {error}", id="orbit_sdk.E003")
 

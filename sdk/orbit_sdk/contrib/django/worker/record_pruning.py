@@ -13,6 +13,7 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.atomic.databases import has_records
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
@@ -44,7 +45,7 @@ class RecordPruner:
 
     def delete_batches(self) -> Iterator[int]:
         """Delete the obsolete records in every database, and yield the size of each batch."""
-        for alias in filter(_has_records, _written_databases()):
+        for alias in filter(has_records, _written_databases()):
             old = CompletionRecord.objects.using(alias).filter(used_at__lt=timezone.now() - AGE_MIN)
             for queue_id, handler in old.values_list("queue_id", "handler").distinct():
                 yield from self._delete(old.filter(queue_id=queue_id, handler=handler), queue_id, handler)
@@ -65,14 +66,10 @@ class RecordPruner:
 
 def _written_databases() -> list[str]:
     """The aliases that atomic work is known to use. The others may be replicas, or unreachable for a worker."""
-    aliases: set[object] = {DEFAULT_DB_ALIAS, router.db_for_write(OutboxEntry)}
+    aliases: set[object] = {router.db_for_write(OutboxEntry)}
+    if router.allow_migrate_model(DEFAULT_DB_ALIAS, CompletionRecord):  # It is no replica, so a step may name it.
+        aliases.add(DEFAULT_DB_ALIAS)
     for project in map(ProjectTasks, orbit_backends()):
         aliases.update(options_of(task, project.backend).atomic for task in project.tasks.values())
         aliases.update(task.options.atomic for app in project.apps for task in app.tasks.values())
     return [alias for alias in connections if alias in aliases and connections.settings[alias]["NAME"]]
-
-
-def _has_records(alias: str) -> bool:
-    if not router.allow_migrate_model(alias, CompletionRecord):
-        return False
-    return CompletionRecord._meta.db_table in connections[alias].introspection.table_names()

@@ -118,6 +118,10 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
     ),
     "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
     "parent_fencing_token": STRING,
+    "restore_token": described(
+        {"type": "string", "pattern": "^[1-9][0-9]{15}$"},
+        "The fencing token of the submitting task, if a restore has raised it. The new task may then have run before.",
+    ),
 }
 
 # A plan's schedule sets the start time, and its tasks have no parent.

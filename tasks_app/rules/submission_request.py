@@ -18,6 +18,7 @@ from tasks_app import limits
 from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules.debounce import Debounce, OpenBurst, check_debounce, due_at, read_debounce
+from tasks_app.rules.restores import RAISED_TOKEN
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.shared.outbox.bursts import remaining_wait_ms
 from tasks_app.states import Policy, RetryMode
@@ -36,6 +37,7 @@ OPTIONAL: Final = (
     "resource_key",
     "parent_task_id",
     "parent_fencing_token",
+    "restore_token",
     "fairness_key",
     "debounce",
     "unique_key",
@@ -71,6 +73,7 @@ class SubmitRequest:
     fairness_key: str | None = None
     debounce: Debounce | None = None
     unique_key: str | None = None
+    restore_token: str | None = None  # not in the digest
     path: str = field(default="", compare=False)
     payload_digest: bytes = field(default=b"", compare=False, repr=False)
 
@@ -94,6 +97,7 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
         resource_key=fields.string("resource_key"),
         parent_task_id=fields.identity("parent_task_id"),
         parent_fencing_token=fields.string("parent_fencing_token"),
+        restore_token=fields.string("restore_token"),
         fairness_key=fields.string("fairness_key"),
         debounce=read_debounce(fields),
         unique_key=fields.string("unique_key"),
@@ -164,6 +168,8 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     if (request.parent_task_id is None) != (request.parent_fencing_token is None):
         missing = "parent_task_id" if request.parent_task_id is None else "parent_fencing_token"
         faults.add(missing, "parent_task_id and parent_fencing_token must be sent together")
+    if request.restore_token is not None and RAISED_TOKEN.fullmatch(request.restore_token) is None:
+        faults.add("restore_token", "must be the 16-digit fencing token of a task that runs after a restore")
     _check_retry(request.retry, faults.inside("retry"))
     return faults.refusal()
 

@@ -98,10 +98,12 @@ class BaseClient(Generic[TransportT]):
             raise InvalidRequest("definition.task", f"must be a SubmitTask, not {type(task).__name__}. {advice}")
         if task.debounce is not None:
             raise InvalidRequest("definition.task.debounce", "is not allowed in a plan")
+        document = task.as_json(self.credentials, place="definition.task")
+        document.pop("restore_token", None)  # The runs of a new definition are all in the future.
         return {
             "schedule": without_none({"cron": cron, "timezone": timezone, "interval_ms": interval_ms}),
             "misfire": misfire,
             **without_none({"catch_up_limit": catch_up_limit}),
             "overlap": overlap,
-            "task": task.as_json(self.credentials, place="definition.task"),
+            "task": document,
         }

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated, Any, Self
 
+from orbit_sdk import attempt_scope
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import Id, Revision
 from orbit_sdk.encoding.typed_json import Model, RawModel, ReadBy
@@ -85,6 +86,7 @@ class SubmitTask:
     fairness_key: str | None = None
     debounce: Annotated[Debounce, ReadBy(read_debounce)] | None = None
     unique_key: str | None = None
+    restore_token: str | None = None  # by default that of the running task, if it may have run before a restore
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """The fields that were given, as JSON. Raises InvalidRequest."""
@@ -97,6 +99,8 @@ class SubmitTask:
             raise InvalidRequest(f"{place}.retry", reason)
         policy = None if retry is None else retry.as_json()
         converted = {"available_at": available_at, "retry": policy, "debounce": self._debounce_json(place)}
+        if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
+            converted["restore_token"] = attempt_scope.current().restore_token
         given = without_none({**vars(self), **converted, "payload": None})
         return {**given, "payload": self.payload}
 

@@ -72,7 +72,7 @@ def check_name(text: object, field: str) -> None:
 def digest_of(submission: dict[str, Any]) -> bytes:
     """Equal for submissions with the same content, also if they come from different attempts of a parent."""
     available_at = str(submission["available_at"])
-    return canonical({**submission, "available_at": available_at, "parent_fencing_token": None})
+    return canonical({**submission, "available_at": available_at, "parent_fencing_token": None, "restore_token": None})
 
 
 def integers(

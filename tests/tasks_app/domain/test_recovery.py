@@ -21,6 +21,7 @@ from tasks_app.domain.tasks.origins import new_origin
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import outbox_requests, submission
 from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Operation, Queue, Task
 from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
@@ -205,6 +206,26 @@ def test_calls_that_shared_a_unique_task_share_it_again(tenant, outbox, monkeypa
 def relay(tenant, call: ExportedEntry) -> str:
     request = outbox_requests.submission_of(tenant.principal, {}, call.key, call.request)
     return submission.accept(tenant.principal, request).receipt.task_id
+
+
+def test_what_a_repeated_task_enqueues_is_treated_like_its_children(tenant):
+    f.submit(tenant, retry=SAFE)
+    recover_and_resume()
+    token = f.run_one(tenant).task.fencing_token
+    calls = {"unsafe": {}, "unique": {"unique_key": "k"}, "delayed": {"delay_ms": 3_600_000}, "safe": {"retry": RETRY}}
+    unsafe, unique, delayed, safe = (relay(tenant, entry(key, restore_token=str(token), **calls[key])) for key in calls)
+    f.come_due(delayed)
+    assert all(map(is_in_doubt, (unsafe, unique, delayed)))
+    assert (f.state(safe), f.row(safe).fencing_token) == (S.READY, token)
+    assert relay(tenant, entry("unsafe")) == unsafe
+    assert f.row(relay(tenant, entry("future", restore_token="9" * 16))).fencing_token <= f.now()
+    assert_sound()
+
+
+@pytest.mark.parametrize("token", ["", "7", "0" * 16, "9" * 17, "x" * 16])
+def test_a_restore_token_must_come_from_a_recovery(tenant, token):
+    with pytest.raises(InvalidArgument, match="restore_token: must be the 16-digit"):
+        relay(tenant, entry("wrong", restore_token=token))
 
 
 @pytest.mark.parametrize("has_receipt", [True, False])

@@ -112,7 +112,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
                 if snapshot.queues[queue_id].quota_error(added_by_queue[queue_id], added_by_queue.total()) is not None:
                     break
                 added_by_queue[queue_id] += 1
-            new_by_key[submission.key] = NewTask(_with_token_of_parent(snapshot, submission), accepted.task)
+            new_by_key[submission.key] = NewTask(_with_inherited_token(tx, snapshot, submission), accepted.task)
             snapshot.bursts.add(new_by_key[submission.key])
             snapshot.unique_keys.add(submission.request, accepted.receipt, ends_at_once=False)
         outcomes.append(accepted)
@@ -159,8 +159,11 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
 
 
-def _with_token_of_parent(snapshot: Snapshot, submission: Submission) -> Submission:
-    """A parent that may have run before a restore may also have submitted this child then."""
+def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
+    """A task that may have run before a restore may also have submitted this one then."""
+    if submission.request.restore_token is not None:
+        token = min(int(submission.request.restore_token), tx.now_us)  # The next recovery would skip a later one.
+        return replace(submission, fencing_token=max(token, submission.fencing_token))
     parent = snapshot.parents.get(submission.request.parent_task_id or "")
     if parent is None or not may_have_run(parent.fencing_token):
         return submission

@@ -39,12 +39,15 @@ def order(context, name):
         time.sleep(0.05)
     context.step("pay", effect, name, once=True, reconcile=find, reconcile_after=1)
     context.gather([context.child(charge, args=(f"child-{name}",))])
+    if name == "order-101":  # No backup can fall between this call and the end of the task.
+        charge.enqueue(f"fee-{name}")
     return name
 
 @task(atomic=True)
 def credit(name):
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO credits VALUES (%s)", [name])
+    charge.enqueue(f"fee-{name}")
     return name
 
 def place(number):
@@ -137,6 +140,7 @@ def test_no_unsafe_work_runs_twice_and_no_committed_enqueue_is_lost(tmp_path, wi
         placed, runs = dict(rows(url, f"SELECT * FROM {own}placed")), Counter(effects.read_text().split())
         runs.update(name for (name,) in rows(url, f"SELECT name FROM {own}credits"))
         children = {f"child-{name}" for name in placed if name.startswith("order")}
+        children |= {f"fee-{name}" for name in placed if name.startswith("credit") or name == "order-101"}
         assert set(runs.values()) == {1}, runs
         assert (placed.keys() | children) - runs.keys() == {"mail-102"}
         assert ("charge-101" in placed) is not with_project

@@ -37,6 +37,7 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
 
 def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
     complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
+    complete.pop("restore_token", None)
     if "available_at" not in members:  # Orbit refuses the two together.
         complete.setdefault("delay_ms", 0)
     # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.

@@ -4,7 +4,7 @@ from tasks_app.fields import LongTextField
 
 
 class Migration(migrations.Migration):
-    dependencies = [("tasks_app", "0031_audit_position")]
+    dependencies = [("tasks_app", "0032_task_expires_in")]
 
     operations = [
         migrations.AddField(

@@ -16,6 +16,8 @@ async def adrive(work: Generator[S, Any, T], perform: Callable[[S], Awaitable[An
             step = resume(value)
         except StopIteration as end:
             return cast(T, end.value)
+        finally:
+            value = None  # An exception would form a cycle with this frame, and keep the caller's variables alive.
         try:
             resume, value = work.send, await perform(step)
         except BaseException as error:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from orbit_sdk.stop_signals import SIGNAL_POLL_SECONDS, stop_signals
+from orbit_sdk.zombies import collecting_zombies
 
 _SKIPPED = {"__pycache__", "node_modules", "site-packages"}
 
@@ -18,7 +19,7 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
     A service whose code has never changed ends with its child, so that a process manager can restart it.
     """
     code = 0
-    with stop_signals() as signals:
+    with stop_signals() as signals, collecting_zombies():
         while not signals:
             seen = fingerprint(folder)
             child = subprocess.Popen(command, env={**os.environ, **environ}, start_new_session=True)  # noqa: S603

@@ -291,7 +291,8 @@ class FakeNode:
         held.report, held.state = item, TaskState.SUCCEEDED
         self.held.pop(item.attempt_id, None)
         started = None if item.next is None else self._start(wire.Item(item.next))
-        return Result(item.attempt_id, answer, state=TaskState(item.outcome), revision=3, next=started)
+        state = TaskState.SCHEDULED if item.outcome == "WAITING" else TaskState(item.outcome)
+        return Result(item.attempt_id, answer, state=state, revision=3, next=started)
 
     def _release(self, item: wire.Item) -> Result:
         if self.held.pop(item.attempt_id, None) is None:

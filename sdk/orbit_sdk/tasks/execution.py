@@ -20,6 +20,7 @@ from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.handling.reconciling import Done, checked_answer
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Suspended, Unknown
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
+from orbit_sdk.worker.running.processes import PreparedCall
 
 HandlerFunction = Callable[[Context, Any], Any]
 Middleware = Callable[[Any], Any]  # takes the task's context, and returns a context manager
@@ -244,18 +245,26 @@ class _ProcessHandler:
         return self.function(ctx, payload)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (_run_in_child, self.load, _is_django_set_up())
+        return _in_child, (self.load, _is_django_set_up())
+
+
+def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> PreparedCall:
+    return PreparedCall(partial(_load_in_child, load, needs_django))
 
 
 def _run_in_child(load: Callable[[], HandlerFunction], needs_django: bool, ctx: Context, payload: Any) -> Any:
+    """After an upgrade in place, a worker of an earlier release sends this name to its new children."""
+    return _load_in_child(load, needs_django)(ctx, payload)
+
+
+def _load_in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> HandlerFunction:
     try:
         if needs_django and not _is_django_set_up():
             import_module("django").setup()
-        function = load()
+        return load()
     except Exception as error:
         reason = f"the task cannot be loaded in its process: {type(error).__name__}: {error}"
         raise Fail("HANDLER_NOT_LOADED", reason, retryable=True) from error
-    return function(ctx, payload)
 
 
 def _is_django_set_up() -> bool:

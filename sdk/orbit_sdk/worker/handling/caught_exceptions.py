@@ -83,6 +83,10 @@ class CaughtExceptions:
             return [one.commit for one in seen if one.commit and (not one.commit.done() or one.commit.exception())]
 
     @property
+    def errors(self) -> list[Exception]:
+        return [one.error for one in (*self._raised, *self._failures_in_a_row)]
+
+    @property
     def diverged_step(self) -> str | None:
         """In a failed attempt, a step whose rebuilt exception the task did not handle as it handled the original."""
         return next((one.step for one in self._raised if one.may_diverge), None)

@@ -102,6 +102,11 @@ class Steps:
         steps, name = _current_step.get() or (None, None)
         return name if steps is self else None
 
+    @property
+    def errors(self) -> list[BaseException]:
+        """The exceptions that this object keeps, although the task may have caught them."""
+        return [one for one in (*self._caught.errors, self.open_step_error, self._hand_back) if one is not None]
+
     def next_gather_name(self) -> str:
         return self._gathers.next_name(self.current)
 

@@ -127,10 +127,10 @@ class DatabaseThreads:
         self._idle: list[ThreadPoolExecutor] = []
 
     @asynccontextmanager
-    async def own_thread(self) -> AsyncIterator[None]:
+    async def own_thread(self) -> AsyncIterator[ThreadPoolExecutor | None]:
         """The block ends only when the thread is idle: a cancelled coroutine's last call may still be running."""
         if _connections() is None:
-            yield
+            yield None
             return
         executor = self._idle.pop() if self._idle else ThreadPoolExecutor(1, thread_name_prefix="orbit-database")
         sync = sys.modules["asgiref.sync"]
@@ -139,7 +139,7 @@ class DatabaseThreads:
         sync.SyncToAsync.context_to_thread_executor[context] = executor
         executor.submit(_reset_connections)
         try:
-            yield
+            yield executor
         finally:
             reset = asyncio.wrap_future(executor.submit(_reset_connections))
             while not reset.done():

@@ -11,6 +11,7 @@ from typing import Any
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.simulation.autocommit import imitated_autocommit
 from orbit_sdk.simulation.store import Store, TaskRow, as_json
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler, RunIn
@@ -69,7 +70,7 @@ class LocalAttempt:
         if self._handler.run_in is RunIn.COROUTINE and asyncio._get_running_loop() is not None:
             with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
                 return thread.submit(copy_context().run, self.run).result()
-        with borrowed_connections(), guarded_forks(in_main_thread=True):
+        with imitated_autocommit(), borrowed_connections(), guarded_forks(in_main_thread=True):
             if self._handler.run_in is not RunIn.COROUTINE:
                 return execute(self._handler, self.context, with_traceback=True)
             # The async ORM must use this thread's connection, with the test's transaction.

@@ -9,6 +9,7 @@ from datetime import timedelta
 
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.simulation.attempts import offer_of
+from orbit_sdk.simulation.autocommit import imitated_autocommit
 from orbit_sdk.simulation.store import NO_RETRIES_LEFT, Store, TaskRow, error_of
 from orbit_sdk.states import TaskState
 from orbit_sdk.worker.handling.context import OfferedTask
@@ -58,7 +59,7 @@ class LocalInquiries:
         waited = self._store.now() - task.updated_at
         if waited >= ASKING_TIME:
             self._given_up.add((task.task_id, task.revision))
-        with borrowed_connections():
+        with imitated_autocommit(), borrowed_connections():
             answer = copy_context().run(find_answer, inquiry, handler, _wait, with_traceback=True)
         with self._store.lock:
             if task.state is not TaskState.UNKNOWN:

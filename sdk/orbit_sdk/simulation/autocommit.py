@@ -1,0 +1,87 @@
+"""Imitates a worker's autocommit inside the transaction of a Django TestCase.
+
+A database error then undoes only its own statement or atomic block. The task can catch it, the task's earlier writes
+remain, and the test can go on. `assertNumQueries` does not count the savepoints that this takes.
+"""
+
+import secrets
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from typing import Any
+
+from orbit_sdk.worker.running.django_connections import is_in_a_django_project
+
+_PREFIX = "orbit_autocommit_"
+_SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")
+
+
+@contextmanager
+def imitated_autocommit() -> Iterator[None]:
+    with ExitStack() as stack:
+        if is_in_a_django_project() and "django.db" in sys.modules:
+            for connection in sys.modules["django.db"].connections.all(initialized_only=True):
+                is_in_test = any(block._from_testcase for block in connection.atomic_blocks[-1:])
+                if is_in_test and not connection.needs_rollback:
+                    stack.enter_context(_imitated_on(connection))
+        yield
+
+
+@contextmanager
+def _imitated_on(connection: Any) -> Iterator[None]:
+    outer, savepoints = connection.savepoint_ids, _Savepoints(connection)
+    connection.savepoint_ids = savepoints
+    connection.execute_wrappers.insert(0, savepoints.execute)
+    try:
+        yield
+    finally:
+        connection.execute_wrappers.remove(savepoints.execute)
+        connection.savepoint_ids = outer
+        savepoints.forget_error()
+        queries = [query for query in connection.queries_log if _PREFIX not in str(query["sql"])]
+        connection.queries_log.clear()
+        connection.queries_log.extend(queries)
+
+
+class _Savepoints(list[str | None]):
+    """Stands in for a connection's `savepoint_ids`, because Django has no other hook at the start of a block."""
+
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection.savepoint_ids)
+        self._connection = connection
+        self._test_depth = len(self)
+
+    def append(self, name: str | None) -> None:
+        """The task's outermost block would be a transaction, even with `savepoint=False` as in `bulk_create`."""
+        if name is None and len(self) == self._test_depth:
+            self.forget_error()
+            name = self._create()
+        super().append(name)
+
+    def execute(self, execute: Callable[..., object], sql: object, *arguments: object) -> object:
+        if len(self) > self._test_depth:
+            return execute(sql, *arguments)
+        self.forget_error()
+        # The other engines undo only the failed statement anyway.
+        if self._connection.vendor != "postgresql" or str(sql).lstrip().upper().startswith(_SAVEPOINT_STATEMENTS):
+            return execute(sql, *arguments)
+        name = self._create()
+        try:
+            return execute(sql, *arguments)
+        except BaseException:
+            self._run(self._connection.ops.savepoint_rollback_sql(name))
+            raise
+        finally:
+            self._run(self._connection.ops.savepoint_commit_sql(name))
+
+    def forget_error(self) -> None:
+        self._connection.needs_rollback = self._connection.closed_in_transaction
+
+    def _create(self) -> str:
+        name = _PREFIX + secrets.token_hex(8)
+        self._run(self._connection.ops.savepoint_create_sql(name))
+        return name
+
+    def _run(self, sql: str) -> None:
+        with self._connection.wrap_database_errors, closing(self._connection.create_cursor()) as cursor:
+            cursor.execute(sql)

@@ -43,6 +43,9 @@ _PRINTED = {
         "the worker could not renew leases for {seconds} s while running {handlers}. Unless the process was suspended "
         "or short of CPU, a call into C code held the GIL: give that task process=True",
     ),
+    "loop_blocked": (WARNING, "a coroutine blocks the event loop: taking no async tasks until it continues"),
+    "observers_blocked": (WARNING, "{reason}: taking no tasks until they continue"),
+    "events_dropped": (WARNING, "{count} lines were dropped because the output was blocked"),
     "restart_needed": (ERROR, "the worker needs a restart: {reason}"),
     "supervising": (INFO, "supervisor {pid}: {processes} worker processes"),
     "recycling": (INFO, "replacing worker {name}: {reason}; {running} running"),
@@ -105,6 +108,9 @@ class EventLog:
     def emit(self, event: str, **fields: Any) -> None:
         with errors_printed(f"logging the event {event!r}"):
             self._emit(event, fields)
+
+    def ignores(self, event: str) -> bool:
+        return self.quiet and not logger.isEnabledFor(EVENTS[event][0])
 
     def _emit(self, event: str, fields: dict[str, Any]) -> None:
         level, template = EVENTS[event]

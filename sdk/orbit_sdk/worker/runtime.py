@@ -7,30 +7,34 @@ GIL. Handlers queue their reports, and one wake-up of the loop collects all that
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.jsoncodec import Numbers, encode_text
 from orbit_sdk.worker import stuck
 from orbit_sdk.worker.connector import Connector, WorkerRefused
+from orbit_sdk.worker.event_queue import EventQueue
 from orbit_sdk.worker.events import EventLog, logger
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
-from orbit_sdk.worker.handling.flows import built_in_handler
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, built_in_handler
 from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import Steps
+from orbit_sdk.worker.lingering import LingeringAttempts
 from orbit_sdk.worker.link import Link
 from orbit_sdk.worker.observers import errors_printed
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.pulse import Beat, Pulse
 from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.django_connections import DatabaseThreads, fresh_connections
-from orbit_sdk.worker.running.execution import execute, execute_coroutine
+from orbit_sdk.worker.running.execution import KnownOutcome, execute, execute_coroutine
 from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.inquiry_threads import InquiryThreads
@@ -49,6 +53,7 @@ JOIN_SECONDS = 0.5
 TICK_SECONDS = 0.2
 QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than the loop reads.
 KEY_HOLDING_SHARE = 0.5  # The part of the drain timeout in which a task with a resource key still begins steps.
+_OBSERVERS_BLOCKED = "the log handlers, signal receivers or cleanup of finished tasks are blocked"
 
 
 @dataclass(frozen=True)
@@ -78,7 +83,12 @@ class Runtime:
         self._stopping = Stopping(key_holding_seconds=settings.drain_timeout * KEY_HOLDING_SHARE)
         self._handlers = handlers
         self._settings = settings
-        self.log_event = log.emit
+        self._events = EventQueue(log)
+        self.log_event = self._events.emit
+        self._profile = profile  # With all handlers, including those that are not announced at the moment.
+        self._is_loop_blocked = False
+        self._is_pause_requested = False
+        self.drain_ends_at: float | None = None
         self._numbers = Numbers.DECIMAL if settings.decimals else Numbers.EXACT
         self.protocol = WorkerProtocol(profile, self, numbers=self._numbers)
         self._publisher = ChildPublisher(credentials)
@@ -87,6 +97,7 @@ class Runtime:
         self._processes = ProcessHandlers(credentials)
         self._database_threads = DatabaseThreads()
         self._stuck = stuck.StuckHandlers()
+        self._lingering = LingeringAttempts()
         self._run_in: dict[str, RunIn] = {}  # Keyed by attempt id, like `_contexts`.
         self._contexts: dict[str, Context] = {}
         self._ended: deque[tuple[Attempt, Report | None]] = deque()
@@ -96,7 +107,11 @@ class Runtime:
         self._is_wake_up_pending = False
         self.loop = asyncio.get_running_loop()
         self._connector = Connector(
-            self.protocol, credentials, find_nodes=find_nodes, on_credentials=self._on_credentials, log_event=log.emit
+            self.protocol,
+            credentials,
+            find_nodes=find_nodes,
+            on_credentials=self._on_credentials,
+            log_event=self.log_event,
         )
         self._link = Link(
             self.protocol,
@@ -117,12 +132,14 @@ class Runtime:
 
         Raises WorkerRefused and WorkerStuck.
         """
+        self._events.start()
         orphan_guard = guard_against_orphans()
         ticker = asyncio.ensure_future(self._tick())
         ticker.add_done_callback(self._exit_if_crashed)
         try:
             with guarded_forks():
                 await self._link.run()
+                await self._wait_for_observers()
         finally:
             ticker.cancel()
             unfinished = self.protocol.slots.unreported
@@ -135,18 +152,26 @@ class Runtime:
                 orphan_guard.close()
             self._publisher.close()
             self.log_event("stopped", left=len(unfinished))
+            await self._events.close()
         if self._stopping.error is not None:
             raise self._stopping.error
         return len(unfinished)
 
+    async def _wait_for_observers(self) -> None:
+        while len(self._lingering) > self._lingering.hanging(elapsed()):
+            if elapsed() >= (self.drain_ends_at or math.inf) or StopReason.CRASHED in self._stopping.reasons:
+                return
+            await asyncio.sleep(TICK_SECONDS)
+
     @property
     def has_stuck_handlers(self) -> bool:
-        """Whether a handler was cancelled and has not stopped."""
-        return self._stuck.watching
+        """Whether a handler was cancelled and has not stopped, or its observers have not."""
+        return self._stuck.watching or bool(self._lingering)
 
     def stop(self) -> None:
         """Drain and exit. A second call exits immediately. Like `pause` and `announce`, not thread-safe."""
         if StopReason.STOP_REQUESTED in self._stopping.reasons:
+            self.drain_ends_at = elapsed()
             self._link.exit()
         if self._stopping.stop(elapsed()):
             self._begin_drain()
@@ -161,21 +186,36 @@ class Runtime:
             "draining", running=self.protocol.slots.running, drain_timeout=f"{self._settings.drain_timeout:g}"
         )
         self.protocol.drain()
+        self.drain_ends_at = elapsed() + self._settings.drain_timeout
         self.loop.call_later(self._settings.drain_timeout, self._link.exit)
         self._link.exit_if_nothing_to_drain()
         self._link.wake_writer()
 
     def pause(self, paused: bool) -> None:
-        if paused != self.protocol.paused:
-            self.protocol.pause(paused)
+        if paused != self._is_pause_requested:
+            self._is_pause_requested = paused
+            self._update_pause()
             if paused:
                 self.log_event("paused", running=self.protocol.slots.running)
             else:
                 self.log_event("resumed")
             self._link.wake_writer()
 
+    def _update_pause(self) -> None:
+        """Each lingering attempt holds a thread and perhaps a database connection, so their number needs a limit."""
+        paused = self._is_pause_requested or len(self._lingering) > self._profile.concurrency
+        if paused != self.protocol.paused:
+            self.protocol.pause(paused)
+            if paused and not self._is_pause_requested:
+                self.log_event("observers_blocked", reason=_OBSERVERS_BLOCKED)
+
     def announce(self, profile: Profile) -> None:
         """Announce new queues or handlers. Only `hello` carries them, so the worker reconnects."""
+        self._profile = profile
+        if self._is_loop_blocked:
+            blocked = {(one.name, one.version) for one in self._handlers if one.run_in is RunIn.COROUTINE}
+            others = [handler for handler in profile.handlers if handler not in blocked]
+            profile = replace(profile, handlers=others or [(FLOW_HANDLER, FLOW_VERSION)])
         self.protocol.profile = profile
         self._link.reconnect()
 
@@ -225,6 +265,9 @@ class Runtime:
                 lease_seconds=self.protocol.leases.lease_seconds,
             )
             self._collect_progress()
+            self._report_known_outcomes(now)
+            if self._run_in or self._is_loop_blocked:
+                self._watch_coroutine_loop(now)
             if self._stuck.watching:
                 self._free_stuck_slots(now)
             if self._recycling is not None:
@@ -242,9 +285,36 @@ class Runtime:
             handlers = sorted({context.task.handler for context in self._contexts.values()})
             self.log_event("stalled", seconds=round(seconds, 1), handlers=handlers)
 
+    def _report_known_outcomes(self, now: float) -> None:
+        """Report the attempts whose observers block, and reuse their slots."""
+        for attempt, outcome in self._lingering.take_due(now, self.drain_ends_at or math.inf):
+            was_stuck = self._report(attempt, outcome())
+            if not was_stuck and self._run_in[attempt.attempt_id] is not RunIn.COROUTINE:
+                with errors_printed("replacing a blocked thread"):
+                    self._threads.replace_stuck()
+        self._update_pause()
+        hanging = self._lingering.hanging(now)
+        if hanging > self._profile.concurrency or (hanging and self._is_loop_blocked):
+            self._replace_process(_OBSERVERS_BLOCKED)
+
+    def _watch_coroutine_loop(self, now: float) -> None:
+        """Leave async tasks to other workers while their loop is blocked."""
+        is_blocked = self._coroutines.blocked_seconds(now) > stuck.GRACE_SECONDS / 2
+        if is_blocked != self._is_loop_blocked:
+            self._is_loop_blocked = is_blocked
+            if is_blocked:
+                self.log_event("loop_blocked")
+            if not self.protocol.draining:
+                self.announce(self._profile)
+        if is_blocked:
+            for attempt in self.protocol.slots.unreported:
+                if self._coroutines.withdraw(attempt.attempt_id):
+                    # A wait that is already over returns the task to its queue, and uses none of its retries.
+                    until = format_instant(OfferedTask(attempt.task).available_at)
+                    self._end(attempt, Report("WAITING", wait=encode_text({"until": until})))
+
     def _free_stuck_slots(self, now: float) -> None:
         """Reuse the slots of handlers that do not stop, and drain when only a restart can help."""
-        is_loop_blocked = self._coroutines.blocked_seconds(now) > stuck.GRACE_SECONDS / 2
         for attempt in self._stuck.newly_stuck(now):
             self.protocol.abandon(attempt)
             self._pulse.end(attempt.attempt_id)
@@ -252,18 +322,20 @@ class Runtime:
             if self._run_in[attempt.attempt_id] is RunIn.THREAD:
                 with errors_printed("replacing a stuck thread"):
                     self._threads.replace_stuck()
-            elif is_loop_blocked:
+            elif self._is_loop_blocked:
                 # The loop cannot be replaced, because the program's clients and locks are bound to it.
                 self._drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
         if self._stuck and lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
             self._drain_for_restart("a task blocks the event loop of other async Django tasks")
         # One outage can make every running handler lose its lease. That alone must not stop the worker.
         if len(self._stuck) > self.protocol.profile.concurrency:
-            reason = f"{len(self._stuck)} handlers did not stop after their attempts ended"
-            if self._recycling is None:
-                self._drain_for_restart(reason)
-            else:
-                self._recycle(reason)
+            self._replace_process(f"{len(self._stuck)} handlers did not stop after their attempts ended")
+
+    def _replace_process(self, reason: str) -> None:
+        if self._recycling is None:
+            self._drain_for_restart(reason)
+        else:
+            self._recycle(reason)
 
     def _should_hand_back(self, context: Context) -> bool:
         # A wait would end a canceled task that is still undoing its work.
@@ -318,19 +390,22 @@ class Runtime:
         self._collect_progress()
         while self._ended:
             attempt, report = self._ended.popleft()
-            if (last_progress := self._progress.pop(attempt, None)) is not None:
-                self.protocol.progress(attempt, last_progress)
-            self._contexts.pop(attempt.attempt_id, None)
-            self._pulse.end(attempt.attempt_id)
             run_in = self._run_in.pop(attempt.attempt_id, None)
-            if not self._stuck.ended(attempt):
-                self.protocol.report(attempt, report)
-                continue
-            self.protocol.report_late(attempt, report)
-            if run_in is RunIn.THREAD:
+            was_replaced = self._lingering.ended(attempt) or self._report(attempt, report)
+            if was_replaced and run_in is not RunIn.COROUTINE:
                 self._threads.retire_one()
         self._check_limits()  # Before the freed slots are filled.
         self._link.wake_writer()
+
+    def _report(self, attempt: Attempt, report: Report | None) -> bool:
+        """Pass an outcome to the protocol. Returns whether its handler was stuck."""
+        if (last_progress := self._progress.pop(attempt, None)) is not None:
+            self.protocol.progress(attempt, last_progress)
+        self._contexts.pop(attempt.attempt_id, None)
+        self._pulse.end(attempt.attempt_id)
+        was_stuck = self._stuck.ended(attempt)
+        (self.protocol.report_late if was_stuck else self.protocol.report)(attempt, report)
+        return was_stuck
 
     def _collect_progress(self) -> None:
         for attempt in list(self._progress):
@@ -389,19 +464,31 @@ class Runtime:
 
     def _run_function(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         report, with_traceback = None, self._settings.with_traceback
+        on_outcome = partial(self._lingering.note_outcome, attempt)
         with errors_printed(f"running {handler.label}", also=BaseException):  # Without a report, the lease expires.
             if handler.run_in is RunIn.PROCESS:
-                report = self._processes.execute(handler, context, attempt, with_traceback=with_traceback)
+                report = self._processes.execute(
+                    handler, context, attempt, with_traceback=with_traceback, on_outcome=on_outcome
+                )
             else:
                 with fresh_connections():
-                    report = execute(handler, context, with_traceback=with_traceback)
+                    report = execute(handler, context, with_traceback=with_traceback, on_outcome=on_outcome)
         self._end(attempt, report)
 
     async def _run_coroutine(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         report = None
+
+        def on_outcome(outcome: KnownOutcome) -> None:
+            if thread is None:
+                self._lingering.note_outcome(attempt, outcome)
+            else:  # The task has not ended while its last call still runs there.
+                thread.submit(self._lingering.note_outcome, attempt, outcome)
+
         with errors_printed(f"running {handler.label}", also=asyncio.CancelledError):
-            async with self._database_threads.own_thread():
-                report = await execute_coroutine(handler, context, with_traceback=self._settings.with_traceback)
+            async with self._database_threads.own_thread() as thread:
+                report = await execute_coroutine(
+                    handler, context, with_traceback=self._settings.with_traceback, on_outcome=on_outcome
+                )
         self._end(attempt, report)
 
     def _end(self, attempt: Attempt, report: Report | None) -> None:

@@ -60,8 +60,8 @@ class StuckHandlers:
         return found
 
 
-def limit_exit_time(status: int = 1) -> None:
-    """Once the interpreter begins to exit, end the process with `status` after EXIT_SECONDS.
+def limit_exit_time(status: int = 1, *, after: float = 0.0) -> None:
+    """Once the interpreter begins to exit, end the process with `status` in `after` + EXIT_SECONDS.
 
     Python joins the threads of every ThreadPoolExecutor first, and a stuck handler may be using one.
     """
@@ -69,7 +69,7 @@ def limit_exit_time(status: int = 1) -> None:
 
     def end_process() -> None:
         exiting.wait()
-        time.sleep(EXIT_SECONDS)
+        time.sleep(after + EXIT_SECONDS)
         with suppress(OSError, ValueError):  # Standard output may be closed.
             sys.stdout.flush()
         os._exit(status)

@@ -31,6 +31,7 @@ from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
+from orbit_sdk.zombies import collecting_zombies
 
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_CONCURRENCY = 10
@@ -109,6 +110,7 @@ class Worker:
         self._failure: BaseException | None = None
         self._unfinished = 0
         self._left_stuck_handlers = False
+        self._drain_ends_at = 0.0
 
     @classmethod
     def from_credentials(cls, credentials: Credentials, *, queues: Sequence[str], **options: Any) -> Self:
@@ -186,7 +188,7 @@ class Worker:
         Does nothing in a child process that imports this program for a `process=True` handler.
         """
         try:
-            with use_json_output() if json and not quiet else nullcontext():
+            with use_json_output() if json and not quiet else nullcontext(), collecting_zombies():
                 return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
         except WorkerStuck:
             limit_exit_time()
@@ -219,6 +221,7 @@ class Worker:
                 return await self._runtime.run()
         finally:
             self._left_stuck_handlers = self._runtime.has_stuck_handlers
+            self._drain_ends_at = self._runtime.drain_ends_at or 0.0
             self._runtime = None
             if self.background:
                 await asyncio.to_thread(jobs.close)

@@ -12,6 +12,7 @@ from orbit_sdk.worker.handling.reconciling import Answer, Done, Finding, Invalid
 from orbit_sdk.worker.handling.step_reconciling import recorded_call
 from orbit_sdk.worker.outcomes import Fail, report_of_exception, report_of_result
 from orbit_sdk.worker.running.django_connections import is_in_a_django_project
+from orbit_sdk.worker.running.frames import release_locals
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
 
@@ -33,10 +34,10 @@ def find_answer(inquiry: Inquiry, handler: Handler | None, wait: Wait, *, with_t
         return Answer(Finding.UNDECIDED, error=report_of_exception(error, asked_to_stop=False, with_traceback=False))
     except BaseException as error:
         report = report_of_exception(error, asked_to_stop=False, with_traceback=with_traceback)
-        if isinstance(error, Fail):
-            return Answer(Finding.FAILED, error=report)
-        context.log.warning("reconciling %s raised %s", task.handler, type(error).__name__, exc_info=error)
-        return Answer(Finding.UNDECIDED, error=report)
+        if not isinstance(error, Fail):
+            context.log.warning("reconciling %s raised %s", task.handler, type(error).__name__, exc_info=error)
+        release_locals(error)
+        return Answer(Finding.FAILED if isinstance(error, Fail) else Finding.UNDECIDED, error=report)
 
 
 def wait_in_lasting_loop(found: Awaitable[object], task: OfferedTask) -> object:

@@ -2,7 +2,10 @@
 
 import asyncio
 import contextvars
-from dataclasses import replace
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
 
 from orbit_sdk import attempt_scope
 from orbit_sdk.worker import outcomes
@@ -10,56 +13,117 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
 from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown
+from orbit_sdk.worker.running.frames import release_locals
 from orbit_sdk.worker.running.traces import attempt_span, set_outcome
 
+KnownOutcome = Callable[[], Report | None]  # A function, because the report is rarely needed before the attempt ends.
+OnOutcome = Callable[[KnownOutcome], object]
 
-def execute(handler: Handler, context: Context, *, with_traceback: bool) -> Report:
+
+def execute(
+    handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda outcome: None
+) -> Report:
     """Run a handler in this thread. Never raises, not even for SystemExit: a handler must not end its worker.
 
-    What the handler sets in context variables, such as Django's active language and time zone, ends with it.
+    `on_outcome` is called once, before the observers of the outcome run. What the handler sets in context variables,
+    such as Django's active language and time zone, ends with it.
     """
-    return contextvars.copy_context().run(_execute, handler, context, with_traceback=with_traceback)
+    return contextvars.copy_context().run(_execute, handler, context, _Ending(context, with_traceback, on_outcome))
 
 
-def _execute(handler: Handler, context: Context, *, with_traceback: bool) -> Report:
+def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
+    _ending.set(ending)
     with attempt_span(context) as span:
         try:
             payload = handler.checked_payload(context.task.payload)
             result = handler.function(context, payload)
             context.require_no_wait()
-            report = outcomes.report_of_result(result)
+            report = ending.conclude(outcomes.report_of_result(result))
         except BaseException as error:
-            report = _report_of_error(error, context, with_traceback=with_traceback)
+            report = ending.conclude_error(error)
         set_outcome(span, report.outcome)
         return report
 
 
-async def execute_coroutine(handler: Handler, context: Context, *, with_traceback: bool) -> Report:
+async def execute_coroutine(
+    handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda outcome: None
+) -> Report:
     """Run a coroutine handler. A cancellation that Orbit asked for is CANCELED; any other is a failure."""
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
+    ending = _Ending(context, with_traceback, on_outcome)
     with attempt_span(context) as span:
         try:
             payload = handler.checked_payload(context.task.payload)
             result = await context._await_handler(handler.function(context, payload))
-            report = outcomes.report_of_result(result)
+            report = ending.conclude(outcomes.report_of_result(result))
         except BaseException as error:
             stopped = isinstance(error, asyncio.CancelledError) and context.cancelled
-            report = Report("CANCELED") if stopped else _report_of_error(error, context, with_traceback=with_traceback)
+            report = ending.conclude(Report("CANCELED"), error) if stopped else ending.conclude_error(error)
         set_outcome(span, report.outcome)
         return report
 
 
-def _report_of_error(error: BaseException, context: Context, *, with_traceback: bool) -> Report:
-    error = context._failure_of(_exception_to_report(error))
+def will_return(result: object) -> None:
+    """For a handler with observers of its own: announce its result before it calls them."""
+    if (ending := _ending.get()) is not None:
+        ending.announce(partial(outcomes.report_of_result, result))
+
+
+def will_raise(error: BaseException) -> None:
+    """Like `will_return`, for an exception."""
+    if (ending := _ending.get()) is not None:
+        ending.announce_error(_exception_to_report(error))
+
+
+@dataclass
+class _Ending:
+    """Ends an attempt in this order: announce the outcome, log it, and free the variables that logging may read."""
+
+    context: Context
+    with_traceback: bool
+    on_outcome: OnOutcome | None
+    # Without a worker, the caller may be handling an exception of its own.
+    outer_error: BaseException | None = field(default_factory=sys.exception)
+
+    def announce(self, outcome: KnownOutcome) -> None:
+        on_outcome, self.on_outcome = self.on_outcome, None
+        if on_outcome is not None:
+            on_outcome(outcome)
+
+    def announce_error(self, error: BaseException) -> Report:
+        asked_to_stop = self.context.cancelled
+        report = outcomes.report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=self.with_traceback)
+        if not self.context._may_retry:
+            report = replace(report, retryable=False)
+        self.announce(lambda: report)
+        return report
+
+    def conclude(self, report: Report, *errors: BaseException) -> Report:
+        self.announce(lambda: report)
+        steps = self.context._steps
+        release_locals(
+            *errors, *self.context._conflicts, *(() if steps is None else steps.errors), keep=self.outer_error
+        )
+        return report
+
+    def conclude_error(self, raised: BaseException) -> Report:
+        error = self.context._failure_of(_exception_to_report(raised))
+        report = self.announce_error(error)
+        _log_error(error, self.context)
+        return self.conclude(report, raised, error)
+
+
+_ending: contextvars.ContextVar[_Ending | None] = contextvars.ContextVar("orbit_ending", default=None)
+
+
+def _log_error(error: BaseException, context: Context) -> None:
     if not isinstance(error, HandlerExit | Unknown | Suspended | Died):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
     elif isinstance(error, Unknown) and isinstance(error.__cause__, Exception):
         context.log.error("%s left the outcome unknown", type(error.__cause__).__name__, exc_info=error)
-    report = outcomes.report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
-    return report if context._may_retry else replace(report, retryable=False)
 
 
 def _exception_to_report(error: BaseException) -> BaseException:

@@ -52,6 +52,7 @@ class ThreadPool:
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
             job()
+            del job  # An idle thread must not keep its last task in memory.
 
     def stop(self, *, timeout: float) -> None:
         """End idle threads. Busy ones are waited for at most `timeout` seconds and then abandoned."""
@@ -69,6 +70,7 @@ class CoroutineLoop:
         self._name = name
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._waiting: dict[str, Coroutine[Any, Any, None]] = {}  # Whichever thread removes one owns it.
         self._stopped = False
         self._probed_at: float | None = None  # of a probe that the loop has not answered yet
 
@@ -79,7 +81,14 @@ class CoroutineLoop:
             loop.set_default_executor(ResettingExecutor())
             threading.Thread(target=self._run, args=(loop,), name=self._name, daemon=True).start()
             self._loop = loop
-        self._loop.call_soon_threadsafe(self._start, key, coroutine)
+        self._waiting[key] = coroutine
+        self._loop.call_soon_threadsafe(self._start, key)
+
+    def withdraw(self, key: str) -> bool:
+        """Discard a coroutine unless it has begun. Returns whether it was discarded."""
+        if (coroutine := self._waiting.pop(key, None)) is not None:
+            coroutine.close()
+        return coroutine is not None
 
     def cancel(self, key: str) -> None:
         """Raise CancelledError in the coroutine, if it still runs."""
@@ -110,9 +119,15 @@ class CoroutineLoop:
             with errors_printed("an asyncio task", also=KeyboardInterrupt):
                 loop.run_forever()
 
-    def _start(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = self._tasks[key] = asyncio.create_task(coroutine)
+    def _start(self, key: str) -> None:
+        if key not in self._waiting:
+            return
+        task = self._tasks[key] = asyncio.create_task(self._begin(key))
         task.add_done_callback(lambda _: self._tasks.pop(key, None))
+
+    async def _begin(self, key: str) -> None:
+        if (coroutine := self._waiting.pop(key, None)) is not None:
+            await coroutine
 
     def _cancel(self, key: str) -> None:
         if (task := self._tasks.get(key)) is not None:

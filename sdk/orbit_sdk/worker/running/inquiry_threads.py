@@ -74,8 +74,8 @@ class InquiryThreads:
         wait = wait_in_lasting_loop if uses_lasting_loop else partial(self._wait_in_coroutine_loop, inquiry)
         with fresh_connections():
             answer = find_answer(inquiry, handler, wait, with_traceback=self._with_traceback)
-        with suppress(RuntimeError):  # The worker has stopped, and Orbit will ask another one.
-            self._loop.call_soon_threadsafe(self._end, inquiry, answer)
+            with suppress(RuntimeError):  # The worker has stopped, and Orbit will ask another one.
+                self._loop.call_soon_threadsafe(self._end, inquiry, answer)  # Closing a connection can block.
 
     def _wait_in_coroutine_loop(self, inquiry: Inquiry, found: Awaitable[object], task: OfferedTask) -> object:
         outcome: Future[object] = Future()

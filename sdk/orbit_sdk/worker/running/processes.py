@@ -17,6 +17,8 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -32,7 +34,7 @@ from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.json_output import inherit_json_output
 from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.running.django_connections import fresh_connections
-from orbit_sdk.worker.running.execution import execute
+from orbit_sdk.worker.running.execution import KnownOutcome, OnOutcome, execute
 from orbit_sdk.worker.running.forks import detach_on_fork, guarded_forks, stop_signals_blocked
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, elapsed
@@ -53,6 +55,33 @@ class _Job:
     lease_ends_at: float
     with_traceback: bool
     credentials: Credentials
+    wants_outcome: bool = False  # After an upgrade in place, the worker may be too old to read an `_Outcome`.
+
+
+@dataclass(frozen=True)
+class _Outcome:
+    """Sent before the observers run. The plain report follows when the child is free again."""
+
+    report: Report | None
+
+
+class PreparedCall:
+    """A handler's function that a child loads before the attempt begins, because loading may set up tracing."""
+
+    def __init__(self, load: Callable[[], Callable[[Context, Any], object]]) -> None:
+        self._load = load
+        self._function: Future[Callable[[Context, Any], object]] = Future()
+
+    def prepare(self) -> None:
+        try:
+            self._function.set_result(self._load())
+        except BaseException as error:  # The call raises it, so that it fails the attempt.
+            self._function.set_exception(error)
+
+    def __call__(self, context: Context, payload: Any) -> object:
+        if not self._function.done():
+            self.prepare()
+        return self._function.result()(context, payload)
 
 
 def is_spawned_child() -> bool:
@@ -142,24 +171,36 @@ class ProcessHandlers:
         self._stopped = False
         self._lock = threading.Lock()
 
-    def execute(self, handler: Handler, context: Context, attempt: Attempt, *, with_traceback: bool) -> Report | None:
-        """Run a handler in a child and wait for it. Return None if the child died, as the outcome is unknown."""
+    def execute(
+        self, handler: Handler, context: Context, attempt: Attempt, *, with_traceback: bool, on_outcome: OnOutcome
+    ) -> Report | None:
+        """Run a handler in a child and wait for it. Return None if the child died before its outcome was known."""
         try:
             child = self._take()
         except _NotStarted as error:
             message = f"the process for {handler.label} did not start: {error}"
             return failure("PROCESS_NOT_STARTED", message, retryable=True)
         task, ends_at = dict(attempt.task), attempt.lease_ends_at
-        job = _Job(handler, attempt.attempt_id, attempt.fencing_token, task, ends_at, with_traceback, self.credentials)
+        job = _Job(
+            handler, attempt.attempt_id, attempt.fencing_token, task, ends_at, with_traceback, self.credentials, True
+        )
+        known: Report | None = None
+
+        def note(report: Report | None) -> None:
+            nonlocal known
+            known = report
+            on_outcome(lambda: report)
+
         try:
             # It may have been cancelled while the child was starting.
-            report = Report("CANCELED") if context.cancelled else self._supervise(child, job, context, attempt)
+            report = Report("CANCELED") if context.cancelled else self._supervise(child, job, context, attempt, note)
         except (EOFError, OSError):
             self._discard(child)
+            note(known)
             if not self._stopped:
                 ending = _describe_exit(child.process.exitcode)
                 context.log.error("the process that ran the task %s %s", handler.name, ending)
-            return None
+            return known
         except BaseException:
             self._discard(child)
             raise
@@ -221,7 +262,9 @@ class ProcessHandlers:
             child.kill()
         _retire(idle)
 
-    def _supervise(self, child: _Child, job: _Job, context: Context, attempt: Attempt) -> Report:
+    def _supervise(
+        self, child: _Child, job: _Job, context: Context, attempt: Attempt, note: Callable[[Report | None], None]
+    ) -> Report:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
         child.pipe.send(job)
         sent: tuple[str | None, float, Credentials] = (None, job.lease_ends_at, job.credentials)
@@ -236,6 +279,8 @@ class ProcessHandlers:
                 match child.pipe.recv():
                     case Report() as report:
                         return report
+                    case _Outcome(known):
+                        note(known)
                     case str(text):
                         context._write_log(text)
                     case progress:
@@ -286,13 +331,22 @@ class _JobRunner:
         threading.Thread(target=self._listen, daemon=True).start()
         threading.Thread(target=self._send_progress_regularly, daemon=True).start()
         for job, context in iter(self._jobs.get, None):
+            if isinstance(job.handler.function, PreparedCall):
+                job.handler.function.prepare()
             inherit_json_output()  # Loading a task may have added log handlers.
             with fresh_connections():
-                report = execute(job.handler, context, with_traceback=job.with_traceback)
+                on_outcome = partial(self._send_outcome, job)
+                report = execute(job.handler, context, with_traceback=job.with_traceback, on_outcome=on_outcome)
             with self._lock:
                 self._flush_progress()
                 self._running = None
                 self._pipe.send(report)
+
+    def _send_outcome(self, job: _Job, outcome: KnownOutcome) -> None:
+        if job.wants_outcome:
+            with self._lock:
+                self._flush_progress()
+                self._pipe.send(_Outcome(outcome()))
 
     def _send(self, job: _Job | None, message: object) -> None:
         with self._lock:

@@ -18,12 +18,15 @@ from orbit_sdk.worker.pulse import Beat
 from orbit_sdk.worker.recycling import Recycling, resident_mib
 from orbit_sdk.worker.running.forks import detach_on_fork
 from orbit_sdk.worker.runtime import WorkerRefused
+from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
+from orbit_sdk.worker.supervision.leftovers import abandon_leftovers
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions
 from orbit_sdk.worker.worker import Worker
 
 SIGNAL_AGAIN_SECONDS = 1.0
+LEFTOVER_SECONDS = 5.0
 
 
 class SupervisedProcess:
@@ -71,7 +74,8 @@ class SupervisedProcess:
             for number in STOP_SIGNALS:  # Python removes handlers as it exits, and a signal would look like a crash.
                 signal.signal(number, signal.SIG_IGN)
             # A thread that a task left behind must not delay the replacement.
-            limit_exit_time(status=0 if unfinished == 0 else 1)
+            abandon_leftovers(at=elapsed() + LEFTOVER_SECONDS, status=0 if unfinished == 0 else 1)
+            limit_exit_time(status=0 if unfinished == 0 else 1, after=LEFTOVER_SECONDS)
 
     def _request_stop(self) -> None:
         self._recycling.stop_requested = True
@@ -110,6 +114,7 @@ def _inherited_socket(variable: str) -> socket.socket | None:
 
 def run_unsupervised(worker: Worker, *, json: bool) -> int:
     """Like `worker.run`, but raises WorkerStuck only if no signal has asked the process to stop."""
+    unfinished: int | None = None
     with stop_signals(worker.stop) as signals:
         try:
             unfinished = worker.run(json=json, signals=False)
@@ -117,6 +122,10 @@ def run_unsupervised(worker: Worker, *, json: bool) -> int:
             if signals:
                 raise OrbitError(str(error)) from None
             raise
+        finally:
+            if threading.current_thread() is threading.main_thread():
+                # A command that stops without a signal has failed, for example in a background job.
+                abandon_leftovers(at=worker._drain_ends_at, status=0 if signals and unfinished == 0 else 1)
     if unfinished or worker._left_stuck_handlers:
         # Python would wait forever for an executor's thread that such a handler uses.
         limit_exit_time(status=0 if unfinished == 0 else 1)

@@ -13,6 +13,7 @@ from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.pulse import Beat
 from orbit_sdk.worker.supervision.child import Child, Notice
 from orbit_sdk.worker.worker import Worker
+from orbit_sdk.zombies import collecting_zombies
 
 PROCESSES_MAX = 256
 POLL_SECONDS = 0.1
@@ -73,7 +74,7 @@ class Supervisor:
         """
         self._positions = [_Position() for _ in range(self.processes)]
         self.log.emit("supervising", processes=self.processes, pid=os.getpid())
-        with stop_signals() as signals:
+        with stop_signals() as signals, collecting_zombies():
             try:
                 while not signals and not self._is_draining and self._failure is None:
                     for position in self._positions:

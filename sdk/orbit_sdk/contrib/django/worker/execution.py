@@ -47,6 +47,7 @@ from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
+from orbit_sdk.worker.running.execution import will_raise, will_return
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 
 _log = logging.getLogger("orbit_sdk.tasks")
@@ -149,11 +150,13 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         reported = _exception_to_report(error, ctx)
+        will_raise(reported)
         _record_exception(result, ctx, error, reported)
         _notify("task_finished", backend, result)  # Django's logging receiver reads the current exception.
         if reported is error:
             raise
         raise reported from error
+    will_return(value)
     _record_success(result, ctx, value)
     _notify("task_finished", backend, result)
     return value

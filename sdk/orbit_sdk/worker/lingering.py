@@ -1,0 +1,45 @@
+"""Tracks attempts whose outcome is known, but whose observers or cleanup still run.
+
+They normally end at once, and the outcome follows them, so that whoever reads it also sees their effects. If they
+block, the outcome is reported without them, and the attempt *lingers*.
+"""
+
+from orbit_sdk.worker.running.execution import KnownOutcome
+from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.lease_clock import elapsed
+
+WAIT_SECONDS = 1.0  # How long an outcome waits for its observers.
+REPORT_SECONDS = 3.0  # It does not wait if its lease or the drain ends within this time.
+HANG_SECONDS = 60.0  # After this long, they are not expected to end.
+
+
+class LingeringAttempts:
+    """Except for `note_outcome`, it is used in the connection's event loop only."""
+
+    def __init__(self) -> None:
+        self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}
+        self._reported_at: dict[Attempt, float] = {}
+
+    def __len__(self) -> int:
+        return len(self._reported_at)
+
+    def note_outcome(self, attempt: Attempt, outcome: KnownOutcome) -> None:
+        self._known.setdefault(attempt, (elapsed(), outcome))
+
+    def take_due(self, now: float, drain_ends_at: float) -> list[tuple[Attempt, KnownOutcome]]:
+        """The outcomes that must be reported now."""
+        due = []
+        for attempt, (known_at, outcome) in self._known.copy().items():
+            latest = min(attempt.lease_ends_at, drain_ends_at) - REPORT_SECONDS
+            if attempt not in self._reported_at and now >= min(known_at + WAIT_SECONDS, latest):
+                self._reported_at[attempt] = now
+                due.append((attempt, outcome))
+        return due
+
+    def ended(self, attempt: Attempt) -> bool:
+        """Forget an attempt. Returns whether its outcome is already reported."""
+        self._known.pop(attempt, None)
+        return self._reported_at.pop(attempt, None) is not None
+
+    def hanging(self, now: float) -> int:
+        return sum(now - reported_at >= HANG_SECONDS for reported_at in self._reported_at.values())

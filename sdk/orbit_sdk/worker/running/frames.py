@@ -1,0 +1,44 @@
+"""Frees the local variables that an exception keeps alive.
+
+An exception refers to its frames, and one of them usually refers back to it, in the SDK, asgiref or asyncio. Only a
+garbage collection would free such a cycle, and its timing ignores how large the objects are.
+"""
+
+import gc
+import inspect
+import traceback
+from types import FrameType
+
+_SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+
+def release_locals(*errors: BaseException, keep: BaseException | None = None) -> None:
+    """Clear the finished frames of these exceptions and of their causes. Their tracebacks can still be printed."""
+    unvisited: list[BaseException | None] = list(errors)
+    seen = {id(keep)}
+    cleared: set[FrameType] = set()
+    while unvisited:
+        if (error := unvisited.pop()) is None or id(error) in seen:
+            continue
+        seen.add(id(error))
+        unvisited += [error.__cause__, error.__context__]
+        if isinstance(error, BaseExceptionGroup):
+            unvisited += error.exceptions
+        frame: FrameType | None
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            while frame is not None and frame not in cleared and _clear(frame):  # A frame keeps its callers alive.
+                cleared.add(frame)
+                frame = frame.f_back
+
+
+def _clear(frame: FrameType) -> bool:
+    # Clearing would close a suspended coroutine, such as the reader of a shared connection. The garbage collector
+    # tracks a frame only after it has finished.
+    if frame.f_code.co_flags & _SUSPENDABLE and not gc.is_tracked(frame):
+        return False
+    try:
+        frame.clear()
+    except RuntimeError:  # It is still running.
+        return False
+    frame.f_locals  # noqa: B018 (before Python 3.13, this empties the copy that an error report has made)
+    return True

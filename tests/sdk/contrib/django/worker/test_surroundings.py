@@ -1,0 +1,128 @@
+"""`manage.py orbit` with its own node: blocked observers, spans, zombies and what tasks leave running."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support.databases import private_database
+from tests.support.fixtures import copy_schema
+from tests.support.sdk.node_project import TASKS, Project, command_of
+from tests.support.waiting import eventually
+
+pytestmark = [
+    pytest.mark.database,
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="it needs a subreaper"),
+]
+SECONDS = 90
+# A subreaper adopts orphans as PID 1 does.
+AS_SUBREAPER = """
+import ctypes, os, sys
+assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0
+os.execv(sys.executable, [sys.executable, "manage.py", *sys.argv[1:]])
+"""
+MORE_TASKS = """
+import atexit, multiprocessing, subprocess, threading
+from concurrent.futures import ThreadPoolExecutor
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from orbit_sdk import App, Config
+from orbit_sdk.contrib.django import compat
+
+trace.set_tracer_provider(TracerProvider())
+app = App(Config(outbox=True))
+
+def wait_for_release():
+    while not Path("release").exists():
+        time.sleep(0.1)
+
+def observe(task_result, **kwargs):
+    if task_result.args == ["block"]:
+        wait_for_release()
+    if task_result.args == ["die"]:
+        os._exit(1)
+
+compat.task_finished.connect(observe)
+
+@task(process=True)
+def has_span(observer):
+    return trace.get_current_span().is_recording()
+
+@task
+def fails(observer):
+    raise ValueError
+
+@task
+async def succeeds(observer):
+    return 1
+
+@app.task
+async def blocks_the_loop():
+    wait_for_release()
+
+@task
+def leaves_an_orphan():
+    with ThreadPoolExecutor(1) as thread:  # When the thread ends, its child looks like an orphan.
+        own = thread.submit(subprocess.Popen, ["sh", "-c", "exit 3"]).result()
+    orphan = int(subprocess.check_output(["sh", "-c", "sleep 0.2 & echo $!"]))
+    while Path(f"/proc/{orphan}").exists():
+        time.sleep(0.1)
+    return own.wait()
+
+@task
+def leaves_work():
+    atexit.register(Path("exit function").touch)
+    threading.Thread(target=time.sleep, args=(300,), daemon=False).start()
+    ThreadPoolExecutor(1).submit(time.sleep, 300)
+    process = multiprocessing.get_context("fork").Process(target=time.sleep, args=(300,))
+    process.start()
+    return process.pid
+"""
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Iterator[Project]:
+    with private_database("surroundings") as url, ExitStack() as stack:
+        copy_schema(url)
+        project = Project(tmp_path, url, stack)
+        (tmp_path / "jobs/tasks.py").write_text(TASKS + MORE_TASKS)
+        project.manage("migrate")
+        yield project
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")])
+def test_tasks_are_reported_and_leave_nothing_behind(project: Project, flags: tuple[str, ...]) -> None:
+    log = project.folder / "log"
+    with log.open("w") as file:
+        command = project.popen("-c", AS_SUBREAPER, "orbit", "--drain-timeout", "1", *flags, stdout=file, stderr=file)
+    web, tasks = project.web(), "sys.modules['jobs.tasks']"
+    eventually(lambda: "orbit: worker" in log.read_text(), SECONDS, describe=log.read_text)
+
+    def ended(call: str, member: str = "return_value") -> object:
+        return web(f"{tasks}.{call}.wait({SECONDS}).{member}")
+
+    def wait_for_states(table: str, state: str, count: int) -> None:
+        query = f"SELECT COUNT(*) FROM {table} WHERE state = '{state}'"
+        eventually(lambda: project.rows(query) == [(count,)], SECONDS, describe=log.read_text)
+
+    if not flags:
+        assert ended("has_span.enqueue('die')") is True
+        assert ended("has_span.enqueue('block')") is True
+        assert ended("fails.enqueue('block')", "status") == "FAILED"
+        assert ended("succeeds.enqueue('block')") == 1
+        web(f"len({tasks}.blocks_the_loop.enqueue_many([((), {{}})] * 2))")
+        wait_for_states("orbit_attempt", "WAITING", 1)
+        assert ended("double.enqueue(1)") == 2
+        (project.folder / "release").touch()
+        wait_for_states("orbit_task", "SUCCEEDED", 6)
+    assert ended("leaves_an_orphan.enqueue()") == 3
+    left_process = ended("leaves_work.enqueue()")
+    command.terminate()
+
+    assert command.wait(SECONDS) == 0, log.read_text()
+    eventually(lambda: command_of(left_process) == "", SECONDS)
+    assert (project.folder / "exit function").exists()

@@ -22,6 +22,10 @@ HANG_SECONDS = 600.0  # Far more than a request takes to time out, so that an ou
 WATCH_SECONDS = 1.0
 
 
+class JobFailed(Exception):
+    """Raised by a job that needs the program to end. The message completes "Stopping, because …"."""
+
+
 @contextmanager
 def in_background(
     *jobs: Job, join_seconds: float | None = None, on_failure: Callable[[], None] = lambda: None
@@ -83,6 +87,9 @@ class _Runner(threading.Thread):
             began = time.monotonic()
             try:
                 self._job(self.stopping)
+                return
+            except JobFailed as error:
+                self.failure = str(error)
                 return
             except BaseException:  # A job imports the project's modules, which can even raise SystemExit.
                 _log.exception("The background job %s crashed.", self.name)

@@ -103,6 +103,7 @@ class DatabaseProxy(ABC):
         self.packets_left = sys.maxsize  # of the server's; the one behind them cuts its connection
         self.round_trips = 0  # packets with statements in them
         self.is_full = False  # the server has no room for new rows, as on a full disk
+        self.opens_read_only = False  # new connections refuse writes for as long as they live
         self.rows_refused = 0
         self.logins: Counter[str] = Counter()  # by TLS version, or CLEAR_TEXT
         self._lock = threading.Lock()
@@ -149,6 +150,11 @@ class DatabaseProxy(ABC):
         with self._lock:
             for connection in self._connections:
                 connection.refusal = code
+
+    def silence(self, *, drops_packets: bool = False) -> int:
+        """Nothing passes on the connections that are open now, while new ones work. Returns how many there are."""
+        with self._lock:
+            return sum(connection.silence(drops_packets=drops_packets) for connection in self._connections)
 
     def cut(self) -> None:
         """Close every connection now."""
@@ -240,6 +246,7 @@ class ProxiedConnection(ABC):
         self._stream: socket.socket | TlsStream = client  # the client's packets, decrypted
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._is_silent = False
+        self._is_read_only = proxy.opens_read_only
         self.refusal: int | str = 0  # the error that answers every statement
 
     def start(self) -> None:
@@ -275,11 +282,18 @@ class ProxiedConnection(ABC):
         if not self._is_silent:
             self.close()
 
-    def _lose(self, loss: Loss) -> None:
-        if loss.how is How.SILENCE:
-            self._is_silent = True  # both sockets stay open until `cut`, whatever becomes of the other ends
+    def silence(self, *, drops_packets: bool) -> bool:
+        """Returns whether anything passed until now."""
+        was_silent = self._is_silent
+        self._is_silent = True  # both sockets stay open until `cut`, whatever becomes of the other ends
+        if drops_packets:
             for ours in (self._client, self._server):
                 _drop_packets(ours)
+        return not was_silent
+
+    def _lose(self, loss: Loss) -> None:
+        if loss.how is How.SILENCE:
+            self.silence(drops_packets=True)
         else:
             self.close(loss.how, loss.linger_seconds)
 

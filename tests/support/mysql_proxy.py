@@ -22,6 +22,7 @@ _CLIENT_COMPRESS, _CLIENT_SSL = 0x20, 0x800
 _MORE_RESULTS = 0x0008
 _FAST_AUTH_SUCCESS = b"\x01\x03"  # caching_sha2_password; an OK packet follows
 _COMMIT = re.compile(rb"(?:^|;)\s*COMMIT\s*;?\s*$", re.IGNORECASE)
+_READ_ONLY = 1290
 _BEGIN = re.compile(rb"^\s*(?:START\s+TRANSACTION|BEGIN)\b", re.IGNORECASE)
 _MANUAL = re.compile(rb"^\s*SET\s+autocommit\s*=\s*0\b", re.IGNORECASE)
 _SETTINGS = re.compile(rb"^(?:\s*SET\s[^;]*(?:;|$))*\s*", re.IGNORECASE)
@@ -84,6 +85,9 @@ class _Connection(ProxiedConnection):
             refusal = self.refusal
             if self._proxy.is_full and asks and _INSERT.search(payload[1:]):
                 refusal = _FULL
+                self._proxy.rows_refused += 1
+            if self._is_read_only and asks and _WRITE.match(payload[1:]):
+                refusal = _READ_ONLY
                 self._proxy.rows_refused += 1
             if refusal and asks:
                 error = struct.pack("<BH", _ERR, refusal) + b"#HY000refused by the proxy"

@@ -15,6 +15,7 @@ _QUERY, _PARSE, _SYNC = b"QPS"
 _STEPS = b"PBDEC"  # Parse, Bind, Describe, Execute and Close: the client awaits no answer before a Sync or Flush.
 _COMPLETE, _ERROR, _READY = b"CEZ"
 _DISK_FULL = "53100"
+_READ_ONLY = "25006"
 _LITERAL = re.compile(rb"'[^']*'")
 _VERB = re.compile(rb"(?:^|;)[\s(]*(ROLLBACK TO|\w+)")
 _BEGINS = frozenset({b"BEGIN", b"START"})
@@ -119,6 +120,9 @@ class _Connection(ProxiedConnection):
         if self._proxy.is_full and b"INSERT" in verbs:
             self._proxy.rows_refused += 1
             return _DISK_FULL
+        if self._is_read_only and _WRITES.intersection(verbs):
+            self._proxy.rows_refused += 1
+            return _READ_ONLY
         return None if verbs == [b"ROLLBACK"] else self.refusal
 
     def _commit_in(self, sql: bytes, verbs: list[bytes]) -> Commit | None:

@@ -17,6 +17,7 @@ from functools import cache
 from types import ModuleType
 from typing import Any, ParamSpec, TypeVar
 
+from orbit_sdk.worker.databases.guard import guard_new_connections, guard_of
 from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.observers import errors_printed
 
@@ -203,6 +204,7 @@ def _reset_connections() -> None:
     if (connections := _connections()) is None:
         return
     _watch_new_connections()
+    guard_new_connections(connections)
     for connection in connections.all(initialized_only=True):
         _remember(connection)
         is_reusable = False
@@ -215,6 +217,8 @@ def _reset_connections() -> None:
 def _reset(connection: Any) -> bool:
     """Returns whether the next task can use this connection object."""
     connection.queries_log.clear()
+    if (guard := guard_of(connection)) is not None:
+        guard.between_tasks()
     if not connection.in_atomic_block:
         connection.close_if_unusable_or_obsolete()
         if connection.autocommit and _is_in_transaction(connection):

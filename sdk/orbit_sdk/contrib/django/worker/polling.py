@@ -9,6 +9,7 @@ from django.db import close_old_connections
 
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.errors import OrbitError, PermissionDenied
+from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
 FAILURE_SECONDS = 5.0
@@ -26,11 +27,13 @@ def poll(
 
     `purpose` completes the log message "This worker cannot …". `release` frees connections after each check.
     """
+    guard_connections()
     pause = 0.0
     last_failure: type[Exception] | None = None
     while not stopping.wait(pause):
         try:
-            pause = check()
+            with own_statements():
+                pause = check()
             if last_failure is not None:
                 _log.warning("This worker can %s again.", purpose)
             last_failure = None

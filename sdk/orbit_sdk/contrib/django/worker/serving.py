@@ -14,6 +14,7 @@ from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
 from orbit_sdk.contrib.django.server.guards import guard_for
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
+from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
@@ -64,6 +65,7 @@ class ProjectService:
             partial(settled.run, is_needed=lambda: self._tasks.uses_on_settled),
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
             AdminMail(self.client, self._tasks.backend.options, self._alias).run,
+            DatabaseWatch(is_routine=has_relay).run,
             RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]

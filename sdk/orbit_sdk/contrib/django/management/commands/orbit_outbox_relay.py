@@ -21,10 +21,12 @@ from orbit_sdk.contrib.django.outbox.relay.relay import KEPT, POLL_SECONDS, Rela
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.contrib.django.server.guards import guard_for
+from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 from orbit_sdk.worker.supervision.health import Health, serving_health
 
 PRUNE_DAYS_MAX = 365_000  # keeps the cutoff within the range of dates
@@ -57,6 +59,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         _check_options(options)
+        guard_connections()
         kept = None if options["prune_after"] is None else timedelta(days=options["prune_after"])
         with (
             stop_signals() as signals,
@@ -76,11 +79,15 @@ class Command(BaseCommand):
             if options["retry_refused"]:
                 self.stdout.write(f"{relay.retry_refused()} refused entries will be sent again")
             if options["once"]:
-                self._send_due(relay, kept, signals)
+                with own_statements():
+                    self._send_due(relay, kept, signals)
             else:
-                self._keep_sending(relay, options["interval"], KEPT if kept is None else kept, health, signals)
+                watch = DatabaseWatch(options["database"])
+                self._keep_sending(relay, watch, options["interval"], KEPT if kept is None else kept, health, signals)
 
-    def _keep_sending(self, relay: Relay, interval: float, kept: timedelta, health: Health, signals: list[int]) -> None:
+    def _keep_sending(
+        self, relay: Relay, watch: DatabaseWatch, interval: float, kept: timedelta, health: Health, signals: list[int]
+    ) -> None:
         def report(outcome: RoundResult | Exception) -> None:
             health.record_round(outcome, interval=interval)
             self._report(outcome)
@@ -88,7 +95,7 @@ class Command(BaseCommand):
         job = partial(relay.run, interval=interval, kept=kept, report=report)
         failed = threading.Event()
         release_pooled_connections()
-        with health.watching(worker=False, relay=True), in_background(job, on_failure=failed.set):
+        with health.watching(worker=False, relay=True), in_background(job, watch.run, on_failure=failed.set):
             while not signals and not failed.is_set():
                 failed.wait(POLL_SECONDS)
 

@@ -50,6 +50,7 @@ from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
 from orbit_sdk.shared.outbox.cancels import not_behind_cancels
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
+from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
@@ -130,16 +131,18 @@ class Relay:
         Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
         It receives nothing for a round in which Orbit could not be reached.
         """
+        guard_connections()
         with closing(WakeUps(self._entries.db, self._destination)) as wake_ups:
             while not stopping.is_set():
                 began = time.monotonic()
                 wake_ups.clear()
                 try:
-                    done = self.run_once()
-                    is_cut_off = self._outage.is_detected and not done.sent
-                    if not is_cut_off:
-                        report(done)
-                    has_more_to_prune = self._prune_if_due(kept)
+                    with own_statements():
+                        done = self.run_once()
+                        is_cut_off = self._outage.is_detected and not done.sent
+                        if not is_cut_off:
+                            report(done)
+                        has_more_to_prune = self._prune_if_due(kept)
                 except (OrbitError, DatabaseError) as error:
                     # The entries stay PENDING, and are sent once that is fixed.
                     _log.error("the outbox cannot be sent: %s", error)

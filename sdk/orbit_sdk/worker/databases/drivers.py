@@ -1,0 +1,57 @@
+"""Hides the differences between the drivers for PostgreSQL and MySQL. A `session` is a driver's connection."""
+
+from typing import Any
+
+VENDORS = ("postgresql", "mysql")
+
+# 25006 is PostgreSQL's. The numbers are those of a read-only MySQL server, and of one outside its cluster.
+_WRITES_REFUSED = ("25006", 1290, 1836, 1792, 1015, 1036, 1874, 1881, 3989, 1047, 1181, 3100)
+_READ_ONLY_SETTINGS = {
+    "postgresql": "SHOW transaction_read_only",
+    "mysql": "SHOW VARIABLES WHERE Variable_name IN"
+    " ('read_only', 'innodb_read_only', 'transaction_read_only', 'tx_read_only')",
+}
+# libpq gives no SQLSTATE for a failure to connect.
+_LOGIN_REFUSED_TEXTS = ("authentication failed", "is not permitted to log in")
+_LOGIN_REFUSED_CODES = (1044, 1045, 1698, 1862, 3118, 4151)
+_FULL_TEXTS = ("too many c", "connection slots", "no more connections")
+_FULL_CODES = (1040, 1203, 1226)
+
+
+def descriptor_of(session: Any) -> int | None:
+    """None if there is no open session, or if its driver does not reveal the socket."""
+    if is_closed(session):
+        return None
+    owner = getattr(session, "_sock", session)  # PyMySQL
+    descriptor: int = owner.fileno() if hasattr(owner, "fileno") else -1
+    return descriptor if descriptor >= 0 else None
+
+
+def is_closed(session: Any) -> bool:
+    return bool(getattr(session, "closed", False) or not getattr(session, "open", True))
+
+
+def is_read_only(session: Any, vendor: str) -> bool:
+    """Ask the server. Raises the driver's errors."""
+    with session.cursor() as cursor:
+        cursor.execute(_READ_ONLY_SETTINGS[vendor])
+        return any(row[-1].lower() != "off" for row in cursor.fetchall())
+
+
+def refuses_writes(error: BaseException) -> bool:
+    """Whether only a new session, which may reach another server, can write."""
+    return _code(error) in _WRITES_REFUSED
+
+
+def refuses_login(error: BaseException) -> bool:
+    return _code(error) in _LOGIN_REFUSED_CODES or any(text in str(error) for text in _LOGIN_REFUSED_TEXTS)
+
+
+def has_no_free_connection(error: BaseException) -> bool:
+    return _code(error) in _FULL_CODES or any(text in str(error) for text in _FULL_TEXTS)
+
+
+def _code(error: BaseException) -> object:
+    """The SQLSTATE or MySQL's number, for an error of a driver or of Django."""
+    diagnostics = getattr(error, "diag", None) or getattr(error.__cause__, "diag", None)
+    return next(iter(error.args), None) if diagnostics is None else diagnostics.sqlstate

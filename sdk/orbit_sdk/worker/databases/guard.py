@@ -1,0 +1,288 @@
+"""Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/silence.md).
+
+Orbit's own statements have a time limit, and those of tasks have none. A session that is silent, closed or read-only
+is replaced together with the others in its pool. A task's first query is preceded by a check, unless one is recent.
+"""
+
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache, partial
+from importlib import import_module
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from orbit_sdk.worker.databases import drivers, pools, sockets
+from orbit_sdk.worker.databases.sockets import Request, watchdog
+from orbit_sdk.worker.events import logger
+
+RESPONSE_SECONDS = 12
+DOUBLINGS_MAX = 4  # of that limit, so that a statement that is only slow ends, and few abandoned ones wait for a lock
+CHECK_SECONDS = 3.0  # how long a session counts as working after its check
+TASK_WAIT_SECONDS = 25.0  # less than the default lease and drain timeout, after which the outcome would be unknown
+RECONNECT_SECONDS = 0.5
+_MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
+
+_is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
+_is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
+_checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
+_failed_at: dict[str, float] = {}  # by alias
+_write_refused_at: dict[str, float] = {}  # likewise
+
+
+def guard_connections() -> None:
+    """Guard this thread's connections, and those that any thread of the process creates from now on."""
+    connections = import_module("django.db").connections
+    guard_new_connections(connections)
+    for connection in connections.all(initialized_only=True):
+        guard_of(connection)
+
+
+@cache
+def guard_new_connections(connections: Any) -> None:
+    create = connections.create_connection
+
+    def create_connection(alias: str) -> Any:
+        guard_of(connection := create(alias))
+        return connection
+
+    connections.create_connection = create_connection
+
+
+def guard_of(connection: Any) -> "Guard | None":
+    """Return the connection's guard, which the first call installs. SQLite and the server's own backends need none."""
+    if connection.vendor not in drivers.VENDORS or hasattr(connection, "is_lost"):
+        return None
+    installed = connection.wrap_database_errors
+    return installed if isinstance(installed, Guard) else Guard(connection)
+
+
+@contextmanager
+def own_statements() -> Iterator[None]:
+    """Limit the time of each statement in the block, on guarded connections. Afterwards, close the useless ones.
+
+    A transaction that was open before belongs to a task, so its statements have no limit.
+    """
+    if _is_own.get() or any(guard.is_in_transaction for guard in _guards()):
+        yield
+        return
+    reset_token = _is_own.set(True)
+    try:
+        yield
+    finally:
+        _is_own.reset(reset_token)
+        for guard in _guards():
+            guard.end_work()
+
+
+@contextmanager
+def waiting_for_database(is_cancelled: Callable[[], bool]) -> Iterator[None]:
+    """Let the task in the block wait for a connection to the main database, instead of failing at once."""
+    outer = _is_cancelled.get()
+    _is_cancelled.set(is_cancelled)
+    try:
+        yield
+    finally:
+        _is_cancelled.set(outer)  # An abandoned coroutine ends in another context, which would refuse a reset token.
+
+
+def last_failure(alias: str) -> float:
+    """The monotonic time at which a thread last failed to connect, or found its session useless."""
+    return _failed_at.get(alias, -math.inf)
+
+
+def _guards() -> list["Guard"]:
+    known = sys.modules["django.db"].connections.all(initialized_only=True)
+    return [one.wrap_database_errors for one in known if isinstance(one.wrap_database_errors, Guard)]
+
+
+class Guard:
+    """Wraps the methods of one connection object, because its class belongs to the project's backend.
+
+    It takes the place of `wrap_database_errors`, which Django enters for each call of the driver.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._translation = connection.wrap_database_errors
+        self._requests: list[Request] = []
+        self._useless_session: Any = None
+        self._is_check_due = False
+        self._was_cut = False
+        self._doublings = 0
+        connection.wrap_database_errors = self
+        for name, wrapper in (
+            ("get_connection_params", self._with_connect_timeout),
+            ("get_new_connection", self._connect),
+            ("close_if_health_check_failed", self._before_use),
+            ("init_connection_state", self._call_limited),
+            ("is_usable", self._call_limited),
+        ):
+            setattr(connection, name, partial(wrapper, getattr(connection, name)))
+
+    @property
+    def is_in_transaction(self) -> bool:
+        connection = self._connection
+        return bool(connection.in_atomic_block or (connection.connection is not None and not connection.autocommit))
+
+    def between_tasks(self) -> None:
+        self.end_work()
+        self._is_check_due = True
+
+    def end_work(self) -> None:
+        self._doublings = min(self._doublings + 1, DOUBLINGS_MAX) if self._was_cut else 0
+        self._was_cut = False
+        if not self._connection.in_atomic_block:
+            self._close_if_useless()
+
+    # -- Calls of the driver
+
+    def __enter__(self) -> None:
+        seconds_max = RESPONSE_SECONDS * 2**self._doublings if _is_own.get() else None
+        request = Request(drivers.descriptor_of(self._connection.connection), seconds_max)
+        watchdog.watch(request)
+        self._requests.append(request)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        session = self._connection.connection
+        self._end(self._requests.pop(), session)
+        if error is not None and isinstance(error, self._connection.Database.Error):
+            if drivers.refuses_writes(error):
+                _write_refused_at[self._connection.alias] = time.monotonic()
+                self._give_up(session)
+            elif drivers.is_closed(session):
+                self._give_up(session)
+        self._translation.__exit__(kind, error, traceback)
+
+    def __call__(self, function: Callable[..., object]) -> Callable[..., object]:
+        def call(*args: object, **kwargs: object) -> object:
+            with self:
+                return function(*args, **kwargs)
+
+        return call
+
+    def _call_limited(self, method: Callable[[], object]) -> object:
+        with self._limited(self._connection.connection):
+            return method()
+
+    @contextmanager
+    def _limited(self, session: Any) -> Iterator[None]:
+        request = Request(drivers.descriptor_of(session), RESPONSE_SECONDS)
+        watchdog.watch(request)
+        try:
+            yield
+        finally:
+            self._end(request, session)
+
+    def _end(self, request: Request, session: Any) -> None:
+        watchdog.forget(request)
+        if request.was_cut:
+            self._was_cut = True
+            self._give_up(session)
+            logger.warning("the database %r did not respond, so its connection is replaced", self._connection.alias)
+
+    # -- New sessions
+
+    def _with_connect_timeout(self, get_params: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        is_in_environment = self._connection.vendor == "postgresql" and "PGCONNECT_TIMEOUT" in os.environ
+        return get_params() if is_in_environment else {"connect_timeout": RESPONSE_SECONDS, **get_params()}
+
+    def _connect(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
+        waits_until = time.monotonic() + TASK_WAIT_SECONDS
+        while True:
+            try:
+                session = self._working_session(partial(connect, conn_params))
+            except self._connection.Database.OperationalError:
+                _failed_at[self._connection.alias] = time.monotonic()
+                if not self._may_wait(waits_until):
+                    raise
+            else:
+                if not self._may_wait(waits_until) or not self._is_still_read_only(session):
+                    break
+                session.close()
+            time.sleep(RECONNECT_SECONDS)
+        self._is_check_due = False
+        if not any(name.startswith("keepalives") for name in conn_params):
+            sockets.enable_keepalive(drivers.descriptor_of(session))
+        return session
+
+    def _may_wait(self, until: float) -> bool:
+        """A pool has waited already, for as long as the project wants."""
+        if _is_own.get() or self._connection.alias != _MAIN_ALIAS or self._pool is not None:
+            return False
+        is_cancelled = _is_cancelled.get()
+        return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
+
+    def _is_still_read_only(self, session: Any) -> bool:
+        """This costs a statement only if the database has recently refused a write."""
+        if time.monotonic() - _write_refused_at.get(self._connection.alias, -math.inf) >= TASK_WAIT_SECONDS:
+            return False
+        with self._limited(session):
+            is_read_only = drivers.is_read_only(session, self._connection.vendor)
+            session.rollback()  # Django has yet to turn on autocommit.
+        return is_read_only
+
+    def _working_session(self, connect: Callable[[], Any]) -> Any:
+        if (pool := self._pool) is None:
+            session = connect()
+            _checked_at[session] = time.monotonic()
+            return session
+        pools.limit_health_check(pool, RESPONSE_SECONDS)
+        session = connect()
+        if _is_own.get() and not self._is_check_due:  # A background job tries again, so it can save the check.
+            return session
+        # While the whole database is read-only, tasks can still read, and must not keep emptying the pool.
+        accepts_read_only = pools.seconds_since_drain(pool) < CHECK_SECONDS
+        for _ in range(pool.max_size):
+            if not session.autocommit or self._works(session, accepts_read_only=accepts_read_only):
+                break
+            self._give_up(session)
+            session.close()
+            pool.putconn(session)
+            session = connect()
+        return session
+
+    @property
+    def _pool(self) -> Any:
+        return pools.pool_of(self._connection)
+
+    # -- Old sessions
+
+    def _before_use(self, check_health: Callable[[], None]) -> None:
+        session, is_due, self._is_check_due = self._connection.connection, self._is_check_due, False
+        if is_due and session is not None and not self.is_in_transaction and not self._works(session):
+            self._give_up(session)
+            self._close_if_useless()
+        check_health()
+
+    def _works(self, session: Any, *, accepts_read_only: bool = False) -> bool:
+        is_recent = time.monotonic() - _checked_at.get(session, -math.inf) < CHECK_SECONDS
+        if is_recent and not sockets.may_be_closed(drivers.descriptor_of(session)):
+            return True
+        try:
+            with self._limited(session):
+                is_read_only = drivers.is_read_only(session, self._connection.vendor)
+        except self._connection.Database.Error as error:
+            logger.info("a connection to the database %r is replaced: %s", self._connection.alias, error)
+            return False
+        _checked_at[session] = time.monotonic()
+        self._connection.health_check_done = True
+        return not is_read_only or accepts_read_only or self._connection.alias != _MAIN_ALIAS
+
+    def _give_up(self, session: Any) -> None:
+        _failed_at[self._connection.alias] = time.monotonic()
+        if session is not self._useless_session:
+            self._useless_session = session
+            if (pool := self._pool) is not None and pools.seconds_since_drain(pool) >= CHECK_SECONDS:
+                pools.drain(pool)
+
+    def _close_if_useless(self) -> None:
+        session, self._useless_session = self._useless_session, None
+        if session is not None and session is self._connection.connection:
+            if self._pool is not None:
+                session.close()  # Otherwise the pool would hand it out again.
+            self._connection.close()

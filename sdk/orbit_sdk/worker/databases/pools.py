@@ -1,0 +1,55 @@
+"""Removes the sessions that a failover has left in Django's PostgreSQL pool."""
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from orbit_sdk.worker.databases.drivers import descriptor_of
+from orbit_sdk.worker.databases.sockets import Request, watchdog
+from orbit_sdk.worker.events import logger
+
+_drained_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+
+
+def pool_of(connection: Any) -> Any:
+    """None if the connection has no pool."""
+    return getattr(connection, "pool", None) if connection.settings_dict["OPTIONS"].get("pool") else None
+
+
+def drain(pool: Any) -> None:
+    """Replace every session. Before psycopg-pool 3.3, each is replaced only when it is found to be useless."""
+    _drained_at[pool] = time.monotonic()
+    if hasattr(pool, "drain"):
+        pool.drain()
+
+
+def seconds_since_drain(pool: Any) -> float:
+    return time.monotonic() - _drained_at.get(pool, -math.inf)
+
+
+def limit_health_check(pool: Any, seconds_max: float) -> None:
+    """With CONN_HEALTH_CHECKS, the pool itself waits for a silent session. Its check has no public setter."""
+    check = getattr(pool, "_check", None)
+    if check is not None and not isinstance(check, _LimitedCheck):
+        pool._check = _LimitedCheck(pool, check, seconds_max)
+
+
+@dataclass(frozen=True)
+class _LimitedCheck:
+    pool: Any
+    check: Callable[[Any], None]
+    seconds_max: float
+
+    def __call__(self, session: Any) -> None:
+        request = Request(descriptor_of(session), self.seconds_max)
+        watchdog.watch(request)
+        try:
+            self.check(session)
+        finally:
+            watchdog.forget(request)
+            if request.was_cut:
+                drain(self.pool)
+                logger.warning("the database did not respond to a health check, so its connections are replaced")

@@ -14,6 +14,7 @@ from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.databases.guard import guard_connections, waiting_for_database
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -48,7 +49,7 @@ def attempt(
             for factory in middleware:
                 entered.enter_context(_Unsuppressed(factory(task_context or ctx)))
             try:
-                with reporting_a_hang(ctx):
+                with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancelled):
                     yield
             except BaseException as error:
                 raised = error
@@ -261,6 +262,7 @@ def _load_in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> H
     try:
         if needs_django and not _is_django_set_up():
             import_module("django").setup()
+            guard_connections()
         return load()
     except Exception as error:
         reason = f"the task cannot be loaded in its process: {type(error).__name__}: {error}"

@@ -20,6 +20,8 @@ from orbit_sdk.contrib.django.atomic.escapes import confined_to
 from orbit_sdk.contrib.django.atomic.statements import lock_record, store_result
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.databases.drivers import refuses_writes
+from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.atomic import AtomicWork, CommitUnknown, RecordUnavailable
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.running.django_connections import borrowed_blocks
@@ -112,8 +114,13 @@ class _Completion:
     @contextmanager
     def _reporting_outages(self) -> Iterator[None]:
         try:
-            yield
-        except (OperationalError, InterfaceError, ProgrammingError) as error:
+            with own_statements():
+                yield
+        except DatabaseError as error:
+            if not isinstance(error, OperationalError | InterfaceError | ProgrammingError) and not refuses_writes(
+                error
+            ):
+                raise
             if not is_temporary(self._connection, error):
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise

@@ -31,6 +31,7 @@ from orbit_sdk.errors import NotFound, OrbitError
 from orbit_sdk.models.tasks import Attempt, Task, TaskError
 from orbit_sdk.states import EventType, RetryMode, TaskState
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.worker.databases.guard import own_statements
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
@@ -114,6 +115,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     return result
 
 
+@own_statements()
 def _read_enqueue(
     alias: str, task: DjangoTask, offered: "OfferedTask", reference: str | None, defaults: dict[str, Any]
 ) -> dict[str, Any]:

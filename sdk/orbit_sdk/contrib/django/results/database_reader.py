@@ -27,6 +27,7 @@ from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound, OrbitError, 
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.worker.databases.guard import own_statements
 
 T = TypeVar("T")
 _log = logging.getLogger("orbit_sdk.tasks")
@@ -80,7 +81,7 @@ class DatabaseReader(TaskReader):
     ) -> T:
         check_id(task_id, place="task_id")
         try:
-            with orbit_tables() as tables:
+            with own_statements(), orbit_tables() as tables:
                 stored = StoredTasks(tables, self._node.application, self._node.namespace)
                 if (found := from_tables(stored, task_id)) is not None:
                     return found
@@ -97,6 +98,7 @@ class DatabaseReader(TaskReader):
         except ConnectionLost as error:
             raise ConnectionLost(f"Orbit's tables cannot be read ({problem}), and {error}") from error
 
+    @own_statements()
     def _recorded_database_id(self) -> str | None:
         databases = NodeDatabase.objects.using(router.db_for_write(NodeDatabase))
         return databases.filter(namespace=self._node.name).values_list("database_id", flat=True).first()

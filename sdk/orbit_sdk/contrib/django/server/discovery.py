@@ -31,6 +31,7 @@ from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.options import NodeOptions, is_loopback, node_options
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
+from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.node")
 OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which node it runs
@@ -164,8 +165,10 @@ def _running_nodes(node: NodeOptions) -> list[str]:
     """Read the addresses in another thread, so that the caller keeps no connection. Raises ConnectionLost."""
 
     def read() -> list[str]:
+        guard_connections()
         try:
-            return node_urls(node)
+            with own_statements():
+                return node_urls(node)
         except DatabaseError as error:
             raise ConnectionLost(f"the nodes' addresses cannot be read from the project's database: {error}") from error
         finally:
@@ -175,6 +178,7 @@ def _running_nodes(node: NodeOptions) -> list[str]:
         return thread.submit(read).result()
 
 
+@own_statements()
 def require_table() -> None:
     """Raises ConfigError if the table of addresses cannot be read."""
     addresses = _addresses()
@@ -196,9 +200,11 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
     stopping, was_written = threading.Event(), threading.Event()
 
     def heartbeat() -> None:
+        guard_connections()
         while True:
             is_last = stopping.is_set()
-            _write(identity, is_listed=is_ready() and not is_last)
+            with own_statements():
+                _write(identity, is_listed=is_ready() and not is_last)
             was_written.set()
             if is_last:
                 connections.close_all()

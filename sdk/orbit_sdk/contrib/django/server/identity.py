@@ -19,6 +19,7 @@ from orbit_sdk.contrib.django.server.development_tasks import left_in_developmen
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.node")
 RECENT_ENTRIES = 1000  # Entries are not sent strictly in order, and the calls of a unique task share an older id.
@@ -39,6 +40,7 @@ class DatabaseGuard:
         self._admitted_id = ""
         self._lock = threading.Lock()
 
+    @own_statements()
     def last_sent(self) -> str | None:
         """The id of a recent task that the project's Orbit database must know, if any. Raises ConfigError."""
         entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
@@ -65,6 +67,7 @@ class DatabaseGuard:
         finally:
             release_connections()
 
+    @own_statements()
     def admit(self, database_id: str, is_copy: bool = False, is_restored: bool = False) -> None:
         """Raises ConfigError unless a starting node may serve this database. A project adopts its first one."""
         if database_id == self._admitted_id and not is_copy:
@@ -93,6 +96,7 @@ class DatabaseGuard:
                     self._refuse(f"the project has moved to the Orbit database {successor.database_id}")
         return not self.refusal
 
+    @own_statements()
     def end_confirmation(self) -> None:
         """Call this when the node is ready, so that the next copy needs its own confirmation. Raises ConfigError."""
         try:

@@ -29,6 +29,7 @@ from orbit_sdk.reloading import run_reloading
 from orbit_sdk.stop_signals import exit_on_stop_signal
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.json_output import use_json_output
 from orbit_sdk.worker.supervision.health import Health, serving_health
@@ -72,6 +73,7 @@ class Command(BaseCommand):
         return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> None:
+        guard_connections()
         with command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
             supervised = SupervisedProcess.attach(processes)

@@ -3,6 +3,8 @@
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.fixtures import RunningOrbit
 from tests.support.postgres import private_postgres
 from tests.support.project_environments import python_of
@@ -57,3 +59,11 @@ def test_a_task_gets_the_only_connection_of_the_pool(orbit_server: RunningOrbit,
                 worker.kill()
 
     assert output.split() == [b"42"]
+
+
+@pytest.mark.parametrize("mode", ["pool", "checked-pool"])
+def test_every_thread_recovers_from_useless_connections_in_the_pool(mode: str) -> None:
+    program = [str(python_of("pool")), "-m", "tests.sdk.contrib.django.programs.failover_program"]
+    with private_postgres() as postgres:
+        url = postgres.create_database("failover", icu_locale="da-DK")
+        subprocess.run([*program, url, mode], cwd=ROOT, env={"PYTHONPATH": str(ROOT / "sdk")}, check=True)

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from tests.faults.auditor import Database
 from tests.faults.database_servers import DatabaseServer
 from tests.faults.stage import Tls, lose_commits
-from tests.support.database_proxy import How, Loss, When
+from tests.support.database_proxy import DatabaseProxy, How, Loss, When
 from tests.support.python import PythonProcess, run_python
 from tests.support.server import COMMAND_SECONDS_MAX, ROOT, Credentials
 
@@ -59,12 +59,15 @@ class Project:
         time.sleep(dice.uniform(0, 1))
         self._start(name)
 
-    def _lose_commits(self, statements: Sequence[bytes], dice: random.Random) -> int:
-        """Never in silence: Django would wait for the answer forever."""
-        assert self._proxy is not None
+    def _lose_commits(
+        self, statements: Sequence[bytes], dice: random.Random, proxy: DatabaseProxy | None = None
+    ) -> int:
+        """Never in silence: a web process would wait for the answer forever."""
+        proxy = proxy or self._proxy
+        assert proxy is not None
         loss = Loss(dice.choice(list(When)), dice.choice([How.CLOSE, How.RESET]))
         saying = dice.choice(statements)
-        return lose_commits(self._proxy, loss, times=dice.randint(1, 3), saying=saying, autocommit=True)
+        return lose_commits(proxy, loss, times=dice.randint(1, 3), saying=saying, autocommit=True)
 
     def _start(self, name: str) -> None:
         url, arguments = self._commands[name]

@@ -3,6 +3,10 @@
 import os
 from urllib.parse import parse_qsl, urlsplit
 
+from orbit_sdk.worker.databases import guard
+
+guard.RESPONSE_SECONDS = int(os.environ.get("PROJECT_RESPONSE_SECONDS", guard.RESPONSE_SECONDS))
+
 _url = urlsplit(os.environ["PROJECT_DATABASE_URL"])
 _query = dict(parse_qsl(_url.query))
 _options = {"ssl_mode": "VERIFY_IDENTITY", "ssl": {"ca": _query["ssl_ca"]}} if "ssl_ca" in _query else _query

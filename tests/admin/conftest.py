@@ -2,11 +2,9 @@
 
 import itertools
 from collections.abc import Callable, Iterator
-from importlib import import_module
 from typing import Any
 
 import pytest
-from django.apps import apps
 from django.contrib.auth.models import Group, Permission, User
 from django.core.cache import cache
 from django.test import Client
@@ -27,9 +25,6 @@ def world(tenant: Tenant) -> World:
 @pytest.fixture
 def client_of(database: None) -> Callable[..., Client]:
     """`client_of("operator")`: a logged-in member of that group; `rights` gives single permissions instead."""
-    if not Group.objects.exists():  # a test that truncated all tables took those of the migration along
-        import_module("orbit_project.migrations.0001_operator_groups").make_groups(apps, None)
-        import_module("orbit_project.migrations.0003_rights_to_create").grant(apps, None)
 
     def make(group: str | None = None, *, rights: tuple[str, ...] = (), language: str = "en", **more: Any) -> Client:
         user = User.objects.create_user(f"{group or 'user'}-{next(_numbers)}", is_staff=True)

@@ -8,6 +8,7 @@ import contextlib
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from importlib import import_module
 from typing import Any
 
 import django
@@ -156,6 +157,13 @@ def empty_tables(*other_apps: str) -> None:
     registry._cache.clear()  # ids of an earlier test's rows may come again
 
 
+def _restore_operator_groups() -> None:
+    """A test with `django_db(transaction=True)` truncates all tables, including what the migrations stored."""
+    if not apps.get_model("auth.Group").objects.exists():
+        import_module("orbit_project.migrations.0001_operator_groups").make_groups(apps, None)
+        import_module("orbit_project.migrations.0003_rights_to_create").grant(apps, None)
+
+
 def _delete_users_and_logins() -> None:
     for name in ("auth.User", "sessions.Session", "axes.AccessAttempt", "axes.AccessLog"):
         apps.get_model(name).objects.all().delete()
@@ -170,6 +178,7 @@ def database(django_db_setup: None, django_db_blocker: Any) -> Iterator[None]:
     """
     with django_db_blocker.unblock():
         empty_tables()
+        _restore_operator_groups()
         yield
         connection.close_if_unusable_or_obsolete()  # some tests break it
         try:

@@ -55,5 +55,6 @@ def test_the_first_task_returns_its_result(tmp_path: Path) -> None:
         printed = project.manage("shell", "--verbosity", "0", "--command", enqueue + OPEN_SITE)
 
     assert printed == "5\n200\n"
-    assert "admin site: /orbit/" in service.output()
+    assert "admin site: http://127.0.0.1:8000/orbit/" in service.output()
+    assert "orbit: restarting, because the code has changed" in service.output()
     assert service.process.returncode == 0

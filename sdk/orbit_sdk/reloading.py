@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -24,9 +25,15 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
             seen = fingerprint(folder)
             child = subprocess.Popen(command, env={**os.environ, **environ}, start_new_session=True)  # noqa: S603
             code = _wait(child, folder, seen, signals, is_service)
-            is_service = is_service and fingerprint(folder) == seen
+            has_changed = fingerprint(folder) != seen
+            is_service = is_service and not has_changed
             if is_service and code >= 0:
                 break
+            if not signals:
+                reason = (
+                    f"signal {-code} killed the process" if code < 0 and not has_changed else "the code has changed"
+                )
+                print(f"orbit: restarting, because {reason}", file=sys.stderr)  # noqa: T201
     return code
 
 

@@ -65,7 +65,7 @@ def visit(browser, site):
 
 
 def test_the_command_points_to_the_mounted_site(site):
-    assert "admin site: /orbit/ in your project" in site.output()
+    assert "/orbit/ in your project" in site.output()
 
 
 def test_an_operator_follows_an_outbox_entry_to_its_failed_task_and_replays_it(site, visit, picture):

@@ -18,6 +18,7 @@ from django.utils.translation import get_supported_language_variant
 from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 
+_RUNSERVER_ORIGIN = "http://127.0.0.1:8000"
 # Neither a pattern, an IP address nor the name of a container.
 _PUBLIC_HOST = re.compile(r"([\w-]+\.)+(?!(internal|local|localhost)$)[a-z][\w-]*", re.IGNORECASE)
 
@@ -73,7 +74,7 @@ def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
 def _project_origin() -> str:
     """A trusted origin that is not an allowed host comes last, because it may belong to a separate front end."""
     if settings.DEBUG:  # The settings may name the hosts of production.
-        return ""
+        return _RUNSERVER_ORIGIN
     origins = [
         *settings.CSRF_TRUSTED_ORIGINS,
         *(f"https://{host}" for host in settings.ALLOWED_HOSTS if ":" not in host),

@@ -45,10 +45,11 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         port = listener.getsockname()[1]
         environ = installed.server_environment(node, port)
         tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
+        site = site_url(orbit_backends()[alias].options, alias)
         setup = {
             "tenant": {**tenant, "tokens": node.tokens},
             "login_keys": node_keys(node),
-            "site_url": site_url(orbit_backends()[alias].options, alias),
+            "site_url": site,
             "old_keys": node.old_server_secret_keys,
             "last_sent": guard.last_sent(),
             "outbox": guard.outbox(),
@@ -58,10 +59,9 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
         url = installed.http_url(installed.published_host(node), port)
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
-        mounted = mounted_path(alias)
         own_site = f"{node.url or url}/admin/ (log in with a user from `manage.py orbit_server createsuperuser`)"
-        site = f"{mounted} in your project" if mounted else own_site
-        report(f"node ready on {url}; admin site: {site}")
+        link = f"{site}/ in your project" if mounted_path(alias) else own_site
+        report(f"node ready on {url}; admin site: {link}")
         yield
 
 

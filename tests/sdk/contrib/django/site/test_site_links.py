@@ -46,7 +46,7 @@ def test_the_host_comes_from_the_projects_settings_or_a_check_asks_for_it(settin
 def test_development_does_not_link_to_production(settings):
     settings.DEBUG = True
 
-    assert site_url({"NODE": {}}) == "/orbit"
+    assert site_url({"NODE": {}}) == "http://127.0.0.1:8000/orbit"
 
 
 def test_a_given_address_wins(monkeypatch):

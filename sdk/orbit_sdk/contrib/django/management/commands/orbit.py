@@ -106,8 +106,6 @@ class Command(BaseCommand):
         with production_node(alias, report):
             if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A closing terminal does not signal the child.
                 signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
-            if not mounted_path(alias):
-                report("to log in there, create a user with `manage.py orbit_server createsuperuser`")
             status = run_reloading(_command_line(), project_folder(), {}, is_service=True)
         if status:
             sys.exit(status if status > 0 else 128 - status)

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from django.apps import apps
+from django.conf import settings
 from django.db import Error as DatabaseError
 from django.db import connections, router
 
@@ -38,8 +39,11 @@ def derived_database() -> DerivedDatabase:
     alias = router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
     vendor, given = connections[alias].vendor, connections[alias].settings_dict
     name = str(given["NAME"] or "")
-    if given["ENGINE"] not in _ENGINES:
-        raise cannot_derive(alias, f"Orbit does not know the ENGINE {given['ENGINE']!r}")
+    setting, engine = "ENGINE", given["ENGINE"]
+    if engine == "django_tenants.postgresql_backend":  # It leaves connecting to the backend that it wraps.
+        setting, engine = "ORIGINAL_BACKEND", getattr(settings, "ORIGINAL_BACKEND", "django.db.backends.postgresql")
+    if engine not in _ENGINES:
+        raise cannot_derive(alias, f"Orbit does not know the {setting} {engine!r}")
     if vendor == "postgresql":
         return DerivedDatabase(alias, vendor, SCHEMA)
     if vendor == "mysql":

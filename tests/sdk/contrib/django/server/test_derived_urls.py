@@ -41,6 +41,18 @@ def test_postgresql_keeps_how_to_connect_and_drops_the_projects_session(use_data
     assert "shop" not in repr(derived_urls.derived_url())
 
 
+def test_django_tenants_is_accepted_if_the_backend_that_it_wraps_is(use_database, settings):
+    use_database("postgresql", ENGINE="django_tenants.postgresql_backend")
+    assert server_view().name == "shop"
+
+    settings.ORIGINAL_BACKEND = "django.contrib.gis.db.backends.postgis"
+    assert server_view().name == "shop"
+
+    settings.ORIGINAL_BACKEND = "iam"
+    with pytest.raises(ConfigError, match="does not know the ORIGINAL_BACKEND 'iam'"):
+        server_view()
+
+
 def test_a_postgresql_service_needs_no_name(use_database):
     use_database("postgresql", NAME="", OPTIONS={"service": "shop", "passfile": ".pgpass"})
 

@@ -73,6 +73,10 @@ def leaves_an_orphan():
         time.sleep(0.1)
     return own.wait()
 
+@task(process=True)
+def waits_for_a_program(seconds):
+    subprocess.run(["sh", "-c", f"echo $$ > program_{seconds}; exec sleep {seconds}"])
+
 @task
 def leaves_work():
     atexit.register(Path("exit function").touch)
@@ -120,6 +124,10 @@ def test_tasks_are_reported_and_leave_nothing_behind(project: Project, flags: tu
         (project.folder / "release").touch()
         wait_for_states("orbit_task", "SUCCEEDED", 6)
     assert ended("leaves_an_orphan.enqueue()") == 3
+    ended("waits_for_a_program.enqueue(0)")  # starts the process, which could take longer than the timeout
+    assert ended("waits_for_a_program.using(timeout=3).enqueue(300)", "status") != "SUCCESSFUL"
+    program = Path("/proc", (project.folder / "program_300").read_text().strip())
+    eventually(lambda: not program.exists(), SECONDS, describe=log.read_text)  # A zombie would still be listed.
     left_process = ended("leaves_work.enqueue()")
     command.terminate()
 

@@ -12,6 +12,7 @@ MS_PER_DAY = 86_400_000
 # -- HTTP bodies and JSON
 BODY_BYTES_MAX = 384 * KIB
 BATCH_BODY_BYTES_MAX = 512 * KIB
+BATCH_ENVELOPE_LEVELS = 3  # {"items": [{"task": …}]}; a task may be nested as deeply in a batch as alone
 JSON_DEPTH_MAX = 64
 REQUEST_HEADER_KEY_LENGTH_MAX = 128
 

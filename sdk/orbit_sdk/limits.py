@@ -3,6 +3,7 @@
 KIB = 1024
 BODY_BYTES_MAX = 384 * KIB
 BATCH_BODY_BYTES_MAX = 512 * KIB
+BATCH_ENVELOPE_LEVELS = 3  # {"items": [{"task": …}]}; a task may be nested as deeply in a batch as alone
 PAYLOAD_BYTES_MAX = 256 * KIB
 RESULT_BYTES_MAX = 256 * KIB
 ERROR_DETAILS_BYTES_MAX = 64 * KIB

@@ -95,7 +95,7 @@ class Endpoint(APIView):
             raise errors.InvalidArgument.field("", "the body is required and must not be empty")
         if length > 0 and not declared.body_schema:
             raise errors.InvalidArgument.field("", "this method does not accept a body")
-        self.document = parse_document(http.body) if length > 0 else _NO_BODY
+        self.document = parse_document(http.body, depth_max=declared.body_depth_max) if length > 0 else _NO_BODY
 
     def fields(self) -> Fields:
         """Returns the fields of the body. Rejects missing and unknown fields, according to the operation's schema."""

@@ -121,6 +121,7 @@ class operation:
     body: str = ""  # the name of the schema of a required body
     optional_body: str = ""
     body_bytes_max: int = limits.BODY_BYTES_MAX
+    body_depth_max: int = limits.JSON_DEPTH_MAX
     parameters: Sequence[Parameter] = ()
     error_statuses: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
     reads_credential: bool = False  # the method's transaction checks the credential again, so a cached one is enough

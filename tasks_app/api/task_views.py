@@ -185,6 +185,7 @@ class TaskBatch(TaskEndpoint):
             ),
         ],
         body_bytes_max=limits.BATCH_BODY_BYTES_MAX,
+        body_depth_max=limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS,
         responses={200: Returns(ref("BatchResult"), "One result per item, in order.")},
     )
     def post(self, request: Request) -> HttpResponse:

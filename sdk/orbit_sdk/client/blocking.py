@@ -137,7 +137,12 @@ class OrbitClient(BaseClient[Transport]):
         verify = partial(read_batch, queue_ids=queue_ids, keys=[item.key for item in items])
         traces = [item.traceparent for item in items]
         call = post(
-            "/v1/tasks:batch", document, verify, bytes_max=limits.BATCH_BODY_BYTES_MAX, item_traceparents=traces
+            "/v1/tasks:batch",
+            document,
+            verify,
+            bytes_max=limits.BATCH_BODY_BYTES_MAX,
+            envelope_levels=limits.BATCH_ENVELOPE_LEVELS,
+            item_traceparents=traces,
         )
         request = replace(call.request, headers={**call.request.headers, **batch_headers(items)})
         return self.call(replace(call, request=request))

@@ -172,13 +172,13 @@ def _check_utf8(text: str) -> None:
 _ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":"))
 
 
-def encode(value: Any) -> bytes:
+def encode(value: Any, *, envelope_levels: int = 0) -> bytes:
     """The compact UTF-8 document of None, bool, int, float, Decimal, Literal, str, list, tuple or dict.
 
     Raises InvalidJson for anything else: other types, keys that are not strings, `nan`, infinities, lone surrogates,
-    more than 64 levels (a circular value included).
+    more than 64 levels (a circular value included). The outermost `envelope_levels` do not count.
     """
-    return encode_text(value).encode("utf-8")
+    return encode_text(value, level=1 - envelope_levels).encode("utf-8")
 
 
 def encode_text(value: Any, *, level: int = 1) -> str:

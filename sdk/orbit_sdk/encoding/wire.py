@@ -185,11 +185,12 @@ def post(
     method: str = "POST",
     key: str | None = None,
     bytes_max: int = BODY_BYTES_MAX,
+    envelope_levels: int = 0,
     item_traceparents: Sequence[str | None] = (),
 ) -> Call[T]:
     """A request with a JSON body. Raises InvalidRequest if the body is not valid JSON or is too large."""
     try:
-        body = encode(document)
+        body = encode(document, envelope_levels=envelope_levels)
     except InvalidJson as error:
         place = invalid_value_path(document)
         raise InvalidRequest(place, str(error) if place else f"the request {error}") from None

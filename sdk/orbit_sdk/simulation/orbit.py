@@ -198,7 +198,7 @@ class _MemoryTransport:
                     self._serve(request)
                 raise ConnectionLost(f"no response to {request.method} {request.path}: simulated connection loss")
             status, members = self._serve(request)
-            body = encode({"request_id": secrets.token_hex(16), **members})
+            body = encode({"request_id": secrets.token_hex(16), **members}, envelope_levels=2)
             if self._faults.garbled_answers:
                 self._faults.garbled_answers -= 1
                 body = body[: len(body) // 2]

@@ -1,5 +1,6 @@
 """A call means the same after its time in the outbox, on a real node and on the in-memory Orbit."""
 
+import json
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -10,7 +11,7 @@ import pytest
 from django.db import transaction
 from django.db.models import F
 
-from orbit_sdk import Debounce, OrbitClient, SubmitTask, Worker
+from orbit_sdk import Debounce, InvalidRequest, OrbitClient, SubmitTask, Worker
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -130,6 +131,17 @@ def test_a_repeated_key_and_a_resend_stay_duplicates(orbit: OrbitClient, queue: 
 
     (task,) = orbit.list_tasks(queue=queue)
     assert (task.state, task.task_id) == ("EXPIRED", OutboxEntry.objects.get().task_id)
+
+
+def test_the_deepest_payload_that_the_outbox_takes_is_sent(orbit: OrbitClient, add: Any) -> None:
+    deepest = json.loads("[" * 61 + "]" * 61)  # The request, its payload and `args` are three more levels.
+    with pytest.raises(InvalidRequest, match="64 levels"):
+        add.enqueue([deepest])
+    result = add.enqueue(deepest)
+
+    send(orbit)
+
+    assert orbit.get_task(result.id).payload["args"] == [deepest]
 
 
 def test_delays_and_deadlines_count_from_the_call(late: Late) -> None:

@@ -25,6 +25,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
+from orbit_sdk.tasks.database_waits import arun_or_wait, run_or_wait
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.worker.handling.atomic import run_atomic_task
@@ -285,9 +286,14 @@ class AppTask(Generic[P, R]):
             with self._attempt(ctx, payload, middleware) as call:
                 return marked(call())
 
+        async def run_coroutine_or_wait(ctx: Context, payload: Any) -> Any:
+            return await arun_or_wait(ctx, self.options, partial(run_coroutine, ctx, payload))
+
         if database := self.options.atomic:
             return lambda ctx, payload: run_atomic_task(ctx, database, partial(run, ctx, payload))
-        return run_coroutine if inspect.iscoroutinefunction(self.function) else run
+        if inspect.iscoroutinefunction(self.function):
+            return run_coroutine_or_wait
+        return lambda ctx, payload: run_or_wait(ctx, self.options, partial(run, ctx, payload))
 
     @contextmanager
     def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:

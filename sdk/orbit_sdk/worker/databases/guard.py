@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache, partial
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from orbit_sdk.worker.databases import drivers, pools, sockets
@@ -25,13 +25,21 @@ DOUBLINGS_MAX = 4  # of that limit, so that a statement that is only slow ends, 
 CHECK_SECONDS = 3.0  # how long a session counts as working after its check
 TASK_WAIT_SECONDS = 25.0  # less than the default lease and drain timeout, after which the outcome would be unknown
 RECONNECT_SECONDS = 0.5
-_MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
+MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
 
 _is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
 _checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
 _failed_at: dict[str, float] = {}  # by alias
 _write_refused_at: dict[str, float] = {}  # likewise
+_empty_pools: dict[str, Any] = {}  # likewise
+
+
+class Failure(NamedTuple):
+    """Marks a driver's error that concerns the connection, and not one statement."""
+
+    alias: str
+    has_waited: bool = False  # for a connection, in vain
 
 
 def guard_connections() -> None:
@@ -95,6 +103,21 @@ def last_failure(alias: str) -> float:
     return _failed_at.get(alias, -math.inf)
 
 
+def has_refused_writes(alias: str) -> bool:
+    return alias in _write_refused_at
+
+
+def empty_pool(alias: str) -> Any:
+    """The database's pool, if its last request timed out although none of its sessions was in use."""
+    pool = _empty_pools.get(alias)
+    return None if pool is None or pool.closed else pool
+
+
+def failure_behind(error: BaseException) -> Failure | None:
+    """Only for Django's own exception. One that a task raises in its place is the task's decision."""
+    return getattr(error.__cause__, "orbit_failure", None)
+
+
 def _guards() -> list["Guard"]:
     known = sys.modules["django.db"].connections.all(initialized_only=True)
     return [one.wrap_database_errors for one in known if isinstance(one.wrap_database_errors, Guard)]
@@ -151,10 +174,10 @@ class Guard:
         session = self._connection.connection
         self._end(self._requests.pop(), session)
         if error is not None and isinstance(error, self._connection.Database.Error):
-            if drivers.refuses_writes(error):
+            if refuses_writes := drivers.refuses_writes(error):
                 _write_refused_at[self._connection.alias] = time.monotonic()
-                self._give_up(session)
-            elif drivers.is_closed(session):
+            if refuses_writes or drivers.is_closed(session):
+                vars(error).setdefault("orbit_failure", Failure(self._connection.alias))
                 self._give_up(session)
         self._translation.__exit__(kind, error, traceback)
 
@@ -196,23 +219,35 @@ class Guard:
         while True:
             try:
                 session = self._working_session(partial(connect, conn_params))
-            except self._connection.Database.OperationalError:
+            except self._connection.Database.OperationalError as error:
                 _failed_at[self._connection.alias] = time.monotonic()
                 if not self._may_wait(waits_until):
+                    self._note_no_connection(error, waits_until)
                     raise
             else:
                 if not self._may_wait(waits_until) or not self._is_still_read_only(session):
                     break
                 session.close()
             time.sleep(RECONNECT_SECONDS)
+        if self._pool is not None:
+            pools.note_user(self._connection)
+            _empty_pools.pop(self._connection.alias, None)
         self._is_check_due = False
         if not any(name.startswith("keepalives") for name in conn_params):
             sockets.enable_keepalive(drivers.descriptor_of(session))
         return session
 
+    def _note_no_connection(self, error: Exception, waits_until: float) -> None:
+        """A pool whose sessions are in use shows no outage: the task itself may hold them all."""
+        if (pool := self._pool) is None:
+            has_waited = time.monotonic() >= waits_until
+        elif has_waited := not pools.is_in_use(pool):
+            _empty_pools[self._connection.alias] = pool
+        vars(error)["orbit_failure"] = Failure(self._connection.alias, has_waited)
+
     def _may_wait(self, until: float) -> bool:
         """A pool has waited already, for as long as the project wants."""
-        if _is_own.get() or self._connection.alias != _MAIN_ALIAS or self._pool is not None:
+        if _is_own.get() or self._connection.alias != MAIN_ALIAS or self._pool is not None:
             return False
         is_cancelled = _is_cancelled.get()
         return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
@@ -271,7 +306,7 @@ class Guard:
             return False
         _checked_at[session] = time.monotonic()
         self._connection.health_check_done = True
-        return not is_read_only or accepts_read_only or self._connection.alias != _MAIN_ALIAS
+        return not is_read_only or accepts_read_only or self._connection.alias != MAIN_ALIAS
 
     def _give_up(self, session: Any) -> None:
         _failed_at[self._connection.alias] = time.monotonic()

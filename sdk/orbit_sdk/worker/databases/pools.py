@@ -12,11 +12,22 @@ from orbit_sdk.worker.databases.sockets import Request, watchdog
 from orbit_sdk.worker.events import logger
 
 _drained_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+_users: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # the pool of each of Django's connections
 
 
 def pool_of(connection: Any) -> Any:
     """None if the connection has no pool."""
     return getattr(connection, "pool", None) if connection.settings_dict["OPTIONS"].get("pool") else None
+
+
+def note_user(connection: Any) -> None:
+    _users[connection] = pool_of(connection)
+
+
+def is_in_use(pool: Any) -> bool:
+    """Whether any thread holds one of its sessions. The pool's statistics also count those that it has yet to open."""
+    users = [reference() for reference in _users.keyrefs()]
+    return any(one is not None and one.connection is not None and _users[one] is pool for one in users)
 
 
 def drain(pool: Any) -> None:

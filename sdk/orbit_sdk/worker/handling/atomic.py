@@ -84,7 +84,7 @@ def run_atomic_task(
     except CommitUnknown as error:
         raise Unknown(error, code="COMMIT_UNKNOWN") from error
     except RecordUnavailable as error:
-        raise Suspended({"until": format_instant(_postpone(ctx, error))}) from error
+        raise postponed(ctx, error) from error
     return decode(text, numbers=numbers)
 
 
@@ -131,10 +131,15 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
         return committed
 
 
-def _postpone(ctx: Context, error: RecordUnavailable) -> datetime:
+def postponed(ctx: Context, reason: object) -> Suspended:
+    """The exception that makes a task wait for its database."""
+    return Suspended({"until": format_instant(_postpone(ctx, reason))})
+
+
+def _postpone(ctx: Context, reason: object) -> datetime:
     """Log why the task waits, and return when it continues. A wait frees the slot and uses none of its retries."""
     seconds = min(ctx.attempt, PAUSE_SECONDS_MAX)
-    ctx.log.warning("%s; trying again in %d s", error, seconds)
+    ctx.log.warning("%s; trying again in %d s", reason, seconds)
     return datetime.now(UTC) + timedelta(seconds=seconds)
 
 

@@ -22,6 +22,7 @@ from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.databases.drivers import refuses_writes
 from orbit_sdk.worker.databases.guard import own_statements
+from orbit_sdk.worker.databases.outages import is_caused_by_outage
 from orbit_sdk.worker.handling.atomic import AtomicWork, CommitUnknown, RecordUnavailable
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.running.django_connections import borrowed_blocks
@@ -34,7 +35,13 @@ class ProjectRecords:
     """See `CompletionRecords`."""
 
     def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
-        return _Completion(work).run(function)
+        try:
+            return _Completion(work).run(function)
+        except DatabaseError as error:
+            alias = database_of(work.database)
+            if borrowed_blocks(alias) is None and is_caused_by_outage(error, alias):
+                raise RecordUnavailable(f"the database became unusable during the transaction: {error}") from error
+            raise
 
     def settle(self, work: AtomicWork, last_token: int) -> str | None:
         return _Completion(work).settle(last_token).result

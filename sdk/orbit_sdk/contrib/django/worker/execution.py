@@ -30,6 +30,7 @@ from orbit_sdk.contrib.django.worker.error_mail import without_error_mail
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.states import RetryMode, TaskState
+from orbit_sdk.tasks.database_waits import run_or_wait
 from orbit_sdk.tasks.execution import (
     HandlerFunction,
     Middleware,
@@ -115,7 +116,8 @@ def handler_for(task: DjangoTask, alias: str) -> Callable[[Context, Any], Any]:
     options, middleware = options_of(task, backend), _middleware_of(backend)
 
     def run(ctx: Context, payload: Any) -> Any:
-        return run_attempt(task, options, backend, _result_of_attempt(task, alias, ctx, payload), ctx, middleware)
+        result = _result_of_attempt(task, alias, ctx, payload)
+        return run_attempt(task, options, backend, result, ctx, middleware, can_wait=True)
 
     return run
 
@@ -134,18 +136,23 @@ def run_attempt(
     result: OrbitTaskResult,
     ctx: Context,
     middleware: list[Middleware] | None = None,
+    *,
+    can_wait: bool = False,
 ) -> Any:
     """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports.
 
-    `middleware` is that of the backend, if the caller has loaded it already.
+    `middleware` is that of the backend, if the caller has loaded it already. `can_wait` is for database outages.
     """
     # Receivers share `result`, so the function's arguments and return value are separate copies.
     ctx.args, ctx.kwargs = _copy_json(result.args), _copy_json(result.kwargs)
     _notify("task_started", backend, result)
     try:
         call = partial(_call, task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
-        # The transaction includes the middleware, so that nothing can fail the task after its commit.
-        value = run_atomic_task(ctx, options.atomic, call, numbers=Numbers.EXACT) if options.atomic else call()
+        if options.atomic:
+            # The transaction includes the middleware, so that nothing can fail the task after its commit.
+            value = run_atomic_task(ctx, options.atomic, call, numbers=Numbers.EXACT)
+        else:
+            value = run_or_wait(ctx, options, call) if can_wait else call()
     except BaseException as error:
         if is_suspension(error) or is_simulated_crash(error):
             raise
@@ -279,8 +286,7 @@ def _will_retry(result: OrbitTaskResult, ctx: Context, report: Report) -> bool:
 def _attempts_max(result: OrbitTaskResult, ctx: Context) -> int:
     """Only Orbit knows the limit if the policy leaves it out, or if waits have added attempts."""
     retry = getattr(result.task, "retry", None)
-    may_have_waited = AttemptState(ctx).has_steps or getattr(result.task, "atomic", None)
-    if isinstance(retry, int) and not may_have_waited:
+    if isinstance(retry, int) and (ctx.attempt == 1 or ctx.attempt < retry):
         return retry
     try:
         row = AttemptState(ctx).publisher.client.get_task(ctx.task.task_id)

@@ -3,6 +3,7 @@
 It runs its own checks through a proxy, and needs only Django, the SDK and the database's driver.
 """
 
+import signal
 import socket
 import sys
 import threading
@@ -13,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from queue import SimpleQueue
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 from urllib.parse import unquote, urlsplit
 
 import django
@@ -22,6 +23,7 @@ from django.core.management import CommandError, call_command
 from django.db import Error, connection, connections, transaction
 
 from orbit_sdk import SubmitTask
+from orbit_sdk.tasks.database_waits import run_or_wait
 from orbit_sdk.tasks.execution import attempt
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.testing import orbit_in_memory
@@ -260,6 +262,79 @@ class FailoverChecks(unittest.TestCase):
         self.assertEqual(self.slot(task), "done")
         self.assertRaises(Suspended, self.slot, silenced)
         self.assertEqual(self.slot(task), "done")
+
+    def test_atomic_work_waits_if_an_outage_interrupts_it(self) -> None:
+        def run(function: Callable[[], object]) -> object:
+            return self.slot(lambda: run_atomic_task(new_context(), True, function))
+
+        def disconnected() -> None:
+            self.proxy.refuse()
+            self.proxy.cut()
+            write()
+
+        def demoted() -> None:
+            execute("SET TRANSACTION READ ONLY")
+            write()
+
+        if self.is_postgres:
+            self.assertRaises(Error, run, demoted)
+            with patch("orbit_sdk.worker.databases.drivers.is_read_only", return_value=True):
+                self.assertRaises(Suspended, run, demoted)
+        self.assertRaises(Suspended, run, disconnected)
+
+    def run_safe_task(self, function: Callable[[], object]) -> object:
+        context = new_context()
+        context._publisher = Mock(**{"client.get_task.return_value.retry": {"mode": "SAFE"}})
+        return self.slot(lambda: run_or_wait(context, TaskOptions(), function), context)
+
+    def test_a_safe_task_is_suspended_by_a_read_only_database(self) -> None:
+        with self.opening_read_only(), patch(f"{GUARD}.TASK_WAIT_SECONDS", 0):
+            self.assertRaises(Suspended, self.run_safe_task, write)
+        self.run_safe_task(write)
+
+    def test_a_tasks_own_errors_do_not_suspend_it(self) -> None:
+        def write_read_only(alias: str) -> None:
+            with transaction.atomic(alias):
+                execute("SET TRANSACTION READ ONLY", alias)
+                execute(WRITE, alias)
+
+        kill = "SELECT pg_terminate_backend(pg_backend_pid())" if self.is_postgres else "KILL CONNECTION_ID()"
+        self.assertRaises(Error, self.run_safe_task, lambda: write_read_only("default"))
+        self.assertRaises(Error, self.run_safe_task, lambda: write_read_only("direct"))
+        self.assertRaises(Error, self.run_safe_task, lambda: execute(kill))
+
+    def test_a_pool_timeout_suspends_a_task_unless_it_exhausts_the_pool(self) -> None:
+        def use_two() -> None:
+            read()
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(read).result()
+
+        if not self.is_pooled:
+            self.skipTest("it needs a pool")
+        self.enterContext(patch.dict(self.database["OPTIONS"], pool={"min_size": 1, "timeout": 1}))
+        self.proxy.refuse()
+        self.assertRaises(Suspended, self.run_safe_task, write)
+        self.assertRaises(Suspended, self.slot, lambda: run_atomic_task(new_context(), True, write))
+        self.proxy.refuse(False)
+        connection.pool.wait(SECONDS)
+        self.assertRaises(Error, self.run_safe_task, use_two)
+
+    def test_sigterm_stops_a_relay_whose_connections_are_silent(self) -> None:
+        def terminate() -> None:
+            try:
+                with closing(connections["direct"]):
+                    eventually(self.enqueue(), SECONDS)
+                with self.assertLogs("orbit_sdk", "WARNING") as logs:
+                    eventually(lambda: self.proxy.silence() and logs.output, SECONDS)
+            finally:
+                signal.raise_signal(signal.SIGTERM)
+
+        self.addCleanup(connection.close)
+        self.enterContext(patch("orbit_sdk.contrib.django.worker.database_watch.OUTAGE_SECONDS_MAX", 600))
+        with ThreadPoolExecutor(1) as thread:
+            terminated = thread.submit(terminate)
+            call_command("orbit_outbox_relay")
+        terminated.result()
 
     def test_a_relay_exits_if_its_database_stays_read_only(self) -> None:
         self.enqueue()

@@ -13,9 +13,27 @@ from tests.support.fixtures import copy_schema
 from tests.support.proxies import proxy_to
 from tests.support.sdk.node_project import SECONDS, execute, project_on
 from tests.support.server import ROOT
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(900)]
 PROGRAM = "tests.sdk.contrib.django.programs.failover_program"
+OUTAGE_TASKS = """
+from django.db import connection
+from orbit_sdk import RetryPolicy
+from orbit_sdk.worker.databases import guard
+from orbit_sdk.worker.handling import atomic
+
+guard.TASK_WAIT_SECONDS = atomic.PAUSE_SECONDS_MAX = 0
+
+@task(retry=2)
+def safe(name):
+    with open(f"{name}.runs", "a") as runs:
+        runs.write("x")
+    held.call("outage")
+    connection.cursor().execute("SELECT 1")
+
+unsafe = safe.using(retry=RetryPolicy.never())
+"""
 
 
 @pytest.mark.parametrize(
@@ -54,3 +72,49 @@ def test_the_service_outlasts_silence_and_exits_when_its_login_is_refused(tmp_pa
         execute(engine.postgres_admin_url(), f'ALTER ROLE "{parse_database_url(url).user}" NOLOGIN')
         assert service.process.wait(SECONDS) == 1
         assert "the database 'default' has been unusable" in service.output()
+
+
+@pytest.mark.postgresql_only("the README's setup")
+def test_an_outage_uses_no_attempts_and_repeats_only_safe_tasks(tmp_path):
+    with ExitStack() as stack:
+        url = stack.enter_context(private_database("outage"))
+        proxy = stack.enter_context(proxy_to(url))
+        project = project_on(url, tmp_path, stack)
+        project.node["DATABASE_URL"] = url
+        with (tmp_path / "jobs/tasks.py").open("a") as tasks:
+            tasks.write(OUTAGE_TASKS)
+        copy_schema(url)
+        project.manage("migrate")
+        web = project.web()
+
+        def enqueue(task, name):
+            return web(f"sys.modules['jobs.tasks'].{task}.enqueue({name!r}).id")
+
+        def runs():
+            return {path.stem: len(path.read_text()) for path in tmp_path.glob("*.runs")}
+
+        def await_tasks(count, condition):
+            query = f"SELECT COUNT(*) FROM orbit_task WHERE {condition}"
+            eventually(lambda: project.rows(query) == [(count,)], SECONDS, describe=service.output)
+
+        enqueue("safe", "safe")
+        enqueue("unsafe", "begun")
+        with (tmp_path / "settings.py").open("a") as settings:
+            settings.write(f'DATABASES["default"]["PORT"] = os.environ.get("DIRECT_PORT", {proxy.port})\n')
+        service = project.start("service")
+        service.wait_until_ready()
+        eventually(lambda: len(runs()) == 2, SECONDS, describe=service.output)
+
+        proxy.refuse()
+        proxy.cut()
+        (tmp_path / "outage").touch()
+        await_tasks(1, "state = 'FAILED'")
+        enqueue("unsafe", "later")
+        project.manage("orbit_outbox_relay", "--once", DIRECT_PORT=str(parse_database_url(url).port))
+        await_tasks(2, "attempts > 2")
+        assert runs() == {"safe": 1, "begun": 1}
+
+        proxy.refuse(False)
+        await_tasks(2, "state = 'SUCCEEDED'")
+        assert runs() == {"safe": 2, "begun": 1, "later": 1}
+        await_tasks(1, "max_attempts - attempts = 1")

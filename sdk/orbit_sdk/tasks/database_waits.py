@@ -1,0 +1,64 @@
+"""Suspends Django tasks and App tasks while the project's main database is unusable, which uses no attempt."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.states import RetryMode
+from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.databases import outages
+from orbit_sdk.worker.databases.guard import MAIN_ALIAS, failure_behind
+from orbit_sdk.worker.handling.atomic import postponed
+from orbit_sdk.worker.handling.context import AttemptState, Context
+from orbit_sdk.worker.running.django_connections import borrowed_blocks
+
+_REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
+
+
+def run_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], object]) -> object:
+    """Raises Suspended instead of beginning the call during an outage, or if an outage ends a call that may repeat."""
+    _wait_before_start(ctx)
+    try:
+        return call()
+    except Exception as error:
+        _wait_after_error(ctx, options, error)
+        raise
+
+
+async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Awaitable[object]]) -> object:
+    """`run_or_wait` without blocking the event loop."""
+    if outages.is_suspected(MAIN_ALIAS):
+        await asyncio.to_thread(_wait_before_start, ctx)
+    try:
+        return await call()
+    except Exception as error:
+        if outages.is_suspected(MAIN_ALIAS) or failure_behind(error) is not None:
+            await asyncio.to_thread(_wait_after_error, ctx, options, error)
+        raise
+
+
+def _wait_before_start(ctx: Context) -> None:
+    if _is_in_worker() and outages.is_unusable(MAIN_ALIAS):
+        raise postponed(ctx, _REASON)
+
+
+def _wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> None:
+    if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
+        AttemptState(ctx).failure_of(error)  # A step must run again, and not replay the exception.
+        raise postponed(ctx, _REASON) from error
+
+
+def _is_in_worker() -> bool:
+    """The in-memory Orbit skips waits, so it would spin."""
+    return borrowed_blocks(MAIN_ALIAS) is None
+
+
+def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
+    state = AttemptState(ctx)
+    if not state.may_retry or options.reconcile is not None or (state.has_steps and state.steps.open_step_error):
+        return False
+    try:  # The caller may have replaced the policy in the task's options.
+        return state.publisher.client.get_task(ctx.task.task_id).retry.get("mode") == RetryMode.SAFE
+    except OrbitError as error:
+        ctx.log.warning("the task cannot wait for the database, because reading its retry policy failed: %s", error)
+        return False

@@ -1,0 +1,56 @@
+"""Tells an outage of a database from a task's own error, by trying a new session. Only a failure triggers that."""
+
+import math
+import sys
+import time
+from contextlib import closing
+
+from orbit_sdk.worker.databases import drivers, guard
+
+_POOL_SECONDS = 1.0
+_worked_at: dict[str, float] = {}  # by alias
+_unusable_at: dict[str, float] = {}  # likewise
+
+
+def is_suspected(alias: str) -> bool:
+    """Whether a connection has failed since the database was last found usable. This never blocks."""
+    return guard.last_failure(alias) > _worked_at.get(alias, -math.inf)
+
+
+def is_unusable(alias: str) -> bool:
+    if not is_suspected(alias):
+        return False
+    now = time.monotonic()
+    if now - _unusable_at.get(alias, -math.inf) < guard.CHECK_SECONDS:
+        return True
+    if _accepts_work(alias):
+        _worked_at[alias] = now
+        return False
+    _unusable_at[alias] = time.monotonic()
+    return True
+
+
+def is_caused_by_outage(error: BaseException, alias: str) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(is_caused_by_outage(one, alias) for one in error.exceptions)
+    failure = guard.failure_behind(error)
+    return failure is not None and failure.alias == alias and (failure.has_waited or is_unusable(alias))
+
+
+def _accepts_work(alias: str) -> bool:
+    connection = sys.modules["django.db"].connections.create_connection(alias)
+    options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
+    connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}  # A pool may just be busy.
+    guard.guard_of(connection)
+    try:
+        with guard.own_statements(), closing(connection.get_new_connection(connection.get_connection_params())) as new:
+            connection.connection = new
+            with connection.wrap_database_errors:
+                # A project that never writes may use a read-only database on purpose.
+                if guard.has_refused_writes(alias) and drivers.is_read_only(new, connection.vendor):
+                    return False
+        if (pool := guard.empty_pool(alias)) is not None:  # Its backoff can outlast the outage by minutes.
+            pool.putconn(pool.getconn(timeout=_POOL_SECONDS))
+    except (connection.Database.Error, sys.modules["django.db"].Error) as error:
+        return drivers.has_no_free_connection(error)  # The open connections still work.
+    return True

@@ -36,7 +36,7 @@ def test_128_workers_on_one_node_run_every_task_exactly_once(start_orbit_server:
     _assert_each_once(told, faults)
 
 
-@pytest.mark.server_only("several nodes share one server database")
+@pytest.mark.postgresql_only("on MariaDB, the fault run has several nodes")
 @pytest.mark.parametrize("count", [2, 3])
 def test_no_task_is_started_twice_by_several_nodes_and_permits_are_exact(
     start_orbit_server: Callable[..., RunningOrbit], count: int

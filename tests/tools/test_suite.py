@@ -45,7 +45,8 @@ def test_fault_runs_wait_for_the_other_parts():
     first, second = (part for part in parts.WHOLE if part.is_serial)
 
     assert not can_start(first, [parts.IN_A_BROWSER])
-    assert can_start(second, [first])
+    assert not can_start(second, [first])
+    assert can_start(first, [])
 
 
 def test_a_pass_counts_until_an_input_changes_or_the_part_fails(tmp_path):

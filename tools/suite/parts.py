@@ -18,7 +18,7 @@ class Part:
     paths: tuple[str, ...] = ()
     django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
     has_newest_python: bool = False
-    is_serial: bool = False  # runs after the other parts
+    is_serial: bool = False  # runs alone, after the other parts
     inputs: tuple[str, ...] = ()  # if given, CI skips the part while these files are unchanged
 
     @property

@@ -42,7 +42,7 @@ def run(parts: Sequence[Part], arguments: Sequence[str]) -> Iterator[Result]:
 
 
 def can_start(part: Part, running: Sequence[Part]) -> bool:
-    if any(other.is_serial != part.is_serial for other in running):
+    if running and any(one.is_serial for one in (part, *running)):
         return False
     return sum(max(1, one.processes) for one in (part, *running)) <= PROCESSES_MAX
 

@@ -25,7 +25,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
-from orbit_sdk.tasks.database_waits import arun_or_wait, run_or_wait
+from orbit_sdk.tasks.database_waits import arun_or_wait, may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.worker.handling.atomic import run_atomic_task
@@ -290,7 +290,9 @@ class AppTask(Generic[P, R]):
             return await arun_or_wait(ctx, self.options, partial(run_coroutine, ctx, payload))
 
         if database := self.options.atomic:
-            return lambda ctx, payload: run_atomic_task(ctx, database, partial(run, ctx, payload))
+            return lambda ctx, payload: run_atomic_task(
+                ctx, database, partial(run, ctx, payload), may_repeat=partial(may_repeat_atomic, ctx, self.options)
+            )
         if inspect.iscoroutinefunction(self.function):
             return run_coroutine_or_wait
         return lambda ctx, payload: run_or_wait(ctx, self.options, partial(run, ctx, payload))

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from orbit_sdk.driven import drive
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import TaskOptions
@@ -10,6 +11,7 @@ from orbit_sdk.worker.databases import outages
 from orbit_sdk.worker.databases.guard import MAIN_ALIAS, failure_behind
 from orbit_sdk.worker.handling.atomic import postponed
 from orbit_sdk.worker.handling.context import AttemptState, Context
+from orbit_sdk.worker.handling.steps import perform
 from orbit_sdk.worker.running.django_connections import borrowed_blocks
 
 _REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
@@ -37,6 +39,11 @@ async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Aw
         raise
 
 
+def may_repeat_atomic(ctx: Context, options: TaskOptions) -> bool:
+    """Whether an atomic task may run again after an outage. A rollback undoes only its writes."""
+    return _has_safe_policy(ctx, if_unreadable=options.retry is None or options.retry.mode == RetryMode.SAFE)
+
+
 def _wait_before_start(ctx: Context) -> None:
     if _is_in_worker() and outages.is_unusable(MAIN_ALIAS):
         raise postponed(ctx, _REASON)
@@ -44,7 +51,8 @@ def _wait_before_start(ctx: Context) -> None:
 
 def _wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> None:
     if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
-        AttemptState(ctx).failure_of(error)  # A step must run again, and not replay the exception.
+        if (state := AttemptState(ctx)).has_steps:
+            drive(state.steps.fail(error), perform)  # A step must run again, and not replay the exception.
         raise postponed(ctx, _REASON) from error
 
 
@@ -57,8 +65,14 @@ def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
     state = AttemptState(ctx)
     if not state.may_retry or options.reconcile is not None or (state.has_steps and state.steps.open_step_error):
         return False
-    try:  # The caller may have replaced the policy in the task's options.
-        return state.publisher.client.get_task(ctx.task.task_id).retry.get("mode") == RetryMode.SAFE
-    except OrbitError as error:
-        ctx.log.warning("the task cannot wait for the database, because reading its retry policy failed: %s", error)
+    if ctx.cancel_reason in ("REQUESTED", "DEADLINE"):  # A wait would end the task, and hide that its cleanup failed.
         return False
+    return _has_safe_policy(ctx, if_unreadable=False)
+
+
+def _has_safe_policy(ctx: Context, *, if_unreadable: bool) -> bool:
+    try:  # The caller may have replaced the policy in the task's options.
+        return AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).retry.get("mode") == RetryMode.SAFE
+    except OrbitError as error:
+        ctx.log.warning("reading the task's retry policy failed during a database outage: %s", error)
+        return if_unreadable

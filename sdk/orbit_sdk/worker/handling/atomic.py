@@ -76,14 +76,31 @@ def checked_database(value: object, name: str) -> bool | str:
 
 
 def run_atomic_task(
-    ctx: Context, database: bool | str, function: Callable[[], object], *, numbers: Numbers = Numbers.LITERAL
+    ctx: Context,
+    database: bool | str,
+    function: Callable[[], object],
+    *,
+    numbers: Numbers = Numbers.LITERAL,
+    may_repeat: Callable[[], bool] = lambda: True,
 ) -> object:
-    """Return the task's result, and call `function` for it unless it is committed already."""
+    """Return the task's result, and call `function` for it unless it is committed already.
+
+    `may_repeat` decides whether the task waits or fails if an outage interrupts that call.
+    """
+    has_begun = False
+
+    def call() -> str:
+        nonlocal has_begun
+        has_begun = True
+        return _encoded(function())
+
     try:
-        text = require_records().run(AtomicWork(ctx, database), lambda: _encoded(function()))
+        text = require_records().run(AtomicWork(ctx, database), call)
     except CommitUnknown as error:
         raise Unknown(error, code="COMMIT_UNKNOWN") from error
     except RecordUnavailable as error:
+        if has_begun and (cause := error.__cause__) is not None and not may_repeat():
+            raise cause from cause.__cause__
         raise postponed(ctx, error) from error
     return decode(text, numbers=numbers)
 

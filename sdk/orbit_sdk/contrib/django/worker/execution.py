@@ -30,7 +30,7 @@ from orbit_sdk.contrib.django.worker.error_mail import without_error_mail
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.states import RetryMode, TaskState
-from orbit_sdk.tasks.database_waits import run_or_wait
+from orbit_sdk.tasks.database_waits import may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.execution import (
     HandlerFunction,
     Middleware,
@@ -149,8 +149,9 @@ def run_attempt(
     try:
         call = partial(_call, task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
         if options.atomic:
+            may_repeat = partial(may_repeat_atomic, ctx, options)
             # The transaction includes the middleware, so that nothing can fail the task after its commit.
-            value = run_atomic_task(ctx, options.atomic, call, numbers=Numbers.EXACT)
+            value = run_atomic_task(ctx, options.atomic, call, numbers=Numbers.EXACT, may_repeat=may_repeat)
         else:
             value = run_or_wait(ctx, options, call) if can_wait else call()
     except BaseException as error:

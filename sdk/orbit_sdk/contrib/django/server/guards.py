@@ -15,6 +15,7 @@ from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.node")
 
@@ -23,6 +24,7 @@ def guard_for(credentials: Credentials, using: str | None = None) -> ProjectGuar
     return DevelopmentGuard(using) if is_development_node(credentials) else ProjectGuard(using)
 
 
+@own_statements()
 def admit_worker(guard: ProjectGuard) -> None:
     """Raises ConfigError if the guard objects. A worker can start while the project's database is down."""
     database = connections[router.db_for_write(OutboxEntry)]
@@ -32,6 +34,8 @@ def admit_worker(guard: ProjectGuard) -> None:
         is_migrated = ProjectDatabase._meta.db_table in database.introspection.table_names()
         if is_migrated and (objection := guard.objection()):
             raise ConfigError(objection)
+        if is_migrated and ProjectDatabase.objects.using(database.alias).exists():
+            guard.require_original()  # If a server reads the outbox, no relay keeps the fingerprint up to date.
     except DatabaseError as error:
         _log.warning("cannot check whether the project's database belongs to another environment: %s", error)
     finally:

@@ -56,6 +56,7 @@ class DatabaseGuard:
         finally:
             release_connections()
 
+    @own_statements()
     def outbox(self) -> dict[str, str | bool]:
         """Describes the project to its node, which refuses a namespace that has another outbox. Raises ConfigError."""
         project = ProjectGuard()

@@ -10,14 +10,17 @@ from unittest.mock import Mock
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
+from orbit_sdk.contrib.django.server.guards import admit_worker
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.reloading import run_reloading
+from orbit_sdk.worker.databases.guard import _is_own
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.project_credentials import set_up_project
 from tasks_app.domain.tenants.project_outboxes import ProjectOutbox
@@ -98,6 +101,35 @@ def test_a_worker_does_not_run_the_originals_tasks_on_a_copy(development, settin
 
     with pytest.raises(CommandError, match="is a copy"):
         call_command("orbit_tasks_worker", "--no-relay")
+
+
+@pytest.mark.each_engine
+def test_a_rotation_and_a_later_failover_do_not_stop_workers_without_a_relay(transactional_db, settings):
+    start_relay()  # Since then, a server has read the outbox.
+    settings.SECRET_KEY = "rotated"
+    admit_worker(ProjectGuard())
+    failed_over = json.loads(ProjectDatabase.objects.get().fingerprint) | {"servers": ["the former primary"]}
+    ProjectDatabase.objects.update(fingerprint=json.dumps(failed_over))
+
+    admit_worker(ProjectGuard())
+
+
+@pytest.mark.parametrize(
+    "check",
+    [lambda: admit_worker(ProjectGuard()), lambda: DatabaseGuard("default", "django/production", Mock()).outbox()],
+    ids=["worker", "node"],
+)
+def test_the_checks_at_start_have_a_time_limit(transactional_db, check):
+    is_limited = set()
+
+    def record(execute, *arguments):
+        is_limited.add(_is_own.get())
+        return execute(*arguments)
+
+    with connection.execute_wrapper(record):
+        check()
+
+    assert is_limited == {True}
 
 
 def test_tasks_left_in_the_development_server_are_reported_and_not_taken_for_a_restore(development, caplog):

@@ -3,7 +3,7 @@
 from django.contrib.auth.models import Permission
 
 from tasks_app.ids import new_id
-from tasks_app.models import AuditEntry, Handler
+from tasks_app.models import AuditEntry, Handler, Namespace
 from tests.admin.world import TASKS, World, text, url
 from tests.support.admin.operators import tied
 from tests.support.in_turn import in_turn
@@ -55,3 +55,9 @@ def test_all_other_permissions_together_do_not_open_a_create_form(world: World, 
     action, right, _owner = CREATE_ACTIONS[model]
     others = Permission.objects.exclude(codename=right).values_list("codename", flat=True)
     assert client_of(rights=tuple(others)).post(url(f"{model}_create", action)).status_code == 403
+
+
+def test_a_namespace_does_not_show_where_its_projects_database_is(tenant, viewer):
+    Namespace.objects.update(outbox='{"servers": ["db.internal 5432"]}')
+
+    assert "db.internal" not in text(viewer.get(url("namespace_change", tenant.namespace_id)))

@@ -47,7 +47,7 @@ _LAST_PAGE: Final = 0  # Django's paginator returns the last page for a number t
 
 class TaskPage(OrbitModelAdmin):
     payload_fields = ("payload", "result", "error")
-    hidden_fields = (*payload_fields, "traceparent", "lane", "tier", "wake_at", "reference")
+    hidden_fields = (*payload_fields, "traceparent", "lane", "tier", "wake_at", "reference", "expires_in_ms")
     panel_template = "orbit/task.html"
     evidence_template = "orbit/task/evidence.html"
 

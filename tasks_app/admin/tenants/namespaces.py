@@ -125,6 +125,7 @@ def _edit(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
 class NamespaceAdmin(CreatingAdmin):
     list_display = ("name", "application", "environment", "policy", "created")
     search_fields = ("=name", "=namespace_id")
+    hidden_fields = ("outbox",)  # It has the address of the project's database.
     search_help_text = _("Exact name or ID")
     panel_template = "orbit/namespace.html"
     object_actions = NAMESPACE_ACTIONS

@@ -9,6 +9,7 @@ from django.db import Error as DatabaseError
 from django.db import connections, router
 
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.databases.guard import own_statements
 
 SCHEMA = "orbit"
 SUFFIX = "_orbit"
@@ -58,6 +59,7 @@ def derived_database() -> DerivedDatabase:
     return DerivedDatabase(alias, vendor, str(path.with_stem(path.stem + SUFFIX)))
 
 
+@own_statements()
 def create_derived_database() -> None:
     """Create a missing MariaDB or MySQL database. The server creates a schema or a file itself. Raises ConfigError."""
     database = derived_database()

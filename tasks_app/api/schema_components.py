@@ -93,9 +93,9 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
     "delay_ms": integer(
         0,
         _HORIZON,
-        description="The delay, measured from when the task is accepted. An alternative to `available_at`.",
+        description="The delay, from acceptance or `Orbit-Enqueued`. An alternative to `available_at`.",
     ),
-    "expires_in_ms": integer(1, _HORIZON, description="The overall deadline, measured from when the task is accepted."),
+    "expires_in_ms": integer(1, _HORIZON, description="The overall deadline, from acceptance or `Orbit-Enqueued`."),
     "attempt_timeout_ms": integer(limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX),
     "retry": ref("Retry"),
     "resource_key": ref("Name"),
@@ -241,9 +241,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "Debounce": request_object(
         ["key", "wait_ms"],
         key=ref("Name"),
-        wait_ms=integer(
-            1, limits.DEBOUNCE_WAIT_MS_MAX, description="The delay, measured from when the task is accepted."
-        ),
+        wait_ms=integer(1, limits.DEBOUNCE_WAIT_MS_MAX, description="The delay, from acceptance or `Orbit-Enqueued`."),
         max_wait_ms=integer(
             1, _HORIZON, description="The longest delay, measured from the first task of the burst. At least `wait_ms`."
         ),

@@ -44,7 +44,7 @@ def _imitated_on(connection: Any) -> Iterator[None]:
 
 
 class _Savepoints(list[str | None]):
-    """Stands in for a connection's `savepoint_ids`, because Django has no other hook at the start of a block."""
+    """Replaces a connection's `savepoint_ids`, because Django has no other hook at the start of a block."""
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection.savepoint_ids)

@@ -1,4 +1,4 @@
-"""Mails the project's ADMINS about what needs a person: unknown outcomes, dead letters and refusals.
+"""Mails the project's ADMINS about unknown outcomes, dead letters and refusals.
 
 The server decides when an alert is due and gives it to one worker. It offers the alert again unless it is confirmed.
 """

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tools.steps import ROOT
 
-PINS = ("requirements/**/*.txt", "sdk/pyproject.toml")
+PINS = ("requirements/*.txt", "requirements/django/*.txt", "requirements/projects/*.txt", "sdk/pyproject.toml")
 SCHEMA = ("*/migrations/*.py", "*/models.py", "*/models/*.py", "tasks_app/fields.py", "tasks_app/databases/**/*.py")
 DJANGO_INTEGRATION = "sdk/orbit_sdk/contrib/**/*.py"
 RELEASE_TESTS = ("tests/releases/**/*.py", "tests/releases/recorded/*")

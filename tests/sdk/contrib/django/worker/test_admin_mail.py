@@ -302,8 +302,9 @@ def test_all_failures_give_one_mail_whose_link_opens_with_the_projects_login(dat
             f"{name} (1)" in "".join(one.get_content() for one in server.got)
             for name in ("broken", "apart", "of_app", "unsure")
         )
+        assert f"admin site: {shop}/orbit/ in your project" in service.output()
         logged = eventually(
-            lambda: len(found := re.findall(rf"{shop}[\w/?=]+", service.output())) >= 2 and found,
+            lambda: len(found := re.findall(rf"(?<!admin site: ){shop}[\w/?=]+", service.output())) >= 2 and found,
             SECONDS,
             describe=service.output,
         )

@@ -5,7 +5,6 @@ import re
 
 import pytest
 
-from orbit_sdk import SubmitTask
 from tests.sdk.shell import Shell
 from tests.support.sdk.django_project import Project
 from tests.support.sdk.middleware_recipes import GUIDE, RECIPES, SETTINGS, settled
@@ -74,8 +73,9 @@ def in_time():
 """
 ENQUEUE = """
 from shop import tasks
+tasks.start_a_process.enqueue().wait(90)  # An attempt that times out while its process starts does not run.
 open("result", "w").write(tasks.in_thread.enqueue().id)
-for name in ("start_a_process", "blocks_its_loop", "ignores_cancellation", "stops", "in_time"):
+for name in ("in_process", "blocks_its_loop", "ignores_cancellation", "stops", "in_time"):
     getattr(tasks, name).enqueue()
 tasks.of_app.delay()
 tasks.of_app_stops.delay()
@@ -123,13 +123,9 @@ def reported(project):
 
 
 def test_each_attempt_that_exceeds_its_timeout_is_one_event_with_its_stack(project):
-    project.manage("shell", "-c", ENQUEUE)
-
     with project.worker("--concurrency", "10"):
-        settled(project, "start_a_process")  # An attempt that times out while its process starts does not run.
-        call = {"args": [], "kwargs": {}, "priority": 0}
-        project.client.submit_task("k", SubmitTask("default", "shop.tasks.in_process", call, attempt_timeout_ms=1000))
         try:
+            project.manage("shell", "-c", ENQUEUE)
             project.wait(lambda: len(reported(project)) >= len(EXPECTED))
             project.manage("shell", "-c", READ_ERRORS)
         finally:

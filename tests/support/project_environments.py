@@ -30,6 +30,15 @@ class EnvironmentUnavailable(Exception):
     """An environment could not be built."""
 
 
+def build_all() -> None:
+    """Build the environments of the projects and of the server. Raises EnvironmentUnavailable."""
+    for path in sorted(REQUIREMENTS.glob("*.txt")):
+        if path.stem != "common":
+            python_of(path.stem)
+    for django in django_versions():
+        server_python(django)
+
+
 def django_versions() -> list[str]:
     return sorted(path.stem for path in SERVER_REQUIREMENTS.glob("*.txt"))
 

@@ -18,6 +18,7 @@ class Part:
     paths: tuple[str, ...] = ()
     django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
     has_newest_python: bool = False
+    has_projects: bool = False  # Its tests start programs in other environments.
     is_serial: bool = False  # runs alone, after the other parts
     inputs: tuple[str, ...] = ()  # if given, CI skips the part while these files are unchanged
 
@@ -97,7 +98,9 @@ PROJECT_TESTS = tuple(
 )
 DJANGO_MATRIX = {
     # These tests start PostgreSQL themselves, so that one run has all three engines.
-    "projects": [Part("Django projects", MYSQL, "", 2, PROJECT_TESTS, inputs=inputs.DJANGO_PROJECTS)],
+    "projects": [
+        Part("Django projects", MYSQL, "", 2, PROJECT_TESTS, has_projects=True, inputs=inputs.DJANGO_PROJECTS)
+    ],
     "sdk": [
         Part(
             f"SDK on Python {NEWEST_PYTHON}",

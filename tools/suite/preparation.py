@@ -33,8 +33,10 @@ def prepare() -> None:
 
 
 def python_for(part: Part) -> Path:
-    """Return the Python that runs a part, after building its environment if needed. Raises StepFailed."""
+    """Return the Python that runs a part, after building its environments if needed. Raises StepFailed."""
     try:
+        if part.has_projects:
+            project_environments.build_all()
         if part.has_newest_python:
             return project_environments.newest_python()
         return project_environments.server_python(part.django) if part.django else environment.PYTHON

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -24,11 +25,14 @@ def run(parts: Sequence[Part], arguments: Sequence[str]) -> Iterator[Result]:
     with ExitStack() as stack:
         environs = {engine: start_engine(engine, stack) for engine in dict.fromkeys(part.engine for part in parts)}
         waiting = sorted(parts, key=lambda part: part.is_serial)
+        builder = ThreadPoolExecutor(1)  # Later parts' environments are downloaded while the first parts run.
+        stack.callback(builder.shutdown, cancel_futures=True)
+        pythons = {part: builder.submit(python_for, part) for part in waiting}
         running: list[Pytest] = []
         while waiting or running:
-            if waiting and can_start(waiting[0], [one.part for one in running]):
+            if waiting and pythons[waiting[0]].done() and can_start(waiting[0], [one.part for one in running]):
                 part = waiting.pop(0)
-                running.append(Pytest(part, python_for(part), environs[part.engine], arguments))
+                running.append(Pytest(part, pythons[part].result(), environs[part.engine], arguments))
                 stack.callback(running[-1].stop)
                 print(f" started  {part.name:<36}  log: {relative(running[-1].log)}")
             time.sleep(POLL_SECONDS)

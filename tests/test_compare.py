@@ -2,13 +2,14 @@
 
 import heapq
 import sys
+from types import SimpleNamespace
 
 import pytest
 
-from bench.compare import report, rounds
+from bench.compare import project_measurement, report, rounds
 from bench.compare.processes import cpu_seconds, find_child, running
-from bench.compare.programs.work import ACCOUNTS, relative_length
-from bench.compare.records import MeasurementFailed, Start, rate_between, tasks_per_second, verify, verify_balances
+from bench.compare.programs.work import ACCOUNTS, RECORD, relative_length
+from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances
 from bench.compare.results import Result, Results
 from bench.compare.systems import SYSTEMS
 from bench.compare.workloads import WORKLOADS
@@ -64,12 +65,47 @@ def test_a_measurement_fails_unless_every_task_ran_once(numbers, message):
         verify([Start(number, 0, 0) for number in numbers], 3)
 
 
-def test_the_sustained_rate_leaves_out_the_ramp_up_and_the_drain():
-    starts = [Start(number, at, 0) for number, at in enumerate([0.9, 1.0, 1.5, 2.9, 3.0, 3.1])]
+class SimulatedProject:
+    """A project with its producer and its clock. It starts 150 tasks per second, and has run for two seconds."""
 
-    assert rate_between(starts, 1, 3) == 1.5
-    with pytest.raises(MeasurementFailed, match="no task started"):
-        rate_between(starts, 4, 6)
+    def __init__(self, starts, results_per_second):
+        self.starts, self.results_per_second, self.producers = starts, results_per_second, [self]
+        self.send("saturate", "credit", 2, 300)
+
+    def send(self, action, task, until, tasks_max):
+        self.now = until
+        self.starts.write_bytes(bytes(RECORD.size * min(round(150 * until), tasks_max)))
+
+    def receive(self, action):
+        pass
+
+    def monotonic(self):
+        return self.now
+
+    def stored_results(self):
+        return round(self.results_per_second * self.now)
+
+
+def saturated_rates(project, monkeypatch):
+    monkeypatch.setattr(project_measurement, "time", project)
+    testbed = SimpleNamespace(deployment=lambda *_: project)
+    system, workload = SYSTEMS["django-q2"], WORKLOADS["sustained-postgres"]
+    return project_measurement.ProjectMeasurement(testbed, system, workload, scale=0.2).saturated_rates()
+
+
+def test_the_sustained_rate_counts_stored_results_for_15_seconds_when_starts_run_ahead(tmp_path, monkeypatch):
+    project = SimulatedProject(tmp_path / "starts", results_per_second=50)
+
+    figures = saturated_rates(project, monkeypatch)
+
+    assert figures["rate"] == [50]
+    assert 50 < figures["start_rate"][0] < 100
+    assert project.now >= 2 + 15
+
+
+def test_a_measurement_fails_if_tasks_start_but_no_result_is_stored(tmp_path, monkeypatch):
+    with pytest.raises(MeasurementFailed, match="no result was stored"):
+        saturated_rates(SimulatedProject(tmp_path / "starts", results_per_second=0), monkeypatch)
 
 
 @pytest.mark.parametrize("balance", [0, 4], ids=["lost", "repeated"])

@@ -81,8 +81,11 @@ class Deployment:
         """The database is only asked when all tasks have started, because its CPU time is measured."""
         tasks = self.enqueued()
         worker.wait_until(lambda: count_starts(self.starts) >= tasks, f"{tasks} tasks to start", seconds)
-        succeeded = f"SELECT COUNT(*) FROM {self.setup.succeeded.format(orbit=self.database.orbit_schema)}"
-        worker.wait_until(lambda: self.database.number(succeeded) == tasks, f"{tasks} tasks to succeed")
+        worker.wait_until(lambda: self.stored_results() == tasks, f"{tasks} tasks to succeed", seconds)
+
+    def stored_results(self) -> int:
+        succeeded = self.setup.succeeded.format(orbit=self.database.orbit_schema)
+        return self.database.number(f"SELECT COUNT(*) FROM {succeeded}")
 
     def balances(self) -> dict[int, int]:
         return dict(self.database.query("SELECT id, balance FROM project_account"))

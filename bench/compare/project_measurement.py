@@ -1,5 +1,6 @@
 """Takes one measurement of a Django project whose producers enqueue while its worker runs."""
 
+import math
 import statistics
 import time
 from collections.abc import Iterator
@@ -11,7 +12,9 @@ from bench.compare.measurement import Figures, Measurement
 from bench.compare.processes import Program, cpu_seconds, find_child, memory_mib
 
 RAMP_SECONDS = 2.0  # Until enough tasks wait, the producers take more than their share of the CPU.
-SATURATED_SECONDS = 3.0
+SATURATED_SECONDS_MIN = 15.0
+RECOUNT_SECONDS = 0.5
+UNFINISHED_MAX = 500  # This leaves room for the waiting tasks, and for what the slots can finish between two counts.
 PACED_SECONDS = 3.0
 BACK_OFF_SECONDS = 15.0
 IDLE_SECONDS = 10.0
@@ -32,13 +35,24 @@ class ProjectMeasurement(Measurement):
     def _sustained(self) -> Figures:
         project, figures = self._project, Figures()
         with project.worker(self.system.task) as worker:
-            with self._charging(figures, worker), self._saturating(SATURATED_SECONDS * self.scale) as (began, ended):
-                pass
-            rate = records.rate_between(records.read_starts(project.starts), began, ended)
-            waits = self._waits_ms(worker, rate / 2)
+            with self._charging(figures, worker):
+                self._saturate(RAMP_SECONDS)
+                figures |= self.saturated_rates()
+            waits = self._waits_ms(worker, figures["rate"][0] / 2)
         self._verify(first_credit=0)
         percentiles = statistics.quantiles(waits, n=100, method="inclusive")
-        return {"rate": [rate], "wait_p50_ms": [percentiles[49]], "wait_p99_ms": [percentiles[98]], **figures}
+        return {"wait_p50_ms": [percentiles[49]], "wait_p99_ms": [percentiles[98]], **figures}
+
+    def saturated_rates(self) -> Figures:
+        """The rate counts stored results, because a system may start tasks faster than it can store their results."""
+        project = self._project
+        began, started, stored = time.monotonic(), records.count_starts(project.starts), project.stored_results()
+        self._saturate(SATURATED_SECONDS_MIN * max(1.0, self.scale))
+        seconds = time.monotonic() - began
+        starts, results = records.count_starts(project.starts) - started, project.stored_results() - stored
+        if results <= 0:
+            raise records.MeasurementFailed(f"no result was stored in {seconds:.0f} s")
+        return {"rate": [results / seconds], "start_rate": [starts / seconds]}
 
     def _cost(self) -> Figures:
         project, figures = self._project, Figures()
@@ -84,7 +98,7 @@ class ProjectMeasurement(Measurement):
     def _busy_connections(self) -> int:
         """The tasks use the ORM, because an empty task may not need a connection."""
         counts = []
-        with self._saturating(0):
+        with self._saturating(RAMP_SECONDS):
             for _ in range(10):
                 time.sleep(RAMP_SECONDS / 10)
                 counts.append(self._project.database.connections())
@@ -97,13 +111,20 @@ class ProjectMeasurement(Measurement):
         growth = {table: (size - empty[table]) / tasks for table, size in sizes.items() if size > empty[table]}
         return {"bytes": [sum(growth.values())], **{f"bytes.{table}": [size] for table, size in growth.items()}}
 
+    def _saturate(self, seconds: float) -> None:
+        """Unfinished tasks are limited, so that starts cannot take the CPU time that storing their results needs."""
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            with self._saturating(RECOUNT_SECONDS, self._project.stored_results() + UNFINISHED_MAX):
+                pass
+
     @contextmanager
-    def _saturating(self, seconds: float) -> Iterator[tuple[float, float]]:
-        """Keep the worker busy, and yield the period that follows the ramp-up. The block ends with that period."""
-        began = time.monotonic() + RAMP_SECONDS
+    def _saturating(self, seconds: float, tasks_max: float = math.inf) -> Iterator[None]:
+        """Keep the worker busy. The block ends when the time has passed."""
+        until = time.monotonic() + seconds
         for producer in self._project.producers:
-            producer.send("saturate", self.system.task, began + seconds)
-        yield began, began + seconds
+            producer.send("saturate", self.system.task, until, tasks_max)
+        yield
         for producer in self._project.producers:
             producer.receive("saturate")
 

@@ -59,11 +59,3 @@ def tasks_per_second(starts: Sequence[Start], mean_seconds: float) -> float:
         return (len(starts) - 1) / (last - first)
     slept = sum(min(start.seconds, last - start.at) for start in starts)
     return slept / mean_seconds / (last - first)
-
-
-def rate_between(starts: Sequence[Start], began: float, ended: float) -> float:
-    """Return the starts per second in a period. Raises MeasurementFailed if there are none."""
-    started = sum(began <= start.at < ended for start in starts)
-    if not started:
-        raise MeasurementFailed(f"no task started in {ended - began:.1f} s")
-    return started / (ended - began)

@@ -82,7 +82,7 @@ def markdown(results: Results) -> str:
     parts = [f"{summary}\nMachine: {', '.join(dict.fromkeys([results.machine, *software]))}."]
     parts += _section(
         "Sustained load",
-        "Ratios are to the best of the other queues in each column.",
+        "Rates count stored results. Ratios are to the best of the other queues in each column.",
         [table(results, sustained_columns(engine), f"On {title}") for engine, title in ENGINES.items()],
     )
     parts += _section(
@@ -90,7 +90,7 @@ def markdown(results: Results) -> str:
     )
     parts += _section(
         "Draining and enqueueing",
-        f"Ratios are to {BASELINE}.",
+        f"Draining rates count starts. Ratios are to {BASELINE}.",
         [table(results, columns) for columns in (EXECUTION, ENQUEUEING, SCENARIOS)],
     )
     if results.delay_ms is not None:

@@ -1,4 +1,4 @@
-"""The workloads. All but `cost` are sized to take a few seconds on two cores."""
+"""The workloads. Those without an engine are sized to take a few seconds on two cores."""
 
 from dataclasses import dataclass
 from typing import Literal

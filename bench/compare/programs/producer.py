@@ -24,11 +24,12 @@ def migrate() -> None:
         system.migrate()
 
 
-def saturate(task: str, until: float) -> None:
-    """Enqueue as fast as the worker starts tasks, staying WAITING_MAX tasks ahead of it."""
+def saturate(task: str, until: float, tasks_max: float) -> None:
+    """Enqueue as fast as the worker starts tasks, staying WAITING_MAX tasks ahead of it, up to `tasks_max` in all."""
     while (now := time.monotonic()) < until:
-        waiting = os.fstat(_due_times()).st_size // DUE.size - STARTS.stat().st_size // RECORD.size
-        if waiting < WAITING_MAX:
+        enqueued = os.fstat(_due_times()).st_size // DUE.size
+        waiting = enqueued - STARTS.stat().st_size // RECORD.size
+        if waiting < WAITING_MAX and enqueued < tasks_max:
             system.enqueue_task(task, _next_number(now))
         else:
             time.sleep(0.01)

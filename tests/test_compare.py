@@ -174,6 +174,11 @@ def test_the_cost_table_names_the_backlog_that_was_measured():
     assert "| CPU per task in a backlog of 20,000, ms | 3.0 (0.50×) | 6.0 |" in table
 
 
+def test_the_report_has_a_note_on_pgqueuer_only_if_it_was_measured():
+    assert "pgqueuer stores no results" in report.markdown(complete_results())
+    assert "pgqueuer" not in report.markdown(results_with({"dj_queue": [400]}))
+
+
 def test_a_run_knows_which_rounds_it_lacks():
     results = results_with({"dj_queue": [400, 390, 410]})
     results.measured.pop(1)

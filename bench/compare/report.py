@@ -85,6 +85,8 @@ def markdown(results: Results) -> str:
         "Rates count stored results. Ratios are to the best of the other queues in each column.",
         [table(results, sustained_columns(engine), f"On {title}") for engine, title in ENGINES.items()],
     )
+    if any(result.system == "pgqueuer" for result in results.measured):
+        parts.append("pgqueuer stores no results. Its rate counts the successes in its log table.")
     parts += _section(
         "Cost of a task", f"These figures are from one round. Ratios are to {BASELINE}.", [cost_table(results)]
     )

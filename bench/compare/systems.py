@@ -71,6 +71,14 @@ _DBOS = Setup(
     module="with_dbos",
     engines=("postgres",),
 )
+_PGQUEUER = Setup(
+    "pgqueuer",
+    f"-m {PROGRAMS}.with_pgqueuer",
+    tables="pgqueuer(_log|_statistics)?",
+    succeeded="pgqueuer_log WHERE status = 'successful'",
+    module="with_pgqueuer",
+    engines=("postgres",),
+)
 _ALL = (
     _WORKER,
     replace(_WORKER, name="orbit-worker-retry", title="Orbit Worker, retry", retry=True),
@@ -156,5 +164,6 @@ _ALL = (
         ),
     ),
     System("dbos", "DBOS", "project", "postgres", _DBOS.module, _DBOS.worker, setup=_DBOS),
+    System("pgqueuer", "pgqueuer", "project", "postgres", _PGQUEUER.module, _PGQUEUER.worker, setup=_PGQUEUER),
 )
 SYSTEMS = {system.name: system for system in _ALL}

@@ -21,7 +21,7 @@ help:
 	@echo "make test-fast    run the unit tests and the main workflow on SQLite, in about 30 seconds"
 	@echo "make test-django  test Django projects and the server on Django 5.2, 6.0 and 6.1 (needs Python 3.12)"
 	@echo "make torture      inject crashes, freezes and network faults under load, then audit (ARGS='--minutes 10 --seed 1')"
-	@echo "make compare      measure Orbit and seven other task queues side by side (ARGS=--help lists the options)"
+	@echo "make compare      measure Orbit and seven other task queues under light and sustained load (ARGS=--help lists the options)"
 	@echo "make check        check lint, types, import layers, migrations and published schemas"
 	@echo "make doctor       report missing prerequisites and how to fix them"
 	@echo "make format       format the code"

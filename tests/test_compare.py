@@ -12,6 +12,7 @@ from bench.compare.programs.work import ACCOUNTS, RECORD, relative_length
 from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances
 from bench.compare.results import Result, Results
 from bench.compare.systems import SYSTEMS
+from bench.compare.usage import Usage
 from bench.compare.workloads import WORKLOADS
 from tests.support.server import ROOT
 
@@ -177,6 +178,25 @@ def test_the_cost_table_names_the_backlog_that_was_measured():
 def test_the_report_has_a_note_on_pgqueuer_only_if_it_was_measured():
     assert "pgqueuer stores no results" in report.markdown(complete_results())
     assert "pgqueuer" not in report.markdown(results_with({"dj_queue": [400]}))
+
+
+def test_the_cost_of_a_task_leaves_out_what_the_idle_system_uses():
+    idle, loaded = Usage(10, {"statements": 1000}), Usage(16, {"statements": 1600 + 45 * 57})
+
+    assert loaded.per_task(45, idle) == {"statements": [57]}
+
+
+def test_each_light_load_has_a_table_with_ratios_to_dj_queue():
+    measured = [
+        Result(1, "orbit-django", "light-postgres", {"statements_at_3": [57], "wait_p50_ms_at_30": [110]}),
+        Result(1, "dj_queue", "light-postgres", {"statements_at_3": [19], "wait_p50_ms_at_30": [22]}),
+    ]
+
+    text = report.markdown(Results("abc1234", "2 cores", 1, measured=measured))
+
+    at_3, at_30 = text.split("| 30 tasks/s on PostgreSQL |")
+    assert "| Orbit Django | 57.0 (3.00×) |" in at_3
+    assert "| Orbit Django | 110 (5.00×) |" in at_30
 
 
 def test_a_run_knows_which_rounds_it_lacks():

@@ -1,14 +1,14 @@
 """Empties and inspects the database of a project, together with the one that Orbit derives from it."""
 
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import MySQLdb
 import psycopg
 
 from bench.compare import servers
+from bench.compare.usage import Usage, timed
 
 ERRORS = (MySQLdb.Error, psycopg.Error)
 
@@ -52,8 +52,11 @@ class Database(ABC):
         """Count the connections of other processes."""
 
     @abstractmethod
-    def count_statements(self, seconds: float) -> int:
-        """Wait, and return how many statements other processes sent meanwhile."""
+    def usage_during(self, action: Callable[[], object]) -> Usage:
+        """Run the action, and count the `statements` of other processes, including BEGIN, COMMIT and settings.
+
+        PostgreSQL also counts `writing_commits`, for which MariaDB has no counter.
+        """
 
     def number(self, statement: str) -> int:
         return int(self.query(statement)[0][-1])
@@ -110,14 +113,14 @@ class MariaDB(Database):
     def connections(self) -> int:
         return self.number(f"SELECT COUNT(*) FROM information_schema.processlist WHERE db IN {self._schemas}") - 1
 
-    def count_statements(self, seconds: float) -> int:
+    def usage_during(self, action: Callable[[], object]) -> Usage:
         questions_of_others = (
             "SELECT everyone.variable_value - own.variable_value FROM information_schema.global_status everyone "
             "JOIN information_schema.session_status own USING (variable_name) WHERE variable_name = 'QUESTIONS'"
         )
         before = self.number(questions_of_others)
-        time.sleep(seconds)
-        return self.number(questions_of_others) - before
+        seconds = timed(action)
+        return Usage(seconds, {"statements": self.number(questions_of_others) - before})
 
     def _analyze(self) -> None:
         self.query(f"ANALYZE TABLE {', '.join(self.tables())}")
@@ -166,16 +169,30 @@ class PostgreSQL(Database):
         clients = "datname = current_database() AND backend_type = 'client backend'"
         return self.number(f"SELECT COUNT(*) FROM pg_stat_activity WHERE {clients}") - 1
 
-    def count_statements(self, seconds: float) -> int:
+    def usage_during(self, action: Callable[[], object]) -> Usage:
         """Statements are tracked only here, because tracking costs CPU time."""
         self.query("SET pg_stat_statements.track = 'none'", "CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+        self.query("CREATE EXTENSION IF NOT EXISTS pg_walinspect")
         self.query("ALTER SYSTEM SET pg_stat_statements.track = 'top'", "SELECT pg_reload_conf()")
         try:
+            position = self._log_position()
             self.query("SELECT pg_stat_statements_reset()")
-            time.sleep(seconds)
-            return self.number("SELECT COALESCE(SUM(calls), 0) FROM pg_stat_statements")
+            seconds = timed(action)
+            statements = self.number("SELECT COALESCE(SUM(calls), 0) FROM pg_stat_statements")
+            return Usage(seconds, {"statements": statements, "writing_commits": self._commits_since(position)})
         finally:
             self.query("ALTER SYSTEM RESET pg_stat_statements.track", "SELECT pg_reload_conf()")
+
+    def _log_position(self) -> str:
+        return str(self.query("SELECT pg_current_wal_flush_lsn()")[0][0])
+
+    def _commits_since(self, position: str) -> int:
+        """Only a transaction that wrote or locked something leaves a commit record in the log."""
+        end = self._log_position()
+        if end == position:
+            return 0
+        log = f"pg_get_wal_records_info('{position}', '{end}')"
+        return self.number(f"SELECT COUNT(*) FROM {log} WHERE record_type = 'COMMIT'")
 
     def _connect(self, name: str) -> psycopg.Connection[tuple[Any, ...]]:
         return psycopg.connect(host="127.0.0.1", port=self.port, user="orbit", dbname=name, autocommit=True)

@@ -3,19 +3,24 @@
 import math
 import statistics
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from bench.compare import records
 from bench.compare.deployment import PRODUCERS, Deployment
 from bench.compare.measurement import Figures, Measurement
 from bench.compare.processes import Program, cpu_seconds, find_child, memory_mib
+from bench.compare.usage import Usage, timed
+from bench.compare.workloads import LIGHT_RATES
 
 RAMP_SECONDS = 2.0  # Until enough tasks wait, the producers take more than their share of the CPU.
 SATURATED_SECONDS_MIN = 15.0
 RECOUNT_SECONDS = 0.5
 UNFINISHED_MAX = 500  # This leaves room for the waiting tasks, and for what the slots can finish between two counts.
 PACED_SECONDS = 3.0
+LIGHT_SECONDS = 15.0
+AFTERMATH_SECONDS = 1.0  # Work that follows a result, such as updating an outbox, is part of the cost.
 BACK_OFF_SECONDS = 15.0
 IDLE_SECONDS = 10.0
 CPU_SAMPLES = 3
@@ -26,7 +31,7 @@ class ProjectMeasurement(Measurement):
         """Raises MeasurementFailed."""
         self.testbed.stop_node()
         self._project.reset()
-        return self._sustained() if self.workload.kind == "sustained" else self._cost()
+        return {"sustained": self._sustained, "light": self._light, "cost": self._cost}[self.workload.kind]()
 
     @property
     def _project(self) -> Deployment:
@@ -38,10 +43,10 @@ class ProjectMeasurement(Measurement):
             with self._charging(figures, worker):
                 self._saturate(RAMP_SECONDS)
                 figures |= self.saturated_rates()
-            waits = self._waits_ms(worker, figures["rate"][0] / 2)
+            first = project.enqueued()
+            self._pace(worker, figures["rate"][0] / 2, PACED_SECONDS)
         self._verify(first_credit=0)
-        percentiles = statistics.quantiles(waits, n=100, method="inclusive")
-        return {"wait_p50_ms": [percentiles[49]], "wait_p99_ms": [percentiles[98]], **figures}
+        return figures | self._waits(first)
 
     def saturated_rates(self) -> Figures:
         """The rate counts stored results, because a system may start tasks faster than it can store their results."""
@@ -53,6 +58,24 @@ class ProjectMeasurement(Measurement):
         if results <= 0:
             raise records.MeasurementFailed(f"no result was stored in {seconds:.0f} s")
         return {"rate": [results / seconds], "start_rate": [starts / seconds]}
+
+    def _light(self) -> Figures:
+        """Each load runs twice, because counting statements costs CPU time."""
+        project, figures = self._project, Figures()
+        rest = partial(time.sleep, IDLE_SECONDS * self.scale)
+        with project.worker(self.system.task) as worker:
+            time.sleep(BACK_OFF_SECONDS)
+            idle_cpu, idle_database = self._cpu_usage(worker, rest), project.database.usage_during(rest)
+            for rate in LIGHT_RATES:
+                first, load = project.enqueued(), partial(self._pace, worker, rate, LIGHT_SECONDS)
+                cpu = self._cpu_usage(worker, load)
+                tasks, waits = project.enqueued() - first, self._waits(first)
+                database = project.database.usage_during(load)
+                measured = cpu.per_task(tasks, idle_cpu) | database.per_task(tasks, idle_database) | waits
+                figures |= {f"{name}_at_{rate}": samples for name, samples in measured.items()}
+        self._verify(first_credit=0)
+        idle = idle_cpu.per_second() | idle_database.per_second()
+        return figures | {f"idle_{name}": [amount] for name, amount in idle.items()}
 
     def _cost(self) -> Figures:
         project, figures = self._project, Figures()
@@ -74,23 +97,34 @@ class ProjectMeasurement(Measurement):
         project.database.remove_dead_rows()
         return figures | {"used_bytes": [(project.database.used_bytes() - used_when_empty) / project.enqueued()]}
 
-    def _waits_ms(self, worker: Program, rate: float) -> list[float]:
-        project = self._project
-        first, began = project.enqueued(), time.monotonic() + 0.1
-        schedule = [began + index / rate for index in range(max(2, round(rate * PACED_SECONDS * self.scale)))]
+    def _cpu_usage(self, worker: Program, action: Callable[[], None]) -> Usage:
+        with self._profiling({"worker": worker.process.pid}):
+            before = self._cpu_seconds(worker)["total"]
+            seconds = timed(action)
+            return Usage(seconds, {"total_cpu_ms": (self._cpu_seconds(worker)["total"] - before) * 1000})
+
+    def _pace(self, worker: Program, rate: float, seconds: float) -> None:
+        project, began = self._project, time.monotonic() + 0.1
+        schedule = [began + index / rate for index in range(max(2, round(rate * seconds * self.scale)))]
         for index, producer in enumerate(project.producers):
             producer.send("pace", self.system.task, schedule[index::PRODUCERS])
         for producer in project.producers:
             producer.receive("pace")
+        time.sleep(AFTERMATH_SECONDS)
         self._finish(worker)
+
+    def _waits(self, first: int) -> Figures:
+        project = self._project
         starts, due = records.read_starts(project.starts), records.read_due_times(project.due_times)
-        return [(start.at - due[start.number]) * 1000 for start in starts if start.number >= first]
+        waits = [(start.at - due[start.number]) * 1000 for start in starts if start.number >= first]
+        percentiles = statistics.quantiles(waits, n=100, method="inclusive")
+        return {"wait_p50_ms": [percentiles[49]], "wait_p99_ms": [percentiles[98]]}
 
     def _idle(self, worker: Program) -> Figures:
         database, seconds = self._project.database, IDLE_SECONDS * self.scale
         time.sleep(BACK_OFF_SECONDS)
         return {
-            "idle_statements": [database.count_statements(seconds) / seconds],
+            "idle_statements": [database.usage_during(partial(time.sleep, seconds)).per_second()["statements"]],
             "idle_memory_mib": [memory_mib(worker.process.pid)],
             "idle_connections": [database.connections() - PRODUCERS],
         }

@@ -7,7 +7,7 @@ from typing import Any
 
 from bench.compare.results import Results
 from bench.compare.systems import ENGINES, SYSTEMS
-from bench.compare.workloads import WORKLOADS
+from bench.compare.workloads import LIGHT_RATES, WORKLOADS
 
 BASELINE = "dj_queue"
 PUBLISHED_PART = re.compile(r"(?<=<!-- make compare: begin -->\n).*?(?=<!-- make compare: end -->)", re.DOTALL)
@@ -76,6 +76,17 @@ def sustained_columns(engine: str) -> list[Column]:
     ]
 
 
+def light_columns(engine: str, rate: int) -> list[Column]:
+    workload = f"light-{engine}"
+    return [
+        Column("CPU per task, ms", workload, f"total_cpu_ms_at_{rate}", decimals=1),
+        Column("Statements per task", workload, f"statements_at_{rate}", decimals=1),
+        Column("Writing commits per task", workload, f"writing_commits_at_{rate}", decimals=1),
+        Column("Wait (p50), ms", workload, f"wait_p50_ms_at_{rate}"),
+        Column("Wait (p99), ms", workload, f"wait_p99_ms_at_{rate}"),
+    ]
+
+
 def markdown(results: Results) -> str:
     software = [SOFTWARE.get(name, "{}").format(version) for name, version in sorted(results.versions.items())]
     summary = f"Commit {results.commit}, medians of {results.rounds} round{'s' * (results.rounds > 1)}."
@@ -87,6 +98,16 @@ def markdown(results: Results) -> str:
     )
     if any(result.system == "pgqueuer" for result in results.measured):
         parts.append("pgqueuer stores no results. Its rate counts the successes in its log table.")
+    parts += _section(
+        "Light load",
+        "These figures are from one round. Costs are above idle, and include the task's own two queries. "
+        f"Ratios are to {BASELINE}.",
+        [
+            table(results, light_columns(engine, rate), f"{rate} tasks/s on {title}")
+            for engine, title in ENGINES.items()
+            for rate in LIGHT_RATES
+        ],
+    )
     parts += _section(
         "Cost of a task", f"These figures are from one round. Ratios are to {BASELINE}.", [cost_table(results)]
     )

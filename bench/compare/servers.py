@@ -76,6 +76,7 @@ def postgres() -> Iterator[Server]:
             configuration.write(
                 f"listen_addresses = '127.0.0.1'\nport = {server.port}\nunix_socket_directories = ''\n"
                 "fsync = on\nsynchronous_commit = on\nshared_buffers = 512MB\n"
+                "wal_keep_size = 1GB\n"  # Commits are counted in the log, so a checkpoint must not remove it.
                 "shared_preload_libraries = 'pg_stat_statements'\npg_stat_statements.track = none\n"
             )
         server.run("pg_ctl", "start", f"--pgdata={data}", "--wait")

@@ -5,12 +5,14 @@ from typing import Literal
 
 from bench.compare.systems import ENGINES, System
 
+LIGHT_RATES = (3, 30)  # tasks per second
+
 
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal["backlog", "latency", "bulk", "single", "sustained", "cost"]
-    tasks: int  # for "latency", the smallest number of samples; "sustained" runs for a fixed time instead
+    kind: Literal["backlog", "latency", "bulk", "single", "sustained", "light", "cost"]
+    tasks: int  # for "latency", the smallest number of samples; "sustained" and "light" run for a fixed time instead
     task_ms: int = 0
     slots: int = 10
     delayed: bool = False  # The worker and the node reach the database through the delaying proxy.
@@ -18,8 +20,8 @@ class Workload:
     engine: str | None = None  # With an engine, each system runs in one Django project, as its `setup` says.
 
     def rounds_of(self, rounds: int) -> int:
-        """`cost` takes over a minute per system, and measures no rate that a slow minute would distort."""
-        return 1 if self.kind == "cost" else rounds
+        """`light` and `cost` take over a minute per system, and measure no rate that a slow minute would distort."""
+        return 1 if self.kind in ("light", "cost") else rounds
 
     def server_of(self, system: System) -> str:
         return self.engine or system.server
@@ -28,7 +30,7 @@ class Workload:
         return "project" if self.engine else system.environment
 
     def applies_to(self, system: System) -> bool:
-        if self.kind == "cost":
+        if self.kind in ("light", "cost"):
             return system.name in ("orbit-django", "dj_queue")
         if self.kind == "sustained":
             return system.setup is not None and self.engine in system.setup.engines
@@ -56,6 +58,7 @@ _ALL = (
     Workload("100slots", "backlog", 1200, task_ms=100, slots=100, peers=("dj_queue",)),
     Workload("delay", "backlog", 500, task_ms=20, delayed=True, peers=("dj_queue",)),
     *(Workload(f"sustained-{engine}", "sustained", 0, engine=engine) for engine in ENGINES),
+    *(Workload(f"light-{engine}", "light", 0, engine=engine) for engine in ENGINES),
     *(Workload(f"cost-{engine}", "cost", 1000, engine=engine) for engine in ENGINES),
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

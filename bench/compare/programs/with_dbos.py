@@ -16,6 +16,8 @@ from bench.compare.programs.project import accounts  # noqa: E402 (models need t
 DATABASE = f"postgresql://orbit@127.0.0.1:{os.environ['COMPARE_PORT']}/{os.environ['COMPARE_DATABASE']}"
 # DBOS fills free slots only when it polls, so its default of a second would allow ten tasks per second.
 POLL_SECONDS = 0.01
+# Each thread keeps a Django connection, so an unlimited pool would use up those of the server.
+THREADS_MAX = 2 * SLOTS
 
 
 @DBOS.workflow(name="credit")
@@ -40,7 +42,13 @@ def migrate() -> None:
 
 def _launch() -> None:
     DBOS(
-        config={"name": "compare", "application_version": "1", "system_database_url": DATABASE, "log_level": "WARNING"}
+        config={
+            "name": "compare",
+            "application_version": "1",
+            "system_database_url": DATABASE,
+            "log_level": "WARNING",
+            "max_executor_threads": THREADS_MAX,
+        }
     )
     DBOS.launch()
     DBOS.register_queue("default", worker_concurrency=SLOTS, polling_interval_sec=POLL_SECONDS)

@@ -88,11 +88,13 @@ def test_the_development_server_refuses_the_outbox_of_another_until_it_is_confir
     call_command(*RELAY)
 
 
-def test_the_development_server_runs_beside_the_node_of_another_backend(development, settings):
+def test_the_development_server_runs_beside_the_node_of_another_backend(development, settings, capsys):
     settings.TASKS = {"default": BACKEND, "reports": {**BACKEND, "OPTIONS": {"NODE": {}}}}
     start_node()
 
     call_command(*RELAY)
+
+    assert capsys.readouterr().err == ""
 
 
 def test_a_worker_does_not_run_the_originals_tasks_on_a_copy(development, settings):
@@ -112,6 +114,8 @@ def test_a_rotation_and_a_later_failover_do_not_stop_workers_without_a_relay(tra
     ProjectDatabase.objects.update(fingerprint=json.dumps(failed_over))
 
     admit_worker(ProjectGuard())
+
+    assert not ProjectGuard().is_copy()
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ def main(application_id: str, namespace_id: str, queue_id: str, handler_ref: str
     from tasks_app import ids
     from tasks_app.domain.tasks.attempts import attempts
     from tasks_app.domain.tasks.claims import claims
-    from tasks_app.rules.attempt_items import AttemptRef, Claimant
+    from tasks_app.rules.attempt_items import AttemptRef, Claimant, ReleaseItem
     from tasks_app.states import Policy
 
     claimant = Claimant(
@@ -37,9 +37,8 @@ def main(application_id: str, namespace_id: str, queue_id: str, handler_ref: str
         times.append((time.perf_counter() - begin) * 1000)
         tasks = [offer.task for offer in outcome.offers]
         assert len(tasks) == request.limit, len(tasks)
-        attempts.release(
-            [AttemptRef(task.task_id, str(task.attempt_id), task.fencing_token, namespace_id) for task in tasks]
-        )
+        held = [AttemptRef(task.task_id, str(task.attempt_id), task.fencing_token, namespace_id) for task in tasks]
+        attempts.move([ReleaseItem(one) for one in held])
     print(statistics.median(times))
 
 

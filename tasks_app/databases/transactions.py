@@ -37,7 +37,7 @@ T = TypeVar("T")
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-# Requests that could share the next transaction wait this long for a running one, and then start alongside it.
+# Requests that could share the next transaction wait at least this long for a running one (`runtime/patience.py`).
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
@@ -203,21 +203,23 @@ def seconds_left() -> float:
     return min(TRANSACTION_SECONDS_MAX, borrower.deadline - time.monotonic())
 
 
-def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) -> T:
+def run_transaction(
+    fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None, within_seconds: float = TRANSACTION_SECONDS_MAX
+) -> T:
     """Runs `fn` in one transaction and returns what it returned, once that transaction is committed.
 
     If `fn` calls `tx.set_rollback()`, its result is returned after a rollback, and no `after_commit` action runs.
 
     `on_unknown` is called when the outcome of COMMIT is unknown; it checks by key or attempt id whether the commit took
     effect (with a transaction of its own, whose locking read waits for the lost transaction to end) and returns the
-    answer.
+    answer. `within_seconds` limits the lock waits and retries of `fn`, but not those of `on_unknown`.
 
     Raises CommitOutcomeUnknown when even that fails, OperationalError when the database cannot be reached or the tries
     or the time for them are used up, and whatever `fn` raises.
     """
     connection = connections[DATABASE]
     backend = backend_of(connection)
-    ends_at = time.monotonic() + seconds_left()
+    ends_at = time.monotonic() + min(seconds_left(), within_seconds)
     for attempt in range(1, TRIES_MAX + 1):
         committing = False
         end_sql = None
@@ -268,7 +270,9 @@ def run_idempotent_transaction(fn: Callable[[Tx], T]) -> T:
     return run_transaction(fn, on_unknown=lambda: run_transaction(fn))
 
 
-def run_verified_transaction(fn: Callable[[Tx], T], *, on_unknown_commit: Callable[[T], T]) -> T:
+def run_verified_transaction(
+    fn: Callable[[Tx], T], *, on_unknown_commit: Callable[[T], T], within_seconds: float = TRANSACTION_SECONDS_MAX
+) -> T:
     """Like `run_transaction`. `on_unknown_commit` gets the result of `fn`, and returns what was committed of it."""
     results: list[T] = []
 
@@ -276,7 +280,7 @@ def run_verified_transaction(fn: Callable[[Tx], T], *, on_unknown_commit: Callab
         results.append(fn(tx))
         return results[-1]
 
-    return run_transaction(run, on_unknown=lambda: on_unknown_commit(results[-1]))
+    return run_transaction(run, on_unknown=lambda: on_unknown_commit(results[-1]), within_seconds=within_seconds)
 
 
 def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str | None) -> T:

@@ -121,6 +121,11 @@ class StartItem(Item):
 
 
 @dataclass(slots=True)
+class ReleaseItem(Item):
+    """Gives back a task that has not run."""
+
+
+@dataclass(slots=True)
 class RenewItem(Item):
     percent: int | None = None
     message: str | None = None

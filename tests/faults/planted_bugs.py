@@ -174,8 +174,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "{column} + %s <= max_{column} + 1)",
                 (
                     f"{TASKS}/claims/capacity.py",
-                    "queue.after(ledger.running_change(queue_id))",
-                    "queue.after(ledger.running_change(queue_id) - 1)",
+                    "queue.after(ledger.running_change(limits.queue_id))",
+                    "queue.after(ledger.running_change(limits.queue_id) - 1)",
                 ),
             ),
             Bug(

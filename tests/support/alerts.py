@@ -52,7 +52,7 @@ def age_alerts(seconds: int) -> None:
 def lose_with_reconcile(tenant: f.Tenant) -> None:
     offer = f.reserved(tenant)
     starter = f.starter(tenant, declarations={offer.task.handler_ref: Declaration(reconcile_after_ms=120_000)})
-    attempts.start([StartItem(f.held(offer), starter)])
+    attempts.move([StartItem(f.held(offer), starter)])
     f.lose(offer)
 
 

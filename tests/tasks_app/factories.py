@@ -39,6 +39,7 @@ from tasks_app.rules.attempt_items import (
     Claimant,
     ErrorReport,
     FinishItem,
+    ReleaseItem,
     RenewItem,
     Result,
     Starter,
@@ -332,11 +333,11 @@ def start(tenant: Tenant, offer: Offer, **changes: Any) -> Result:
 
 
 def start_all(tenant: Tenant, offers: Sequence[Offer], **changes: Any) -> list[Result]:
-    return attempts.start([StartItem(held(offer, **changes), starter(tenant)) for offer in offers])
+    return attempts.move([StartItem(held(offer, **changes), starter(tenant)) for offer in offers])
 
 
 def start_knowing_steps(tenant: Tenant, *offers: Offer) -> list[Result]:
-    return attempts.start([StartItem(held(offer), starter(tenant, supports_steps=True)) for offer in offers])
+    return attempts.move([StartItem(held(offer), starter(tenant, supports_steps=True)) for offer in offers])
 
 
 def run_one(tenant: Tenant, **more: Any) -> Offer:
@@ -385,7 +386,7 @@ def in_state(tenant: Tenant, wanted: TaskState, **fields: Any) -> Any:
 
 
 def finish(offer: Offer, report: Report = Report.SUCCEEDED, **more: Any) -> Result:
-    return attempts.finish([report_of(offer, report, **more)])[0]
+    return attempts.move([report_of(offer, report, **more)])[0]
 
 
 def report_of(
@@ -408,7 +409,7 @@ def step(offer: Offer, name: str, event: StepEvent = StepEvent.DONE, result: str
 
 def wait(offer: Offer, *signals: str, until: int | None = None, children: bool = False) -> Result:
     """The attempt ends in a wait."""
-    return attempts.finish([FinishItem(held(offer), Report.WAITING, wait=Wait(until, signals, children))])[0]
+    return attempts.move([FinishItem(held(offer), Report.WAITING, wait=Wait(until, signals, children))])[0]
 
 
 def child_of(parent: Offer) -> dict[str, Any]:
@@ -423,8 +424,8 @@ def signal(tenant: Tenant, task: Task, name: str, payload: str = "null", *, key:
     signals.signal(tenant.principal, id_of(task), name, payload, key=key or f"key-{next(_numbers)}", actor=SYSTEM)
 
 
-def release(*offers: Offer) -> list[Result]:
-    return attempts.release([held(offer) for offer in offers])
+def release(*offers: Offer, **changes: Any) -> list[Result]:
+    return attempts.move([ReleaseItem(held(offer, **changes)) for offer in offers])
 
 
 def lose(offer: Offer) -> None:

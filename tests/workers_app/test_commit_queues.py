@@ -5,12 +5,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from tasks_app.domain.tasks.claims.claims import ClaimRequest, Offer
+from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.limits import RESULT_BYTES_MAX
-from tasks_app.rules.attempt_items import Answer, Result
+from tasks_app.rules.attempt_items import Answer, ReleaseItem, Result, StartItem
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import TaskState
@@ -46,7 +48,7 @@ def test_large_results_that_wait_together_are_committed(tenant: factories.Tenant
     commit_queues = CommitQueues(threads=1)
 
     async def finish_all() -> list[Sequence[Result]]:
-        run = partial(commit_queues.finish.run, application_id=tenant.application_id)
+        run = partial(commit_queues.dispatch.run, application_id=tenant.application_id)
         return await asyncio.gather(*(run([report]) for report in reports))
 
     answers = asyncio.run(finish_all())
@@ -89,7 +91,7 @@ def test_the_claim_for_slots_that_get_free_is_part_of_the_transaction_that_frees
         connection = FullConnection()
         dispatcher.register(connection, order.claimant)
         report = replace(factories.report_of(running), connection_id="c")
-        for result in await commit_queues.finish.run([report], application_id=tenant.application_id):
+        for result in await commit_queues.dispatch.run([report], application_id=tenant.application_id):
             connection.told.append(result.answer)
         claimed = await asyncio.wait_for(connection.came, 10)
         commit_queues.close(wait_seconds=10)
@@ -100,17 +102,18 @@ def test_the_claim_for_slots_that_get_free_is_part_of_the_transaction_that_frees
     assert factories.state(waiting) is TaskState.RESERVED
 
 
-def test_a_finish_that_starts_the_next_task_does_not_wait_for_a_claim(tenant: factories.Tenant) -> None:
-    factories.submit_many(tenant, 3)
-    running, (reserved,) = factories.run_one(tenant), factories.claim(tenant).offers
-    report = factories.report_of(running, next=factories.held(reserved), starter=factories.starter(tenant))
-    asked = []
+def test_finishes_releases_and_starts_that_arrive_together_share_one_cycle(tenant, monkeypatch) -> None:
+    running, released, starting = factories.running(tenant), factories.reserved(tenant), factories.reserved(tenant)
+    start = StartItem(factories.held(starting), factories.starter(tenant))
+    items = [start, factories.report_of(running), ReleaseItem(factories.held(released))]
+    cycle = Mock(wraps=run_cycle)
+    monkeypatch.setattr("workers_app.connections.commit_queues.run_cycle", cycle)
+    commit_queues = CommitQueues(threads=1)
 
-    async def finish() -> Sequence[Result]:
-        commit_queues = CommitQueues(threads=1, combined_claim=asked.append)
-        results = await commit_queues.finish.run([report], application_id=tenant.application_id)
-        commit_queues.close(wait_seconds=10)
-        return results
+    async def send_all() -> list[Sequence[Result]]:
+        run = partial(commit_queues.dispatch.run, application_id=tenant.application_id)
+        return await asyncio.gather(*(run([item]) for item in items))
 
-    (result,) = asyncio.run(finish())
-    assert (result.answer, result.next.answer, asked) == (Answer.COMMITTED, Answer.STARTED, [])
+    answers = [result.answer for (result,) in asyncio.run(send_all())]
+    commit_queues.close(wait_seconds=10)
+    assert (answers, cycle.call_count) == ([Answer.STARTED, Answer.COMMITTED, Answer.RELEASED], 1)

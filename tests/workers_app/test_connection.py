@@ -17,7 +17,6 @@ from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.states import Policy, TaskState
 from tests.support import wire
 from tests.workers_app.protocol.frames import hello
-from workers_app.connections import freed_slots
 from workers_app.connections.connection import WorkerConnection
 from workers_app.database_clock import DatabaseClock
 from workers_app.protocol.client_messages import Capability
@@ -52,7 +51,7 @@ class Queues:
         self.releases: list[tuple[list[str], asyncio.Event]] = []
         self.fails_with: Exception | None = None
         self.pool = SimpleNamespace(run=self._run)
-        self.release = SimpleNamespace(run=self._release)
+        self.dispatch = SimpleNamespace(run=self._release)
 
     async def _run(self, work: Callable[[], Any], *, key: str) -> OpenedSession:
         """A connection first asks the pool to open its session; these tests need no other answer."""
@@ -230,29 +229,6 @@ async def test_a_message_from_before_a_lost_lease_does_not_show_that_the_worker_
     assert session.offers.is_worker_silent
     await connection.received('{"type": "heartbeat", "seq": 2}')
     assert not session.offers.is_worker_silent
-
-
-@pytest.mark.parametrize(("recent_seconds", "requested"), [(3600, 0), (0, 1)], ids=["quick task", "long task"])
-async def test_only_the_finish_of_a_quick_task_delays_the_next_claim(
-    connection, commit_queues, monkeypatch, recent_seconds, requested
-):
-    async def commit(items, *, application_id):
-        return [Result(item.attempt_id, Answer.COMMITTED, state=TaskState.SUCCEEDED, revision=3) for item in items]
-
-    monkeypatch.setattr(freed_slots, "RECENT_SECONDS", recent_seconds)
-    monkeypatch.setattr(freed_slots, "DELAY_SECONDS", 3600)
-    commit_queues.finish = SimpleNamespace(run=commit)
-    first, second = offer("1", state=TaskState.RUNNING), offer("2", state=TaskState.RUNNING)
-    connection.session.offers.deliver([first, second])
-    await settled()
-    requests = []
-    connection._node.dispatcher.want = lambda *wanted, **more: requests.append(wanted)
-
-    item = {"attempt_id": "1" * 32, "fencing_token": str(first.task.fencing_token), "outcome": "SUCCEEDED"}
-    await connection.received(json.dumps({"type": "finish", "seq": 1, "items": [item]}))
-    await settled()
-
-    assert (len(connection.session.held), len(requests)) == (1, requested)
 
 
 async def test_attempt_messages_get_the_load_of_the_node(connection: WorkerConnection) -> None:

@@ -24,7 +24,7 @@ def test_a_finish_that_arrives_before_the_progress_is_committed_keeps_the_progre
     held.add(HeldAttempt.of(offer.task, is_delivered=True))
     messages = AttemptMessages(held=held, queues=queues, clock=DatabaseClock(), principal=tenant.principal,
                                starter=f.starter(tenant), connection_id="c", load=Load())  # fmt: skip
-    commit_renewal, commit_finish = queues.renew.run, queues.finish.run
+    commit_renewal, commit_finish = queues.renew.run, queues.dispatch.run
     finish_arrived = asyncio.Event()
     finish_committing = asyncio.Lock()
 
@@ -47,7 +47,7 @@ def test_a_finish_that_arrives_before_the_progress_is_committed_keeps_the_progre
         return await asyncio.wait_for(asyncio.gather(progress, finish()), timeout=60)
 
     monkeypatch.setattr(queues.renew, "run", slow_renewal)
-    monkeypatch.setattr(queues.finish, "run", observed_finish)
+    monkeypatch.setattr(queues.dispatch, "run", observed_finish)
     try:
         (renewed,), (finished,) = asyncio.run(report_progress_and_finish())
     finally:

@@ -22,6 +22,7 @@ from tasks_app.rules.attempt_items import (
     AttemptRef,
     FinishItem,
     Item,
+    ReleaseItem,
     RenewItem,
     Result,
     Starter,
@@ -32,7 +33,6 @@ from tasks_app.rules.endings import Report
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues
-from workers_app.connections.finish_gathering import FinishGathering
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.connections.slow_keys import SlowKeys
 from workers_app.database_clock import DatabaseClock
@@ -60,11 +60,10 @@ class AttemptMessages:
     slow_keys: SlowKeys = field(default_factory=SlowKeys)
     _delayed_answers: int = 0
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
-    _gathering: FinishGathering = field(default_factory=FinishGathering)
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
         starts = [StartItem(item.held, self.starter) for item in items]
-        results = await self._commit(self.queues.start, starts, malformed=Answer.LEASE_LOST)
+        results = await self._commit(self.queues.dispatch, starts, malformed=Answer.LEASE_LOST)
         for item, result in zip(items, results, strict=True):
             self._note_start(item.held, result)
         return results
@@ -163,9 +162,6 @@ class AttemptMessages:
         for item in items:
             if (attempt := self.held.get(item.attempt_id)) is not None:
                 item.connection_id = self.connection_id
-                if attempt.took_over_at is not None:
-                    self._gathering.reported(attempt.attempt_id, attempt.took_over_at)
-                    attempt.took_over_at = None
                 if attempt.started_at is not None:
                     self.slow_keys.task_finished(
                         attempt.queue_id,
@@ -175,14 +171,10 @@ class AttemptMessages:
                     )
             if item.next is not None and item.next.fencing_token != attempt_items.NO_TOKEN:
                 item.starter = self.starter
-        if not any(item.next for item in items):
-            return await self._finish(items)
-        async with self._gathering.together():
-            results = await self._finish(items)
-        return await self._start_remaining(items, results)
+        return await self._start_remaining(items, await self._finish(items))
 
     async def _finish(self, items: Sequence[FinishItem]) -> list[Result]:
-        results = await self._commit(self.queues.finish, items)
+        results = await self._commit(self.queues.dispatch, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
                 self._forget(item.held, running=True)
@@ -192,8 +184,6 @@ class AttemptMessages:
                 telemetry.attempt_reported(self.starter.session_id, item.attempt_id, task_id, result.state.value)
             if item.next is not None and result.next is not None:
                 self._note_start(item.next, result.next)
-                if result.next.answer is Answer.STARTED and (following := self.held.find(item.next)) is not None:
-                    following.took_over_at = self._gathering.started(following.attempt_id)
         return await self._accept_late(items, results)
 
     async def _accept_late(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
@@ -226,7 +216,7 @@ class AttemptMessages:
         return results
 
     async def release(self, items: Sequence[Item]) -> list[Result]:
-        results = await self._commit(self.queues.release, items)
+        results = await self._commit(self.queues.dispatch, [ReleaseItem(item.held) for item in items])
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.RELEASED:
                 self.held.drop(item.attempt_id)

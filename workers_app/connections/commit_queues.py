@@ -1,18 +1,17 @@
-"""Commits the starts, renewals, steps, finishes and releases of all connections in batches, separately from claims.
+"""Commits the messages of all connections in batches.
 
-The items that an application's workers send during one transaction form the next one. No thread waits for a locked
-task, and each application has a fair share of the threads, so a long lock on one application's rows does not delay the
-others. Renewals have a dedicated thread and connection, which never wait for a lock, and may borrow the others.
+Each application has one *dispatch loop*: the finishes, releases and starts that its workers send during one transaction
+form the next one. That also claims tasks, if the scheduler's next turn is for one of the finishing workers.
 
-A finish frees slots. If the next claim is for one of the finishing workers, it runs in the same transaction, unless
-every finish already names the next task of its slot. Those tasks must not wait for a claim.
+Steps and renewals are batched separately. No thread waits for a locked task, and each application has a fair share of
+the threads, so a long lock on one application's rows does not delay the others. Renewals have a dedicated thread and
+connection, which never wait for a lock, and may borrow the others.
 """
 
 import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from functools import partial
 from typing import Generic, TypeVar
 
 from django.db import Error, OperationalError
@@ -21,7 +20,7 @@ from tasks_app.databases.pool import PoolTimeout, using_reserve
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 from tasks_app.domain.tasks.attempts import attempts, history
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest
-from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.rules.attempt_items import (
     UNKNOWN_TASK,
@@ -31,7 +30,6 @@ from tasks_app.rules.attempt_items import (
     Item,
     RenewItem,
     Result,
-    StartItem,
     StepItem,
 )
 from tasks_app.runtime.overload import UNLOADED, Load, Use
@@ -47,7 +45,7 @@ LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
 class CommitQueue(Generic[T]):
-    """One kind of message for all connections. `transaction` answers each item, with LOCKED if its task is locked."""
+    """Batches items by application. `transaction` answers each item, with LOCKED if its task is locked."""
 
     def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool, load: Load) -> None:
         self._batcher: Batcher[T, Result] = Batcher(
@@ -96,29 +94,18 @@ class CommitQueues:
         self.renewal_pool = BoundedPool(
             "orbit-renewal", threads=1, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS, load=load
         )
-        self.start: CommitQueue[StartItem] = CommitQueue(
-            _with_task_lookup(partial(attempts.start, wait=False)), self.pool, load=load
-        )
+        self.dispatch: CommitQueue[Item] = CommitQueue(self._cycle, self.pool, load=load)
         self.renew: CommitQueue[RenewItem] = CommitQueue(in_thread(_renew), self.renewal_pool, self.pool, load=load)
-        self.step: CommitQueue[StepItem] = CommitQueue(
-            _with_task_lookup(partial(steps.record, wait=False)), self.pool, load=load
-        )
-        self.finish: CommitQueue[FinishItem] = CommitQueue(self._finish, self.pool, load=load)
-        self.release: CommitQueue[Item] = CommitQueue(
-            _with_task_lookup(lambda items: attempts.release([item.held for item in items], wait=False)),
-            self.pool,
-            load=load,
-        )
+        self.step: CommitQueue[StepItem] = CommitQueue(in_thread(_record_steps), self.pool, load=load)
 
-    async def _finish(self, items: Sequence[FinishItem], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
-        needs_tasks = any(item.next is None for item in items)
-        combined = self._combined_claim(Counter(item.connection_id for item in items)) if needs_tasks else None
+    async def _cycle(self, items: Sequence[Item], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
+        combined = self._combined_claim(Counter(item.connection_id for item in items if isinstance(item, FinishItem)))
         if combined is None:
-            return await pool.run(lambda: attempts.finish(_with_tasks(items), wait=False), key=key)
+            return await pool.run(lambda: run_cycle(_with_tasks(items)).results, key=key)
         request, claimed = combined
         outcome: ClaimOutcome | None = None
         try:
-            results, outcome = await pool.run(lambda: finish_and_claim(_with_tasks(items), request), key=key)
+            results, outcome = await pool.run(lambda: run_cycle(_with_tasks(items), request), key=key)
             return results
         finally:
             # Only after the connections have dropped the finished attempts: the claimed tasks take their slots.
@@ -134,15 +121,15 @@ def _renew(items: Sequence[RenewItem]) -> list[Result]:
         return attempts.renew(_with_tasks(items), wait=False)
 
 
+def _record_steps(items: Sequence[StepItem]) -> list[Result]:
+    return steps.record(_with_tasks(items), wait=False)
+
+
 def _may_retry_in_parts(error: BaseException) -> bool:
     """Whether a failed batch may be retried in parts. Without a database connection, every part would fail."""
     if isinstance(error, CommitOutcomeUnknown | PoolTimeout):
         return False
     return not (isinstance(error, Error) and is_lost(error))
-
-
-def _with_task_lookup(action: Callable[[Sequence[T]], list[Result]]) -> Transaction[T, Result]:
-    return in_thread(lambda items: action(_with_tasks(items)))
 
 
 def _with_tasks(items: Sequence[T]) -> Sequence[T]:

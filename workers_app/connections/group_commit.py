@@ -1,8 +1,8 @@
 """Group commit: requests that arrive during a transaction share the next one.
 
 Batching adds no delay. An idle batcher commits the requests of one event loop iteration at once, and a busy one commits
-all queued requests together. If a transaction takes longer than `wait_seconds` (a row lock, a slow disk), the next one
-starts concurrently. A failed batch is split and retried, so that one bad request cannot fail the others.
+all queued requests together. Only if a transaction takes much longer than recent ones does the next one start
+concurrently. A failed batch is split and retried, so that one bad request cannot fail the others.
 
 Only requests with the same key (their application) share a transaction, so one application's lock waits do not delay
 another. The state belongs to one event loop; the transactions run in thread pools. HTTP submits arrive in threads, and
@@ -17,15 +17,13 @@ from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
+from tasks_app.runtime import patience
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tasks_app.shares import may_take
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
-
-# On an overloaded node every transaction is slow. Running more at once would take threads from other applications.
-OVERLOAD_WAIT_FACTOR = 20
 
 Transaction = Callable[[Sequence[Item], BoundedPool, Hashable], Awaitable[Sequence[Result]]]
 
@@ -47,12 +45,11 @@ class _Request(Generic[Item, Result]):
 
 @dataclass(slots=True)
 class _Queue(Generic[Item, Result]):
-    """The waiting requests of one key, and the number of its running transactions."""
+    """The waiting requests of one key, and its running transactions."""
 
     key: Hashable
     waiting: deque[_Request[Item, Result]] = field(default_factory=deque)
-    active: int = 0
-    last_started_at: float = 0.0
+    active: dict[asyncio.Task[None], float] = field(default_factory=dict)  # -> when it started
     timer: asyncio.TimerHandle | None = None
 
 
@@ -81,10 +78,9 @@ class Batcher(Generic[Item, Result]):
         self._requests_max = requests_max
         self._splits = splits
         self._load = load
-        self._wait_seconds = wait_seconds
+        self._patience = patience.Patience(wait_seconds)
         self._queues: dict[Hashable, _Queue[Item, Result]] = {}
         self._waiting = 0
-        self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self, items: Sequence[Item], *, key: Hashable) -> Sequence[Result]:
         """Returns the results for `items` after the commit. Raises PoolSaturated or the transaction's error."""
@@ -102,15 +98,16 @@ class Batcher(Generic[Item, Result]):
     def _flush(self, queue: _Queue[Item, Result]) -> None:
         while queue.waiting:
             if queue.active:
-                wait_seconds = self._wait_seconds * (OVERLOAD_WAIT_FACTOR if self._load.is_heavy else 1)
-                remaining = wait_seconds - (time.monotonic() - queue.last_started_at)
+                # On an overloaded node, running more at once would take threads from other applications.
+                wait_seconds = self._patience.seconds + (patience.SECONDS_MAX if self._load.is_heavy else 0)
+                remaining = max(queue.active.values()) + wait_seconds - time.monotonic()
                 if remaining > 0:
                     self._flush_after(queue, remaining)
                     return
             pool = next((pool for pool in self._pools if pool.is_idle_for(queue.key)), None)
             if pool is None:
                 if queue.active:
-                    self._flush_after(queue, self._wait_seconds)
+                    self._flush_after(queue, self._patience.seconds)
                     return
                 pool = self._pools[0]  # Other keys are using all threads, so wait in the first pool.
             batch = self._take(queue)
@@ -143,15 +140,12 @@ class Batcher(Generic[Item, Result]):
         return batch
 
     def _start(self, queue: _Queue[Item, Result], batch: list[_Request[Item, Result]], pool: BoundedPool) -> None:
-        queue.active += 1
-        queue.last_started_at = time.monotonic()
         task = asyncio.get_running_loop().create_task(self._commit(batch, pool, queue.key))
-        self._tasks.add(task)
+        queue.active[task] = time.monotonic()
         task.add_done_callback(lambda task: self._on_done(queue, task))
 
     def _on_done(self, queue: _Queue[Item, Result], task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        queue.active -= 1
+        self._patience.record(time.monotonic() - queue.active.pop(task))
         if not task.cancelled():
             task.result()  # raises a bug in this module, so that it is logged
         self._flush(queue)

@@ -5,10 +5,9 @@ run a task.
 """
 
 import heapq
-import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import count, takewhile
+from itertools import count
 from typing import Self
 
 from tasks_app.domain.tasks.rows import TaskRow
@@ -36,10 +35,8 @@ class HeldAttempt:
     attempt_timeout_ms: int | None = None
     timeout_at: int | None = None
     is_delivered: bool = True  # its offer was sent, or is being sent
-    offered_at: float = -math.inf  # `time.monotonic()` when this connection sent its offer
     early_renewals: int = 0  # minus the on-time renewals
     renewed_at: int = 0
-    took_over_at: float | None = None  # `time.monotonic()` when a finish started it, until its own finish arrives
     cancels_sent: frozenset[CancelReason] = frozenset()
 
     @classmethod
@@ -131,11 +128,6 @@ class HeldAttempts:
     def unstarted_newest_first(self) -> list[HeldAttempt]:
         """The attempts that can be released: reservations, and running attempts whose offer was never sent."""
         return [one for one in reversed(self._attempts.values()) if not (one.is_running and one.is_delivered)]
-
-    def count_offered_since(self, moment: float) -> int:
-        """`moment` is a `time.monotonic()` value. Offers are sent in the order of their claims."""
-        sent = (attempt for attempt in reversed(self._attempts.values()) if attempt.is_delivered)
-        return sum(1 for _ in takewhile(lambda attempt: attempt.offered_at > moment, sent))
 
     def due(self, now_us: int) -> list[tuple[str, ExpiryReason]]:
         """Returns each expired lease, deadline or timeout once, as the attempt id and the reason for the worker."""

@@ -18,10 +18,16 @@ class OfferQueue:
         self._on_stopped = on_stopped
         self._offers: deque[Offer] = deque()
         self._is_sending = False
+        self._current: Offer | None = None  # Other code sees one only if the socket makes it wait.
         self._background = Background()
 
     def __len__(self) -> int:
         return len(self._offers)
+
+    @property
+    def is_backed_up(self) -> bool:
+        """Whether offers are waiting for the worker to read earlier ones."""
+        return self._current is not None and bool(self._offers)
 
     def extend(self, offers: Iterable[Offer]) -> None:
         self._offers.extend(offers)
@@ -40,7 +46,8 @@ class OfferQueue:
     async def _send_all(self) -> None:
         try:
             while self._offers:
-                await self._send(self._offers.popleft())
+                self._current = self._offers.popleft()
+                await self._send(self._current)
         finally:
-            self._is_sending = False
+            self._is_sending, self._current = False, None
             self._on_stopped()

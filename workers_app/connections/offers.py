@@ -5,12 +5,10 @@
 Nothing here waits for a claim. All code runs on the event loop.
 
 - `capacity.py` calculates how many tasks the worker can take.
-- `freed_slots.py` decides whether a request waits for more free slots.
 - `offer_queue.py` sends the offers in order.
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from tasks_app.domain.tasks.claims.claims import Offer
@@ -22,7 +20,6 @@ from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.connections import handshake
 from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.capacity import Capacity
-from workers_app.connections.freed_slots import FreedSlots
 from workers_app.connections.held_attempts import HeldAttempt
 from workers_app.connections.offer_queue import OfferQueue
 from workers_app.protocol import server_messages
@@ -48,7 +45,6 @@ class Offers:
         self.claimant = handshake.claimant(attempts.principal, hello, opened)
         self.capacity = Capacity(total=hello.capacity, normal_reserved_slots=hello.normal_reserved_slots)
         self.is_worker_silent = False  # It has lost a lease, and has sent no message since.
-        self.freed_slots = FreedSlots(attempts.held, self._update_request)
         self._attempts = attempts
         self._held = attempts.held
         self._dispatcher = dispatcher
@@ -81,22 +77,14 @@ class Offers:
         self.capacity = self.capacity._replace(total=total, reserve=reserve)
         self.request_tasks()
 
-    def request_tasks(self, *, after_finish: bool = False) -> None:
+    def request_tasks(self) -> None:
         """Tells the dispatcher how many tasks the worker can take. Call it whenever that number may have changed."""
-        if after_finish and not self.reserve:
-            self.freed_slots.finish_committed()
-        else:
-            self.freed_slots.request_now()
-
-    def _update_request(self) -> None:
         wanted = 0 if self._unsent else self.capacity.worth_claiming(len(self._held))
         self._dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
     def slots_after(self, ended: int) -> int:
-        """The number of tasks to claim once `ended` attempts have finished; 0 if more are about to finish."""
-        if self._unsent or self.capacity.normal_reserved_slots:
-            return 0
-        if not self.reserve and self.freed_slots.more_will_finish(besides=ended):
+        """The number of tasks to claim once `ended` attempts have finished."""
+        if self._unsent.is_backed_up or self.capacity.normal_reserved_slots:
             return 0
         return self.capacity.worth_claiming(len(self._held) - ended)
 
@@ -139,7 +127,7 @@ class Offers:
         self._unsent.extend(offers[:free_slots])
         if self._unsent.start_sending():
             # This runs after sending has started, so a slow worker claims nothing until it has read these offers.
-            asyncio.get_running_loop().call_soon(self._update_request)
+            asyncio.get_running_loop().call_soon(self.request_tasks)
 
     async def _release_surplus(self, surplus: Sequence[HeldAttempt]) -> None:
         await self._attempts.release_unstarted(surplus)
@@ -149,7 +137,7 @@ class Offers:
         attempt = self._held.get(offer.task.attempt_id or "")
         if attempt is None:
             return  # It was revoked or expired while it was queued.
-        attempt.is_delivered, attempt.offered_at = True, time.monotonic()
+        attempt.is_delivered = True
         telemetry.OFFERS.inc()
         if attempt.is_running:
             telemetry.attempt_started(self.claimant.session_id, attempt.attempt_id, attempt.task_id)

@@ -111,7 +111,7 @@ class Session:
         await self._connection.send(answer)
         if isinstance(message, client_messages.Drain):
             self.drains.worker_was_answered()
-        self.offers.request_tasks(after_finish=isinstance(message, client_messages.Finish))
+        self.offers.request_tasks()
         self.drains.close_if_done()
 
     async def _answer_to(self, message: client_messages.SequencedMessage) -> str:
@@ -126,7 +126,6 @@ class Session:
             case client_messages.Step():
                 return server_messages.answer("stepped", re=seq, items=await attempts.step(message.items))
             case client_messages.Finish():
-                self.offers.freed_slots.finish_received(item.attempt_id for item in message.items)
                 return server_messages.answer("finished", re=seq, items=await attempts.finish(message.items))
             case client_messages.Release():
                 return server_messages.answer("released", re=seq, items=await attempts.release(message.items))

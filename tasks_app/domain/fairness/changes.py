@@ -59,7 +59,9 @@ class KeyChanges:
             return False
         has_new_work = any(queue.turns or queue.has_new_tasks for queue in self.queues.values())
         changes = (change for queue in self.queues.values() for change in queue.keys.values())
-        return not has_new_work and all(one.slots < 0 and not (one.groups or one.may_be_empty) for one in changes)
+        return not has_new_work and all(
+            one.slots < 0 and not (one.groups or one.may_be_empty or one.starts) for one in changes
+        )
 
     def of(self, queue_id: str, key: str) -> KeyChange:
         """Returns the key's changes to add to. The key's rows are recomputed, even if nothing is added."""

@@ -13,11 +13,6 @@ JOIN_SQL: Final = (
     "LEFT JOIN orbit_handler_pause p ON p.namespace_id = q.namespace_id"
     " LEFT JOIN orbit_handler h ON h.namespace_id = p.namespace_id AND h.handler = p.handler"
 )
-# The `handler_ref` of a row of `orbit_task` if it is paused, and otherwise NULL.
-OF_TASK_SQL: Final = (
-    "(SELECT h.handler_ref FROM orbit_handler h JOIN orbit_handler_pause p"
-    " ON p.namespace_id = h.namespace_id AND p.handler = h.handler WHERE h.handler_ref = orbit_task.handler_ref)"
-)
 
 
 def in_queue(tx: Tx, queue_id: str) -> frozenset[int]:

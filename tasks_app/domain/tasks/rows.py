@@ -123,16 +123,18 @@ def _lock_query(tx: Tx, task_ids: Collection[str], skip_locked: bool) -> Query:
 
 
 class LockedTasks:
-    """Locks the tasks that workers' messages name. The clock and the queries `also` are read in the same round trip,
-    after the locks are granted.
+    """Locks the tasks that workers' messages name. The clock is read in the same round trip, after the locks.
 
+    `with_clock` are queries to send instead of the clock's. The caller sets the clock from their rows, `also_read`.
     With `wait=False`, tasks that another transaction holds are skipped and listed in `busy`.
     """
 
-    def __init__(self, tx: Tx, task_ids: Collection[str], *, wait: bool, also: Sequence[Query] = ()) -> None:
-        locked, now, *self.also_read = tx.queries(_lock_query(tx, task_ids, not wait), tx.now_query(), *also)
-        tx.set_now(now[0][0])
-        self._now_us = tx.now_us
+    def __init__(self, tx: Tx, task_ids: Collection[str], *, wait: bool, with_clock: Sequence[Query] = ()) -> None:
+        locked, *self.also_read = tx.queries(_lock_query(tx, task_ids, not wait), *(with_clock or [tx.now_query()]))
+        if not with_clock:
+            (((now_us,),),) = self.also_read
+            tx.set_now(now_us)
+        self._tx = tx
         self.rows: dict[str, TaskRow] = {values[0]: from_columns(values) for values in locked}
         self.busy: set[str] = set()
         if not wait and (missing := [task_id for task_id in task_ids if task_id and task_id not in self.rows]):
@@ -143,7 +145,7 @@ class LockedTasks:
     def running(self, held: AttemptRef) -> TaskRow | None:
         """The task, if it runs under this attempt with a lease that has not expired."""
         row = self.rows.get(held.task_id)
-        is_running = row is not None and row.is_held_by(held, TaskState.RUNNING) and row.has_lease(self._now_us)
+        is_running = row is not None and row.is_held_by(held, TaskState.RUNNING) and row.has_lease(self._tx.now_us)
         return row if is_running else None
 
     def refusal(self, held: AttemptRef) -> Result:

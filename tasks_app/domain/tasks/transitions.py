@@ -219,6 +219,11 @@ class Ledger:
         return self._keyless_running[queue_id]
 
     @property
+    def changed_queues(self) -> set[str]:
+        """The queues whose rows the last flush may lock."""
+        return {*self._queues, *self.keys.queues}
+
+    @property
     def changes_resource_keys(self) -> bool:
         return bool(self._resources)
 

@@ -53,7 +53,7 @@ def discard_rows_and_statistics() -> None:
 def analyze_finished_tasks() -> None:
     tenant = f.make_tenant()
     f.submit_together(tenant, *[{}] * 20)
-    attempts.finish([f.report_of(offer) for offer in f.run_all(tenant, 20)])
+    attempts.move([f.report_of(offer) for offer in f.run_all(tenant, 20)])
     event_feed.sequence(tenant.namespace_id)
     analyze_tables()
 

@@ -118,7 +118,7 @@ def fill_tables(tenant, rows):
         f.submit_together(tenant, *({"resource_key": key, **f.child_of(parent)} for key in keys))
         offers = f.run_all(tenant, len(keys))
         record_steps(offers)
-        attempts.finish([f.report_of(offer) for offer in offers])
+        attempts.move([f.report_of(offer) for offer in offers])
         f.submit_together(tenant, *({"handler": "foreign", "fairness_key": key} for key in keys))
     f.finish(parent)
     f.backlog(f.submit(tenant, handler="foreign"), rows)
@@ -137,7 +137,7 @@ def run_tasks(tenant, tasks):
     attempts.renew([RenewItem(f.held(offer), percent=1) for offer in running])
     assert len(history.locate(tenant.namespace_id, [offer.task.attempt_id for offer in running])) == len(running)
     pairs = zip(running, waiting, strict=True)
-    results = attempts.finish([f.report_of(one, next=f.held(other), starter=f.starter(tenant)) for one, other in pairs])
+    results = attempts.move([f.report_of(one, next=f.held(other), starter=f.starter(tenant)) for one, other in pairs])
     assert {result.next.answer for result in results} == {Answer.STARTED}
 
     record_steps(waiting)
@@ -146,7 +146,7 @@ def run_tasks(tenant, tasks):
     f.sweep()
     again = f.claim(tenant, limit=BATCH, supports_steps=True).offers
     assert [len(result.steps) for result in f.start_knowing_steps(tenant, *again)] == [1] * len(waiting)
-    attempts.finish([f.report_of(offer) for offer in again])
+    attempts.move([f.report_of(offer) for offer in again])
 
 
 def run_family(tenant):
@@ -164,7 +164,7 @@ def run_family(tenant):
 
 def poll_and_prune(tenant):
     task_ids = f.submit_many(tenant, BATCH)
-    attempts.finish([f.report_of(offer) for offer in f.run_all(tenant, BATCH)])
+    attempts.move([f.report_of(offer) for offer in f.run_all(tenant, BATCH)])
     waits = [Wait(("task", task_id), seen=1, wait_ms=1000, document={}) for task_id in task_ids]
     assert len(long_poll_changes.changed(waits)) == BATCH
     of_tasks, cutoff = retention.kinds()[0], f.now() + 1

@@ -62,7 +62,7 @@ def test_submitters_workers_and_sweepers_at_once_do_every_task(database: None, p
                 f.report_of(offer, end, retry_after_ms=choose.choice([0, 1]))
                 for offer, end in zip(started, ends, strict=True)
             ]
-            answers.extend(result.answer for result in attempts.finish(reports))
+            answers.extend(result.answer for result in attempts.move(reports))
 
     def sweep(_: random.Random) -> None:
         while not is_done():

@@ -3,7 +3,7 @@
 import pytest
 
 from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.runtime import hints
 from tasks_app.runtime.hints import Hint, HintKind, publish, subscribe
 from tests.tasks_app import factories as f
@@ -71,6 +71,6 @@ def test_a_permit_that_the_same_transaction_takes_again_is_not_announced(
 ):
     report = f.report_of(f.running(tenant, resource_key="k"))
     f.submit(tenant, resource_key=next_key)
-    _, outcome = finish_and_claim([report], f.order(tenant))
+    _, outcome = run_cycle([report], f.order(tenant))
     assert len(outcome.offers) == 1
     assert any(hint.kind is HintKind.PERMIT_FREED for hint in told) is (next_key != "k")

@@ -12,26 +12,77 @@ locked by another transaction is answered LOCKED, and the caller tries again.
 Every operation is safe to repeat, so `run_idempotent_transaction` simply runs it again if a COMMIT gets no reply.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.fairness.backlogs import KeyLimit
-from tasks_app.domain.tasks.attempts import finishing, releasing, renewing, starting, successors
+from tasks_app.domain.tasks.attempts import finishing, releasing, renewing, starting
+from tasks_app.domain.tasks.attempts.starting import StartBatch
 from tasks_app.domain.tasks.rows import LockedTasks
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.rules.attempt_items import AttemptRef, FinishItem, RenewItem, Result, StartItem
+from tasks_app.rules.attempt_items import (
+    FREES_SLOT,
+    AttemptRef,
+    FinishItem,
+    Item,
+    ReleaseItem,
+    RenewItem,
+    Result,
+    StartItem,
+)
 
 _RATE_LIMIT_RACES_MAX = 8  # how often a start is repeated because another transaction used up a rate limit first
+_VERBS: dict[type[Item], str] = {FinishItem: "finish", ReleaseItem: "release", StartItem: "start"}
 
 
-def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
-    """Starts attempts. A worker may run a task only after STARTED. A repeated start is answered STARTED again."""
+def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
+    """Commits any mix of finishes, releases and starts.
+
+    - A `FinishItem` records an outcome. It is answered COMMITTED, ALREADY if it is repeated, or LOST if it is late.
+      Its `next_start` can name a *successor*: a reserved task for the slot that becomes free. `Result.next` answers
+      that start. If the finish freed the slot but `Result.next` is None, the successor needs a `StartItem`.
+    - A `ReleaseItem` requeues a task that has not run. It keeps its position, and no attempt is counted.
+    - A `StartItem` starts an attempt. A worker may run a task only after STARTED, which also answers a repeated start.
+    """
     if not items:
         return []
-    results = _start_with_retries(items, wait=wait)
-    crash_points.point("start.committed")
+    results = _move_with_retries(items, wait=wait)
+    pass_crash_points(items, "committed")
     return results
+
+
+def lock(tx: Tx, items: Sequence[Item], *, wait: bool) -> StartBatch:
+    """Locks the tasks of the items and of their successors with one statement."""
+    starts = [item for item in items if isinstance(item, StartItem)]
+    starts += filter(None, (item.next_start for item in items if isinstance(item, FinishItem)))
+    return starting.lock_and_authorize(tx, starts, wait=wait, also_lock={item.held.task_id for item in items})
+
+
+def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Result]:
+    """Like `move`, in the caller's transaction, which ends with `starting.flush_and_spend`.
+
+    Starts come last, so that they can use the freed permits, and so that no task changes its state twice.
+    """
+    finishes = [item for item in items if isinstance(item, FinishItem)]
+    finished = finishing.finish_all(ledger, batch.tasks, finishes)
+    released = [releasing.release_one(ledger, batch.tasks, one.held) for one in items if isinstance(one, ReleaseItem)]
+    batch.free_finished_slots(ledger)
+    finished = [_with_successor(ledger, batch, *pair) for pair in zip(finishes, finished, strict=True)]
+    started = starting.start_all(ledger, batch, [item for item in items if isinstance(item, StartItem)])
+    by_kind: dict[type[Item], Iterator[Result]] = {
+        FinishItem: iter(finished),
+        ReleaseItem: iter(released),
+        StartItem: iter(started),
+    }
+    return [next(by_kind[type(item)]) for item in items]
+
+
+def _with_successor(ledger: Ledger, batch: StartBatch, item: FinishItem, finished: Result) -> Result:
+    if (successor := item.next_start) is None or finished.answer not in FREES_SLOT:
+        return finished
+    return replace(finished, next=starting.start_successor(ledger, batch, successor))
 
 
 def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
@@ -50,77 +101,37 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
     return run_idempotent_transaction(run)
 
 
-def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
-    """Records the outcomes of attempts. Answers COMMITTED, ALREADY for a repeated report, or LOST for a late one.
-
-    An item's `next_start` can name a reserved task to start in the slot that becomes free. `Result.next` answers that
-    start. If the finish freed the slot but `Result.next` is None, call `start` for that task.
-    """
-    if not items:
-        return []
-
-    def run(tx: Tx) -> list[Result]:
-        ledger = Ledger(tx)
-        results = finish_in(ledger, items, wait=wait)
-        ledger.flush()
-        crash_points.point("finish.before_commit")
-        return results
-
-    results = run_idempotent_transaction(run)
-    crash_points.point("finish.committed")
-    return results
-
-
-def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
-    """Like `finish`, in the caller's transaction. The caller flushes the ledger."""
-    if any(item.next_start is not None for item in items):
-        return successors.finish_and_start(ledger, items, wait=wait)
-    tasks = LockedTasks(ledger.tx, {item.held.task_id for item in items}, wait=wait)
-    return finishing.finish_all(ledger, tasks, items)
-
-
-def release(items: Sequence[AttemptRef], *, wait: bool = True) -> list[Result]:
-    """Requeues tasks that a worker holds but has not run. They keep their position, and no attempt is counted."""
-    if not items:
-        return []
-
-    def run(tx: Tx) -> list[Result]:
-        ledger = Ledger(tx)
-        results = release_in(ledger, items, wait=wait)
-        ledger.flush()
-        crash_points.point("release.before_commit")
-        return results
-
-    return run_idempotent_transaction(run)
-
-
 def release_in(ledger: Ledger, items: Sequence[AttemptRef], *, wait: bool) -> list[Result]:
-    """Like `release`, in the caller's transaction. The caller flushes the ledger."""
+    """Releases attempts in the caller's transaction. The caller flushes the ledger."""
     tasks = LockedTasks(ledger.tx, {item.task_id for item in items}, wait=wait)
     return [releasing.release_one(ledger, tasks, item) for item in items]
 
 
-def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Result]:
+def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
     """A rate limit allows a *budget* of starts. If another transaction spends it first, ours rolls back."""
     for _ in range(_RATE_LIMIT_RACES_MAX):
         try:
-            return _start_once(items, wait=wait)
+            return _move_once(items, wait=wait)
         except (starting.BudgetConflict, KeyLimit):
             continue
     # Every race was lost. Tasks with a rate limit are answered LIMITED, so that the others can start.
-    return _start_once(items, wait=wait, refuse_rate_limited=True)
+    return _move_once(items, wait=wait, refuse_rate_limited=True)
 
 
-def _start_once(items: Sequence[StartItem], *, wait: bool, refuse_rate_limited: bool = False) -> list[Result]:
+def _move_once(items: Sequence[Item], *, wait: bool, refuse_rate_limited: bool = False) -> list[Result]:
     def run(tx: Tx) -> list[Result]:
-        batch = starting.lock_and_authorize(tx, items, wait=wait)
+        batch = lock(tx, items, wait=wait)
         if refuse_rate_limited:
             batch.treat_budgets_as_spent()
         ledger = Ledger(tx)
-        results = starting.start_all(ledger, batch, items)
-        ledger.flush()  # Also counts the starts against the rate limits of fairness keys, or raises KeyLimit.
-        starting.spend_budgets(tx, batch)  # Does so for queues and applications, or raises BudgetConflict.
-        crash_points.point("start.before_commit")
+        results = move_in(ledger, batch, items)
+        starting.flush_and_spend(ledger, batch)
+        pass_crash_points(items, "before_commit")
         return results
 
     return run_idempotent_transaction(run)
+
+
+def pass_crash_points(items: Sequence[Item], boundary: str) -> None:
+    for kind in set(map(type, items)):
+        crash_points.point(f"{_VERBS[kind]}.{boundary}")

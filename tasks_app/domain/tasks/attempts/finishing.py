@@ -1,6 +1,6 @@
 """Ends an attempt, when its worker reports an outcome or its lease expires.
 
-`rules/endings.py` decides what happens to the task, and this module records it. `attempts.finish` runs the transaction.
+`rules/endings.py` decides what happens to the task, and this module records it. `attempts.move` runs the transaction.
 """
 
 import json

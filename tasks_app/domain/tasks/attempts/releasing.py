@@ -1,4 +1,4 @@
-"""Returns a task that a worker has not run to its queue. `attempts.release` runs the transaction."""
+"""Returns a task that a worker has not run to its queue. `attempts.move` runs the transaction."""
 
 from typing import Any
 

@@ -1,16 +1,16 @@
-"""Decides whether a reserved task may start, and moves it to RUNNING. `attempts.start` runs the transaction."""
+"""Decides whether a reserved task may start, and moves it to RUNNING. `attempts.move` runs the transaction."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tasks_app.databases import dialect
-from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.limits import key_gates, paused_handlers
-from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
+from tasks_app.domain.limits import key_gates, queue_limits
+from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.limits.key_gates import KeyGate
+from tasks_app.domain.limits.queue_limits import QueueLimits
 from tasks_app.domain.limits.quotas import spend_statement
 from tasks_app.domain.tasks import inquiry_rows, restored
 from tasks_app.domain.tasks.attempts.renewing import lease_end
@@ -40,15 +40,22 @@ class _StartLimits:
 
 
 @dataclass(frozen=True, slots=True)
+class Grants:
+    """The limits and credentials that a transaction has read. Its claim does not read them again."""
+
+    queues: Mapping[str, QueueLimits] = field(default_factory=dict)
+    consumers: Mapping[str, Principal | None] = field(default_factory=dict)  # by credential; None if it may not consume
+
+
+@dataclass(frozen=True, slots=True)
 class StartBatch:
     """The locked tasks of one transaction, with the credentials and limits that decide whether they may start."""
 
     tasks: LockedTasks
-    consumers: Mapping[Starter, Principal | None]  # None if the starter may not consume tasks
+    grants: Grants
     queues: Mapping[str, _StartLimits]
     applications: Mapping[str, _StartLimits]
     keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
-    paused_handlers: Collection[int]
 
     def limits_of(self, row: TaskRow) -> list[_StartLimits]:
         """Returns the limits of a reserved task."""
@@ -79,24 +86,23 @@ def lock_and_authorize(
 
     If fairness keys have limits, those take another one.
     """
+    if not items:
+        return StartBatch(LockedTasks(tx, also_lock, wait=wait), Grants(), queues={}, applications={}, keys={})
     task_ids = sorted({item.held.task_id for item in items})
-    starters = sorted({item.starter for item in items}, key=lambda starter: starter.session_id)
-    credentials = [principal_query(tx, starter.credential_id) for starter in starters]
-    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, also=[_limits_query(tx, task_ids), *credentials])
-    limit_rows, *principals = tasks.also_read
-    consumers = {starter: authorized_consumer(tx, rows) for starter, rows in zip(starters, principals, strict=True)}
-    queues: dict[str, _StartLimits] = {}
-    applications: dict[str, _StartLimits] = {}
-    with_key_limits: set[str] = set()
-    for queue_id, application_id, paused, has_key_limits, *gate_columns, _paused_handler in limit_rows:
-        if has_key_limits:
-            with_key_limits.add(queue_id)
-        queue, application = gates_from(gate_columns)
-        queues[queue_id] = _start_limits(tx, queue, paused=paused)
-        applications[application_id] = _start_limits(tx, application)
-    rows = [row for row in map(tasks.rows.get, task_ids) if row is not None and row.queue_id in with_key_limits]
-    paused_refs = {ref for *_, ref in limit_rows if ref is not None}
-    return StartBatch(tasks, consumers, queues, applications, _key_limits(tx, rows), paused_refs)
+    credential_ids = sorted({item.starter.credential_id for item in items})
+    queries = [queue_limits.of_tasks_query(tx, task_ids), *(principal_query(tx, one) for one in credential_ids)]
+    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=queries)
+    limit_rows, *principal_rows = tasks.also_read
+    limits = queue_limits.by_queue(tx, limit_rows)
+    consumers = {one: authorized_consumer(tx, rows) for one, rows in zip(credential_ids, principal_rows, strict=True)}
+    starting = filter(None, map(tasks.rows.get, task_ids))
+    return StartBatch(
+        tasks,
+        Grants(limits, consumers),
+        queues={one.queue_id: _start_limits(tx, one.queue, paused=one.paused) for one in limits.values()},
+        applications={one.application_id: _start_limits(tx, one.application) for one in limits.values()},
+        keys=_key_limits(tx, [row for row in starting if limits[row.queue_id].has_key_limits]),
+    )
 
 
 def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
@@ -114,18 +120,6 @@ def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _Start
 def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _StartLimits:
     starts_left = None if gate.budget is None else gate.budget.left(tx.now_us)
     return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
-
-
-def _limits_query(tx: Tx, task_ids: Sequence[str]) -> Query:
-    """Selects the gates of the queues and applications of these tasks, and their paused handlers."""
-    sql = (
-        f"SELECT DISTINCT q.queue_id, a.application_id, q.paused, {key_gates.HAS_KEY_LIMITS_SQL}, {GATE_COLUMNS},"
-        f" {paused_handlers.OF_TASK_SQL} FROM orbit_task{tx.dialect.force_primary_key()}"
-        " JOIN orbit_queue q ON q.queue_id = orbit_task.queue_id"
-        " JOIN orbit_application a ON a.application_id = q.application_id"
-        f" WHERE orbit_task.task_id IN ({dialect.placeholders(task_ids)})"
-    )
-    return sql, task_ids
 
 
 def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | None:
@@ -155,7 +149,7 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
-    """Starts an attempt in the transaction that has freed its slot. Returns None if it needs a separate `start`.
+    """Starts an attempt in the transaction that has freed its slot. Returns None if it needs its own item.
 
     A start must not hold up the finishes. So it is left out if its task is locked, if it must spend a start budget,
     which can fail, or if recorded steps must be read for it.
@@ -216,14 +210,14 @@ def _admit(tx: Tx, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_f
     """Counts the start of a reserved task against the budgets and returns STARTED, or returns why it cannot."""
     if not row.has_lease(tx.now_us):
         return Answer.LEASE_LOST
-    consumer = batch.consumers[starter]
+    consumer = batch.grants.consumers[starter.credential_id]
     if consumer is None or consumer.namespace_id != row.namespace_id or not consumer.in_scope(row.queue_id):
         return Answer.LEASE_LOST
     if row.is_past_deadline(tx.now_us):
         return Answer.EXPIRED
     if batch.queues[row.queue_id].paused:
         return Answer.QUEUE_PAUSED
-    if row.handler_ref in batch.paused_handlers:
+    if row.handler_ref in batch.grants.queues[row.queue_id].paused_handlers:
         return Answer.LIMITED
     all_limits = batch.limits_of(row)
     for limits in all_limits:
@@ -261,8 +255,17 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
     return lease_until
 
 
-def spend_budgets(tx: Tx, batch: StartBatch) -> None:
-    """Subtracts the starts from the budgets of their queues and applications. Raises `BudgetConflict`."""
+def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
+    """Flushes the ledger, and subtracts the starts from their budgets. Raises `BudgetConflict` or `KeyLimit`."""
+    tx = ledger.tx
+    spending = {queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent}
+    if spending and ledger.changed_queues:
+        # Otherwise the counters could lock the application before a queue whose budget is spent.
+        ledger.flush(is_last=False)
+        queue_ids = sorted(spending | ledger.changed_queues)
+        queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"
+        tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", queue_ids)
+    ledger.flush()
     _spend(tx, "orbit_queue", "queue_id", batch.queues)
     _spend(tx, "orbit_application", "application_id", batch.applications)
 

@@ -6,8 +6,11 @@ from copy import deepcopy
 from typing import Any
 
 from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
+from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import capacity as claim_capacity
 from tasks_app.domain.tasks.claims import key_candidates, ready_index
 from tasks_app.domain.tasks.claims.capacity import Capacity
@@ -18,20 +21,18 @@ from tasks_app.states import Lane, TaskState
 _READ_AHEAD_TASKS = 32
 
 
-def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity, list[Candidate]]:
+def read_with_capacity(ledger: Ledger, request: ClaimRequest, grants: Grants) -> tuple[Capacity, list[Candidate]]:
     """Returns the capacity of a claim and its first candidates.
 
     To save a round trip, the index is read together with the limits, before it is known which queues are open and
     which handlers are paused.
     """
     tx = ledger.tx
-    gates_query = claim_capacity.gates_query(tx, request)
     ranges = ready_index.ranges_of(request.claimant, request.queue_ids)
     if ready_index.has_few_seeks(ranges):
         seeks = ready_index.all_seeks(ranges)
         rows_query = ready_index.rows_query(tx, seeks, request.limit, request.max_urgent, tried=0)
-        gate_rows, index_rows = tx.queries(gates_query, rows_query)
-        capacity = claim_capacity.from_gates(ledger, request, gate_rows)
+        capacity, (index_rows,) = _capacity_and_rows(ledger, request, grants, rows_query)
         seeks = [seek for seek in seeks if seek.handler_ref not in capacity.paused_handlers]
         found = _eligible(index_rows, capacity, tried=())
         # In a queue with fairness keys, these rows only show that there is work.
@@ -39,11 +40,24 @@ def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity,
         plain = [candidate for candidate in found if candidate.queue_id not in with_keys]
         return capacity, sorted(plain + _by_key(ledger, with_keys, seeks, capacity, tried=()))
 
-    gate_rows, *bounds = tx.queries(gates_query, *ready_index.bounds_queries(tx, ranges))
-    capacity = claim_capacity.from_gates(ledger, request, gate_rows)
+    capacity, bounds = _capacity_and_rows(ledger, request, grants, *ready_index.bounds_queries(tx, ranges))
     ranges = ready_index.without(ranges, capacity.paused_handlers)
     seeks = ready_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
     return capacity, _read_seeks(ledger, seeks, capacity, tried=())
+
+
+def _capacity_and_rows(
+    ledger: Ledger, request: ClaimRequest, grants: Grants, *queries: Query
+) -> tuple[Capacity, list[list[tuple[Any, ...]]]]:
+    """Runs the queries. The same round trip reads the queues' limits, unless `grants` has them."""
+    tx = ledger.tx
+    if queries and grants.queues.keys() >= set(request.queue_ids):
+        limits, rows = {queue_id: grants.queues[queue_id] for queue_id in request.queue_ids}, tx.queries(*queries)
+    else:
+        limits_query = queue_limits.of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
+        limit_rows, *rows = tx.queries(limits_query, *queries)
+        limits = queue_limits.by_queue(tx, limit_rows)
+    return claim_capacity.from_gates(ledger, request, limits), rows
 
 
 def read(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
@@ -116,9 +130,8 @@ def _eligible(index_rows: Sequence[tuple[Any, ...]], capacity: Capacity, tried: 
 
 def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str, int]]:
     """Returns what `request` could claim now, in claim order, and the capacity of each queue."""
-    gate_rows = tx.rows(*claim_capacity.gates_query(tx, request))
     ledger = Ledger(tx)
-    capacity = claim_capacity.from_gates(ledger, request, gate_rows)
+    capacity, _ = _capacity_and_rows(ledger, request, Grants())
     if capacity.remaining < 1:
         return [], {}
     candidates = read(ledger, request, capacity, tried=())

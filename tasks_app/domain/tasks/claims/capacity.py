@@ -4,16 +4,13 @@ The limits are read without locks. If they are out of date, the guarded counter 
 or `start_budgets.confirm` raise `RunningLimit`, and the claim is rolled back.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
 
-from tasks_app.databases import dialect
-from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.limits import paused_handlers
-from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
+from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.limits.key_gates import KeyGate
+from tasks_app.domain.limits.queue_limits import QueueLimits
 from tasks_app.domain.tasks.claims import start_budgets
 from tasks_app.domain.tasks.claims.start_budgets import Starts
 from tasks_app.domain.tasks.claims.values import ClaimRequest, EmptyReason
@@ -82,42 +79,17 @@ class Capacity:
             self.urgent_left -= 1
 
 
-class _QueueRow(NamedTuple):
-    """A row of `gates_query`. Its gates include this transaction's unwritten changes."""
-
-    queue_id: str
-    weight: int
-    paused: bool
-    has_fairness_keys: bool
-    queue: Gate
-    application: Gate
-    now_us: int
-
-
-def gates_query(tx: Tx, request: ClaimRequest) -> Query:
-    """Selects the limits of the requested queues and of their application, the clock and the paused handlers."""
-    sql = (
-        f"SELECT q.queue_id, q.weight, q.paused, q.has_fairness_keys, {GATE_COLUMNS}, {tx.now_sql}, h.handler_ref"
-        " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
-        f" {paused_handlers.JOIN_SQL}"
-        f" WHERE q.queue_id IN ({dialect.placeholders(request.queue_ids)}) AND q.namespace_id = %s"
-    )
-    return sql, [*request.queue_ids, request.claimant.namespace_id]
-
-
-def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequence[Any]]) -> Capacity:
-    """Returns the capacity for the rows of `gates_query`, including this transaction's unwritten changes."""
+def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, QueueLimits]) -> Capacity:
+    """Returns the capacity of the requested queues, including this transaction's unwritten changes."""
     tx = ledger.tx
-    one_per_queue = {row[0]: row for row in gate_rows}
-    rows = [_queue_row(ledger, request, row) for row in one_per_queue.values()]
+    rows = [_after_changes(ledger, limits) for limits in queues.values()]
     if not rows:
         return Capacity()
-    tx.set_now(rows[0].now_us)
-    application = rows[0].application  # All the queues belong to one application.
+    application = rows[0].application  # All the queues belong to one namespace.
     gates = [application, *(row.queue for row in rows)]
     capacity = Capacity(
         urgent_left=request.max_urgent,
-        paused_handlers=frozenset(ref for *_, ref in gate_rows if ref is not None),
+        paused_handlers=frozenset(rows[0].paused_handlers),
         free_slots=request.free_slots,
         slow_keys=request.slow_keys,
         has_tiers=request.claimant.policy is Policy.STRICT,
@@ -126,7 +98,7 @@ def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequen
         is_scarce=any(is_scarce(gate, request.limit) for gate in gates),
     )
     application_id = request.claimant.application_id
-    starts = start_budgets.read(tx, application_id, one_per_queue.keys()) if capacity.has_start_rate else {}
+    starts = start_budgets.read(tx, application_id, queues.keys()) if capacity.has_start_rate else {}
 
     # If several reasons apply, a pause is reported before a concurrency limit, and that before a start rate.
     unpaused = [row for row in rows if not row.paused]
@@ -147,15 +119,16 @@ def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequen
     return capacity
 
 
-def _queue_row(ledger: Ledger, request: ClaimRequest, row: Sequence[Any]) -> _QueueRow:
-    queue_id, weight, paused, has_fairness_keys, *gate_columns, now_us, _paused_handler = row
-    queue, application = gates_from(gate_columns)
-    queue = queue.after(ledger.running_change(queue_id))
-    application = application.after(ledger.running_change(request.claimant.application_id))
-    return _QueueRow(queue_id, weight, paused, has_fairness_keys, queue, application, now_us)
+def _after_changes(ledger: Ledger, limits: QueueLimits) -> QueueLimits:
+    return limits._replace(
+        queue=limits.queue.after(ledger.running_change(limits.queue_id)),
+        application=limits.application.after(ledger.running_change(limits.application_id)),
+    )
 
 
-def _add_queue(tx: Tx, capacity: Capacity, row: _QueueRow, *, wanted: int, starts: Starts | None) -> EmptyReason | None:
+def _add_queue(
+    tx: Tx, capacity: Capacity, row: QueueLimits, *, wanted: int, starts: Starts | None
+) -> EmptyReason | None:
     """Adds an open queue to `capacity`, or returns why the queue is closed."""
     queue = row.queue
     if row.paused:

@@ -15,8 +15,9 @@ from django.conf import settings
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
-from tasks_app.databases.transactions import Tx, run_transaction, run_verified_transaction
+from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, run_transaction, run_verified_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
+from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import candidates as claim_candidates
 from tasks_app.domain.tasks.claims import reservation, start_budgets
 from tasks_app.domain.tasks.claims.capacity import Capacity
@@ -33,9 +34,10 @@ __all__ = [
     "EmptyReason",
     "Offer",
     "claim",
-    "claim_in",
+    "claim_alongside",
+    "committed",
+    "confirm",
     "confirm_offers",
-    "record_metrics",
 ]
 
 _ROUNDS_MAX = 64  # how often one transaction may choose among candidates
@@ -44,23 +46,28 @@ _RESERVATION_SHARE_MAX = 0.1
 _TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last place under a concurrency limit
 
 
-def claim(request: ClaimRequest) -> ClaimOutcome:
+def claim(request: ClaimRequest, *, within_seconds: float = TRANSACTION_SECONDS_MAX) -> ClaimOutcome:
     """Claims up to `request.limit` tasks in a new transaction, or says why it found none."""
     with telemetry.CLAIM_SECONDS.time():
-        outcome = _claim_with_retries(request)
-    record_metrics(outcome)
-    crash_points.point("claim.committed")
+        outcome = _claim_with_retries(request, within_seconds)
+    committed(outcome)
     return outcome
 
 
-def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: bool = True) -> ClaimOutcome:
-    """Claims in the caller's transaction. The `ledger` collects the state changes, and the caller writes them.
+def claim_alongside(ledger: Ledger, request: ClaimRequest, grants: Grants) -> ClaimOutcome:
+    """Claims in a transaction that has other work. The caller flushes, then calls `confirm` and `committed`."""
+    with telemetry.CLAIM_SECONDS.time():
+        return _claim_in(ledger, request, grants, wait_for_resource_keys=False)
+
+
+def _claim_in(ledger: Ledger, request: ClaimRequest, grants: Grants, *, wait_for_resource_keys: bool) -> ClaimOutcome:
+    """Collects the state changes of a claim in the `ledger`.
 
     A resource key limits how many tasks use one resource at once. If another transaction has locked a task's key, the
     claim waits for it, or skips the task if `wait_for_resource_keys` is False.
     """
     ends_at = time.monotonic() + _RESERVATION_SHARE_MAX * settings.ORBIT.reservation_ms / 1000
-    capacity, candidates = claim_candidates.read_with_capacity(ledger, request)
+    capacity, candidates = claim_candidates.read_with_capacity(ledger, request, grants)
     if capacity.remaining < 1:  # The queues are paused, or at a concurrency or rate limit.
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
@@ -76,7 +83,7 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: b
             refused = suspects.refuse_leading(claim_candidates.read_ahead(ledger, request, capacity, tried))
             if refused:
                 tried.update(candidate.task_id for candidate in refused)
-                locked = reservation.lock_tasks(ledger.tx, request, refused)
+                locked = reservation.lock_tasks(ledger.tx, request, refused, grants)
                 reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Postpones them.
                 continue
         if round_number > 0:
@@ -87,7 +94,7 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait_for_resource_keys: b
             break
         tried.update(candidate.task_id for candidate in chosen)
 
-        locked = reservation.lock_tasks(ledger.tx, request, chosen)
+        locked = reservation.lock_tasks(ledger.tx, request, chosen, grants)
         offers += reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Uses capacity.
 
         is_full = capacity.remaining < 1
@@ -113,24 +120,29 @@ def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: ResourcePermi
     )
 
 
-def _claim_with_retries(request: ClaimRequest) -> ClaimOutcome:
+def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOutcome:
     if request.is_empty:
         return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)
 
     def run(tx: Tx) -> ClaimOutcome:
         ledger = Ledger(tx)
-        outcome = claim_in(ledger, request)
+        outcome = _claim_in(ledger, request, Grants(), wait_for_resource_keys=True)
         ledger.flush()
-        start_budgets.confirm(tx, outcome)
-        crash_points.point("claim.before_commit")
+        confirm(tx, outcome)
         return outcome
 
     for _ in range(_TRANSACTIONS_MAX):
         try:
-            return run_verified_transaction(run, on_unknown_commit=confirm_offers)
+            return run_verified_transaction(run, on_unknown_commit=confirm_offers, within_seconds=within_seconds)
         except RunningLimit:
             continue  # Another node reached a concurrency or rate limit between our read and the flush.
     return ClaimOutcome(offers=(), reason=EmptyReason.QUEUE_LIMIT)
+
+
+def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
+    """The last step of a claim before its commit. Raises RunningLimit."""
+    start_budgets.confirm(tx, outcome)
+    crash_points.point("claim.before_commit")
 
 
 def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:
@@ -146,7 +158,9 @@ def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:
     return ClaimOutcome(offers, reason=None if offers else EmptyReason.NO_WORK, may_have_more=True)
 
 
-def record_metrics(outcome: ClaimOutcome) -> None:
+def committed(outcome: ClaimOutcome) -> None:
+    """Records the metrics of a committed claim."""
     result = "claimed" if outcome.offers else (outcome.reason or EmptyReason.NO_WORK).value
     telemetry.CLAIMS.labels(result=result).inc()
     telemetry.CLAIMED.inc(len(outcome.offers))
+    crash_points.point("claim.committed")

@@ -10,13 +10,13 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.tasks.attempts.starting import authorized_consumer, move_to_running
+from tasks_app.domain.tasks.attempts.starting import Grants, authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.suspects import Suspects, can_survive_loss
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, Offer
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.domain.tenants.credentials import Principal, principal_query
+from tasks_app.domain.tenants.credentials import Principal, principal_query, time_of
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules.attempt_items import Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
@@ -27,10 +27,10 @@ class LockedCandidates(NamedTuple):
     consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
 
 
-def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> LockedCandidates:
+def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate], grants: Grants) -> LockedCandidates:
     """Locks the chosen tasks that are still claimable, skipping those that others have locked.
 
-    The starter's credential is read in the same round trip, after the locks are granted.
+    The starter's credential is read in the same round trip, unless `grants` has it.
     """
     position = {candidate.task_id: number for number, candidate in enumerate(chosen)}
     sql = (
@@ -41,12 +41,17 @@ def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> Lo
         f" AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value}) ORDER BY task_id"
         f"{tx.dialect.for_update(skip_locked=True)}"
     )
-    credential_queries = [] if request.starter is None else [principal_query(tx, request.starter.credential_id)]
     # Read the clock again: since the gates were read, an attempt may have ended or a deadline may have passed.
-    rows, now, *credentials = tx.queries((sql, sorted(position)), tx.now_query(), *credential_queries)
-    tx.set_now(now[0][0], again=True)
+    lock, credential_id = (sql, sorted(position)), request.starter and request.starter.credential_id
+    if credential_id and credential_id not in grants.consumers:
+        rows, principal_rows = tx.queries(lock, principal_query(tx, credential_id))
+        tx.set_now(time_of(tx, principal_rows), again=True)
+        consumer = authorized_consumer(tx, principal_rows)
+    else:
+        rows, ((now_us,),) = tx.queries(lock, tx.now_query())
+        tx.set_now(now_us, again=True)
+        consumer = grants.consumers.get(credential_id or "")
     offers = sorted(map(_offer_from, rows), key=lambda offer: position[offer.task.task_id])
-    consumer = authorized_consumer(tx, credentials[0]) if credentials else None
     return LockedCandidates(offers, consumer)
 
 

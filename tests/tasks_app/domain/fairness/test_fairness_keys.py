@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.sweeps import key_rechecks
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
@@ -68,7 +68,7 @@ def test_a_key_with_slow_tasks_does_not_take_the_slots_of_one_with_fast_tasks(te
     f.submit_many(tenant, 10, fairness_key="fast")
     fast = [offer for offer in f.run_all(tenant, 4) if offer.task.fairness_key == "fast"]
     for _ in range(3):
-        _, outcome = finish_and_claim([f.report_of(offer) for offer in fast], f.order(tenant, limit=2))
+        _, outcome = run_cycle([f.report_of(offer) for offer in fast], f.order(tenant, limit=2))
         fast = outcome.offers
         assert keys_of(fast) == ["fast", "fast"]
         f.start_all(tenant, fast)
@@ -176,7 +176,7 @@ def test_one_batch_of_finishes_lowers_the_share_of_each_kind_of_key(tenant, defa
         reports += map(f.report_of, f.run_all(tenant, 3)[:count])
     f.submit_together(tenant, *({"fairness_key": key} for key in finishes))
 
-    attempts.finish(reports)
+    attempts.move(reports)
 
     rows = f.rows_of("orbit_key_backlog")
     assert {row.fairness_key: row.share for row in rows} == {
@@ -197,7 +197,7 @@ def test_one_batch_of_finishes_tells_apart_queues_and_similar_keys(tenant):
     for queue_id, key in finishes:
         f.submit(tenant, queue_id=queue_id, fairness_key=key)
 
-    attempts.finish(reports)
+    attempts.move(reports)
 
     assert {(row.queue_id, row.fairness_key): row.share for row in f.rows_of("orbit_key_backlog")} == {
         name: share_of(3 - count, weight=1) for name, count in finishes.items()
@@ -241,7 +241,7 @@ def test_a_queue_without_keys_runs_no_statement_about_keys(tenant):
     f.submit(tenant, queue_id=tenant.queue(), fairness_key="elsewhere")
     with CaptureQueriesContext(connection) as queries:
         f.submit_many(tenant, 2)
-        _, outcome = finish_and_claim([f.report_of(f.run_one(tenant))], f.order(tenant))
+        _, outcome = run_cycle([f.report_of(f.run_one(tenant))], f.order(tenant))
     assert len(outcome.offers) == 1
     tables = ("orbit_key_backlog", "orbit_fairness_key", "task_of_fairness_key")
     assert not [query["sql"] for query in queries if any(table in query["sql"] for table in tables)]
@@ -281,7 +281,7 @@ class RandomQueue:
             f.cancel(self.tenant, self.rng.choice(ready).task_id)
 
     def finish(self):
-        attempts.finish(
+        attempts.move(
             [f.report_of(offer, self.rng.choice([Report.SUCCEEDED, Report.FAILED])) for offer in self._ending()]
         )
         f.sweep()
@@ -296,7 +296,7 @@ class RandomQueue:
         ready = f.rows_of("orbit_task", "state = 'READY' ORDER BY tier, dispatch_at, available_at, task_id")
         ready = [task for task in ready if task.handler_ref in order.claimant.handler_refs]
         reports = [f.report_of(offer) for offer in ending]
-        offers = (finish_and_claim(reports, order)[1] if reports else claims.claim(order)).offers
+        offers = (run_cycle(reports, order)[1] if reports else claims.claim(order)).offers
         for offer in offers:
             assert offer.task.task_id in self._allowed(ready)
             ready = [task for task in ready if task.task_id != offer.task.task_id]
@@ -337,7 +337,7 @@ def test_every_claim_follows_the_rules_under_random_operations(database, policy,
 def test_a_finish_passes_its_resource_key_to_the_next_task_in_the_same_transaction(tenant, next_key):
     offer = f.running(tenant, fairness_key="a", resource_key="printer")
     for expected in f.submit_many(tenant, 3, fairness_key=next_key, resource_key="printer"):
-        (offer,) = finish_and_claim([f.report_of(offer)], f.order(tenant, limit=2))[1].offers
+        (offer,) = run_cycle([f.report_of(offer)], f.order(tenant, limit=2))[1].offers
         assert offer.task.task_id == expected
         f.start(tenant, offer)
 

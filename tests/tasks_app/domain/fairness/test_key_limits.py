@@ -9,7 +9,7 @@ from django.db import OperationalError, connections
 from tasks_app.domain.fairness import backlogs, key_settings
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims.claims import EmptyReason
-from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
@@ -40,7 +40,7 @@ def test_the_settings_of_a_key_replace_the_defaults_until_they_are_removed(tenan
     offers = f.run_all(tenant, 9)
     assert keys_of(offers) == ["a"] * 3
     f.set_key(tenant, "a")
-    attempts.finish([f.report_of(offer) for offer in offers])
+    attempts.move([f.report_of(offer) for offer in offers])
     assert claim_keys(tenant) == []
 
 
@@ -75,7 +75,7 @@ def test_a_paused_key_delays_no_other_key_and_runs_again_when_it_is_resumed(tena
 def test_a_finish_passes_the_permit_to_the_next_task_in_the_same_transaction(tenant):
     f.set_key(tenant, "a", max_running=1)
     _, second, _ = f.submit_many(tenant, 3, fairness_key="a")
-    _, outcome = finish_and_claim([f.report_of(f.run_one(tenant))], f.order(tenant, limit=3))
+    _, outcome = run_cycle([f.report_of(f.run_one(tenant))], f.order(tenant, limit=3))
     assert [offer.task.task_id for offer in outcome.offers] == [second]
     assert outcome.offers[0].is_limited and not outcome.is_unlimited
 
@@ -99,7 +99,7 @@ def test_a_start_rate_refills_evenly_and_the_claim_says_when(tenant):
     f.set_key(tenant, "a", start_rate=(4, HOUR_MS))
     f.submit_many(tenant, 9, fairness_key="a")
     before = f.now()
-    attempts.finish([f.report_of(offer) for offer in f.run_all(tenant, 9)])
+    attempts.move([f.report_of(offer) for offer in f.run_all(tenant, 9)])
     assert before + 900 * f.SECOND <= f.claim(tenant).retry_at <= f.now() + 900 * f.SECOND
     pass_time(1800)
     assert len(f.run_all(tenant, 9)) == 2
@@ -135,7 +135,7 @@ def test_a_claim_that_starts_its_tasks_spends_the_start_rate(tenant):
     f.set_key(tenant, "a", start_rate=(2, HOUR_MS))
     f.submit_many(tenant, 4, fairness_key="a", retry=f.SAFE)
     offers = f.claim(tenant, limit=4, starter=f.starter(tenant)).offers
-    assert answers(attempts.finish([f.report_of(offer) for offer in offers])) == [Answer.COMMITTED] * 2
+    assert answers(attempts.move([f.report_of(offer) for offer in offers])) == [Answer.COMMITTED] * 2
     assert claim_keys(tenant) == []
 
 
@@ -189,7 +189,7 @@ def test_a_keyed_finish_locks_its_queue_even_if_it_changes_no_counter(tenant):
     retry = f.report_of(f.running(tenant, fairness_key="a", retry=f.SAFE), Report.FAILED)
     keyless = f.submit(tenant)
     with holding("orbit_queue", "queue_id = %s", [tenant.queue_id]):
-        finish = beside(lambda: finish_and_claim([retry], f.order(tenant, limit=1)))
+        finish = beside(lambda: run_cycle([retry], f.order(tenant, limit=1)))
         await_lock_wait()
     _, outcome = finish.result()
     assert [offer.task.task_id for offer in outcome.offers] == [keyless]

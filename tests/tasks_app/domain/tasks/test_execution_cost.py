@@ -9,7 +9,7 @@ from django.db import connection
 
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.rules.attempt_items import RenewItem
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy
@@ -55,7 +55,7 @@ def test_claim_start_renew_and_finish_are_a_commit_each(tenant: Tenant, cost_of:
     _, renew = cost_of(lambda: attempts.renew([RenewItem(f.held(one)) for one in claimed.offers]))
     _, progress = cost_of(lambda: attempts.renew([RenewItem(f.held(one), 5, "begun") for one in claimed.offers]))
     assert_at_most(progress, round_trips=4, sent=9)
-    _, finish = cost_of(lambda: attempts.finish([f.report_of(one) for one in claimed.offers]))
+    _, finish = cost_of(lambda: attempts.move([f.report_of(one) for one in claimed.offers]))
     assert_at_most(claim, round_trips=4, sent=10)
     assert_at_most(start, round_trips=3, sent=10)
     assert_at_most(renew, round_trips=3, sent=6)
@@ -69,7 +69,7 @@ def test_what_ends_shares_the_commit_of_the_next_claim(tenant: Tenant, cost_of: 
     claimed = claims.claim(order)
     f.start_all(tenant, claimed.offers)
     reports = [f.report_of(one) for one in claimed.offers]
-    (_, outcome), both = cost_of(lambda: finish_and_claim(reports, order))
+    (_, outcome), both = cost_of(lambda: run_cycle(reports, order))
     assert len(outcome.offers) == count
     assert_at_most(both, round_trips=5, sent=15)
 
@@ -87,7 +87,7 @@ def test_work_that_is_started_with_the_claim_needs_no_commit_more(
 def test_a_resource_key_is_handed_on_in_one_commit(tenant: Tenant, cost_of: Callable[..., Any], count: int):
     f.submit_together(tenant, *({"resource_key": "k"} for _ in range(count + 1)))
     report, order = f.report_of(f.run_one(tenant)), f.order(tenant, limit=10)
-    (_, outcome), both = cost_of(lambda: finish_and_claim([report], order))
+    (_, outcome), both = cost_of(lambda: run_cycle([report], order))
     _, start = cost_of(lambda: f.start_all(tenant, outcome.offers))
     assert len(outcome.offers) == 1
     # PostgreSQL reads the key's row again each time that it has locked it.
@@ -102,7 +102,7 @@ def test_the_next_starts_share_the_commit_of_the_finishes(tenant: Tenant, cost_o
         f.report_of(ended, next=f.held(following), starter=f.starter(tenant))
         for ended, following in zip(running, reserved, strict=True)
     ]
-    _, both = cost_of(lambda: attempts.finish(reports, wait=False))
+    _, both = cost_of(lambda: attempts.move(reports, wait=False))
     assert {f.state(offer) for offer in reserved} == {TaskState.RUNNING}
     assert_at_most(both, round_trips=3, sent=14)
 
@@ -112,5 +112,5 @@ def test_fairness_keys_without_a_backlog_add_no_round_trip_to_a_finish(
 ):
     f.submit_together(tenant, *({"fairness_key": f"key {number}"} for number in range(count)))
     reports = [f.report_of(one) for one in f.run_all(tenant, count)]
-    _, finish = cost_of(lambda: attempts.finish(reports, wait=False))
+    _, finish = cost_of(lambda: attempts.move(reports, wait=False))
     assert_at_most(finish, round_trips=3, sent=13)

@@ -52,7 +52,7 @@ class Worker:
     def start(self) -> Offer:
         offer = f.claim_one(self.tenant, supports_steps=True)
         starter = f.starter(self.tenant, supports_steps=True, declarations=self.respondent.handlers)
-        assert attempts.start([StartItem(f.held(offer), starter)])[0].answer is Answer.STARTED
+        assert attempts.move([StartItem(f.held(offer), starter)])[0].answer is Answer.STARTED
         return offer
 
     def run(self, **fields: Any) -> Offer:
@@ -144,7 +144,7 @@ def test_a_restored_task_with_retries_is_asked_about_before_it_starts(tenant: Te
     starter = f.starter(tenant, declarations=worker.respondent.handlers)
     offer = f.claim_one(tenant, starter=starter)
 
-    (result,) = attempts.start([StartItem(f.held(offer), starter)])
+    (result,) = attempts.move([StartItem(f.held(offer), starter)])
 
     assert (result.answer, f.state(offer), f.row(offer).attempts) == (Answer.LEASE_LOST, S.UNKNOWN, 0)
     Inquiry.objects.update(heard_at=0, runs_until=0)
@@ -465,7 +465,7 @@ def test_many_late_reports_take_as_many_round_trips_as_one(tenant: Tenant):
         for task in tasks:
             f.expire_lease(task)
         with CaptureQueriesContext(connection) as packets:
-            assert {result.answer for result in attempts.finish(list(map(f.report_of, tasks)))} == {Answer.LOST}
+            assert {result.answer for result in attempts.move(list(map(f.report_of, tasks)))} == {Answer.LOST}
             assert late_results.expire_leases(list(map(f.held, tasks))) == set()
         return len(packets)
 

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard
@@ -46,7 +45,7 @@ VERBS: dict[str, Callable[[Tenant, Any], object]] = {
     "is claimed": lambda tenant, task: f.claim_one(tenant),
     "is claimed too late": lambda tenant, task: (f.pass_deadline(task), f.claim(tenant)),
     "is started by its claim": lambda tenant, task: f.claim_one(tenant, starter=f.starter(tenant)),
-    "was never sent": lambda tenant, task: attempts.release([f.held(task, unsent=True)]),
+    "was never sent": lambda tenant, task: f.release(task, unsent=True),
     "is released": lambda tenant, task: f.release(task),
     "loses its lease": lambda tenant, task: f.lose(task),
     "is started": f.start,

@@ -134,7 +134,7 @@ def test_a_start_checks_the_credential_in_its_own_transaction(tenant: Tenant, re
         "of another queue": f.make_credential(tenant, queue_ids=[tenant.queue()]).credential_id,
     }[credential]
     f.revoke(tenant)
-    (result,) = attempts.start([StartItem(f.held(reserved), f.starter(tenant, credential_id=credential_id))])
+    (result,) = attempts.move([StartItem(f.held(reserved), f.starter(tenant, credential_id=credential_id))])
     assert (result.answer, f.state(reserved)) == (Answer.LEASE_LOST, TaskState.READY)
 
 
@@ -155,7 +155,7 @@ def test_one_bad_item_never_spoils_the_others(tenant: Tenant):
     f.submit_many(tenant, 2)
     one, other = f.claim(tenant, limit=2).offers
     items = [StartItem(held, f.starter(tenant)) for held in (f.held(one, fencing_token=99), *[f.held(other)] * 2)]
-    assert [result.answer for result in attempts.start(items)] == [Answer.LEASE_LOST, Answer.STARTED, Answer.STARTED]
+    assert [result.answer for result in attempts.move(items)] == [Answer.LEASE_LOST, Answer.STARTED, Answer.STARTED]
     assert f.row(other).attempts == 1
 
 
@@ -294,8 +294,8 @@ def test_only_the_holder_of_the_attempt_can_change_it(tenant: Tenant, running: O
     with f.nothing_changes():
         for stale in STALE:
             results = attempts.renew([RenewItem(f.held(running, **stale))])
-            results += attempts.finish([FinishItem(f.held(running, **stale), Report.SUCCEEDED)])
-            results += attempts.release([f.held(reserved, **stale)])
+            results += attempts.move([FinishItem(f.held(running, **stale), Report.SUCCEEDED)])
+            results += f.release(reserved, **stale)
             assert [result.answer for result in results] == [Answer.LOST] * 3, stale
 
 
@@ -337,7 +337,7 @@ def test_a_repeat_of_the_very_same_report_gets_the_same_answer(running: Offer, r
 
 
 def test_a_repeat_within_one_message_is_a_repeat(running: Offer):
-    results = attempts.finish([f.report_of(running), f.report_of(running), f.report_of(running, Report.FAILED)])
+    results = attempts.move([f.report_of(running), f.report_of(running), f.report_of(running, Report.FAILED)])
     assert [result.answer for result in results] == [Answer.COMMITTED, Answer.ALREADY, Answer.LOST]
 
 
@@ -398,7 +398,7 @@ def test_several_attempts_finish_in_one_transaction_each_in_its_own_way(tenant: 
         f.report_of(offers[2], Report.CANCELED),
         f.report_of(offers[3], Report.FAILED, retryable=False),
     ]
-    results = attempts.finish(reports)
+    results = attempts.move(reports)
     assert [(result.answer, result.state) for result in results] == [
         (Answer.COMMITTED, TaskState.SUCCEEDED),
         (Answer.COMMITTED, TaskState.SCHEDULED),

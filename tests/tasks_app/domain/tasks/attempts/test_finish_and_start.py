@@ -9,7 +9,7 @@ from django.conf import settings
 from tasks_app.databases import crash_points
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.rules.attempt_items import Answer, FinishItem, Result, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
@@ -28,8 +28,8 @@ Finish = Callable[[Tenant, FinishItem], Result]
 @pytest.fixture(params=["alone", "with a claim"])
 def finish(request: pytest.FixtureRequest) -> Finish:
     if request.param == "alone":
-        return lambda tenant, item: attempts.finish([item], wait=False)[0]
-    return lambda tenant, item: finish_and_claim([item], f.order(tenant))[0][0]
+        return lambda tenant, item: attempts.move([item], wait=False)[0]
+    return lambda tenant, item: run_cycle([item], f.order(tenant))[0][0]
 
 
 def handing_over(tenant: Tenant, ended: Offer, following: Offer, report: Report = Report.SUCCEEDED) -> FinishItem:
@@ -88,7 +88,7 @@ def test_a_refused_start_leaves_the_finish_committed(
 def test_another_tenants_reservation_does_not_start(tenant: Tenant):
     ended, foreign = f.running(tenant), f.reserved(f.make_tenant())
     named = f.held(foreign, namespace_id=tenant.namespace_id)
-    (result,) = attempts.finish([f.report_of(ended, next=named, starter=f.starter(tenant))])
+    (result,) = attempts.move([f.report_of(ended, next=named, starter=f.starter(tenant))])
     assert (answers(result), f.state(foreign)) == ((Answer.COMMITTED, Answer.LEASE_LOST), TaskState.RESERVED)
 
 
@@ -97,7 +97,7 @@ def test_a_lowered_limit_counts_the_permit_that_the_finish_frees(tenant: Tenant,
     ended, *_ = [f.running(tenant) for _ in range(1 + others)]
     following = f.reserved(tenant)
     f.change_queue(tenant, max_running=1)
-    (result,) = attempts.finish([handing_over(tenant, ended, following)])
+    (result,) = attempts.move([handing_over(tenant, ended, following)])
     assert answers(result) == (Answer.COMMITTED, expected)
     assert_sound()
 
@@ -111,7 +111,7 @@ def test_a_start_that_needs_more_work_is_left_to_a_separate_transaction(tenant: 
         f.set_quotas(tenant, start_rate=(5, 60_000))
     else:
         f.signal(tenant, following, "approved")
-    (result,) = attempts.finish([handing_over(tenant, ended, following)])
+    (result,) = attempts.move([handing_over(tenant, ended, following)])
     assert (answers(result), f.state(following)) == ((Answer.COMMITTED, None), TaskState.RESERVED)
 
 
@@ -132,7 +132,7 @@ def test_a_failure_before_the_commit_leaves_neither_change(tenant: Tenant, monke
 
     monkeypatch.setattr(crash_points, "point", crash)
     with f.refused(crash_points.FaultInjected, "finish.before_commit"):
-        attempts.finish([item])
+        attempts.move([item])
 
 
 @pytest.mark.server_only("replies to COMMIT are lost between a client and a server")
@@ -145,7 +145,7 @@ def test_a_lost_reply_to_commit_starts_the_next_task_once(
     proxy.lose(Loss(when, linger_seconds=0.2))
     result = finish(tenant, item)
     if result.answer is Answer.LOCKED:  # the server has not rolled back yet, so a node repeats the finish
-        (result,) = attempts.finish([item])
+        (result,) = attempts.move([item])
     assert answers(result) == (Answer.ALREADY if when is When.AFTER else Answer.COMMITTED, Answer.STARTED)
     assert len(f.attempts_of(following)) == 1
     assert_sound()
@@ -187,4 +187,4 @@ def test_work_that_must_not_run_twice_cannot_be_released_as_unstarted(tenant: Te
     if is_safe:
         f.step(running, "charge", StepEvent.BEGUN)
     with f.nothing_changes():
-        assert attempts.release([f.held(running, unsent=True)])[0].answer is Answer.LOST
+        assert f.release(running, unsent=True)[0].answer is Answer.LOST

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.observability import tallies
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.states import EventType
@@ -17,7 +16,7 @@ def test_the_charts_count_no_retry_for_a_task_that_did_not_run(tenant: Tenant):
     ahead = f.claim_one(tenant, starter=f.starter(tenant), starts_ahead=True)
     tallies.drain()
 
-    assert attempts.release([f.held(ahead, unsent=True)])[0].answer is Answer.RELEASED
+    assert f.release(ahead, unsent=True)[0].answer is Answer.RELEASED
 
     retried = tallies.COUNTED.index(EventType.RETRY_SCHEDULED)
     assert sum(numbers[retried] for numbers in tallies.drain().values()) == 0

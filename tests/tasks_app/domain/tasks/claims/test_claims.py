@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import candidates, claims, reservation
 from tasks_app.domain.tasks.claims.values import Candidate, EmptyReason, Offer, in_order
 from tasks_app.domain.upkeep import checks
@@ -369,7 +368,7 @@ def test_a_claim_only_reserves_what_a_start_has_to_check_or_deliver(tenant: Tena
 def test_a_start_that_was_never_sent_goes_back_without_an_attempt(tenant: Tenant):
     f.submit(tenant, retry=f.SAFE)
     offer = f.claim_one(tenant, starter=f.starter(tenant))
-    assert attempts.release([f.held(offer, unsent=True)])[0].answer is Answer.RELEASED
+    assert f.release(offer, unsent=True)[0].answer is Answer.RELEASED
     assert (f.row(offer).attempts, f.finish(offer).answer) == (0, Answer.LOST)
     assert f.claim_one(tenant).task.fencing_token == offer.task.fencing_token + 1
 
@@ -377,5 +376,5 @@ def test_a_start_that_was_never_sent_goes_back_without_an_attempt(tenant: Tenant
 def test_a_cancel_is_not_lost_with_a_start_that_was_never_sent(tenant: Tenant):
     running = f.running(tenant, retry=f.SAFE)
     f.cancel(tenant, running)
-    attempts.release([f.held(running, unsent=True)])
+    f.release(running, unsent=True)
     assert f.state(running) is TaskState.CANCELED

@@ -7,7 +7,7 @@ import pytest
 
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.tasks.claims import capacity, reservation
-from tasks_app.domain.tasks.claims.finish_and_claim import finish_and_claim
+from tasks_app.domain.tasks.dispatch import run_cycle
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant
@@ -62,7 +62,7 @@ def test_concurrent_claims_share_a_limit(tenant: Tenant, limit_to_three, monkeyp
     commit_before(monkeypatch, reservation, "lock_tasks", lambda: f.claim_one(tenant, handlers=["other"]))
 
     if with_finish:
-        _, outcome = finish_and_claim([f.report_of(ending)], f.order(tenant, limit=5))
+        _, outcome = run_cycle([f.report_of(ending)], f.order(tenant, limit=5))
     else:
         outcome = f.claim(tenant, limit=5)
 

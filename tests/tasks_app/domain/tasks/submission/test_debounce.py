@@ -7,7 +7,6 @@ from django.test.utils import CaptureQueriesContext
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tasks.workflows.children import ParentWaker
@@ -328,7 +327,7 @@ def test_a_task_whose_start_is_undone_after_the_next_submit_runs_as_well(tenant:
     first = ready(tenant, retry=f.SAFE)
     started = f.claim_one(tenant, starter=f.starter(tenant))
     second = debounced(tenant)
-    attempts.release([f.held(started, unsent=True)])
+    f.release(started, unsent=True)
     third = debounced(tenant)
     assert successors(first, second, third) == [None, third, None]
     assert f.claim_ids(tenant) == [first]

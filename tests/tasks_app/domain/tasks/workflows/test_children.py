@@ -50,7 +50,7 @@ def families(tenant: Tenant, count: int) -> list[tuple[Offer, Offer]]:
     parents = f.run_all(tenant, count)
     f.submit_together(tenant, *[f.child_of(parent) for parent in parents] * 2)
     running = f.run_all(tenant, 2 * count)
-    attempts.finish([f.report_of(one, Report.WAITING, wait=Wait(children=True)) for one in parents])
+    attempts.move([f.report_of(one, Report.WAITING, wait=Wait(children=True)) for one in parents])
     return list(zip(running[:count], running[count:], strict=True))
 
 

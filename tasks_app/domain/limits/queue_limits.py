@@ -1,0 +1,59 @@
+"""Reads what decides whether a queue's tasks may be claimed or started. It takes no locks."""
+
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.limits import key_gates, paused_handlers
+from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
+
+_JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {paused_handlers.JOIN_SQL}"
+
+
+class QueueLimits(NamedTuple):
+    queue_id: str
+    application_id: str
+    weight: int
+    paused: bool
+    has_fairness_keys: bool
+    has_key_limits: bool
+    queue: Gate
+    application: Gate
+    paused_handlers: set[int]
+
+
+def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Query:
+    where = f"q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s"
+    return f"SELECT {_columns(tx)} FROM orbit_queue q {_JOINS} WHERE {where}", [*queue_ids, namespace_id]
+
+
+def of_tasks_query(tx: Tx, task_ids: Sequence[str]) -> Query:
+    queues = (
+        f"SELECT DISTINCT queue_id FROM orbit_task{tx.dialect.force_primary_key()}"
+        f" WHERE task_id IN ({dialect.placeholders(task_ids)})"
+    )
+    join = f"{tx.dialect.ordered_join} orbit_queue q ON q.queue_id = t.queue_id"
+    return f"SELECT {_columns(tx)} FROM ({queues}) t {join} {_JOINS}", task_ids
+
+
+def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
+    """Returns the limits in the rows of either query, and sets the transaction's clock."""
+    found: dict[str, QueueLimits] = {}
+    for now_us, paused_ref, queue_id, application_id, weight, paused, has_keys, has_key_limits, *gates in rows:
+        tx.set_now(now_us)
+        if queue_id not in found:
+            found[queue_id] = QueueLimits(
+                queue_id, application_id, weight, paused, has_keys, has_key_limits, *gates_from(gates), set()
+            )
+        if paused_ref is not None:
+            found[queue_id].paused_handlers.add(paused_ref)
+    return found
+
+
+def _columns(tx: Tx) -> str:
+    return (
+        f"{tx.now_sql}, h.handler_ref, q.queue_id, q.application_id, q.weight, q.paused, q.has_fairness_keys,"
+        f" {key_gates.HAS_KEY_LIMITS_SQL}, {GATE_COLUMNS}"
+    )

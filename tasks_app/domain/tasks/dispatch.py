@@ -1,0 +1,93 @@
+"""Runs one cycle of a tenant's dispatch loop: its finishes, releases and starts, and a claim, in one transaction.
+
+A transaction costs about the same for one task as for thirty. The rules are those of the separate operations. If the
+shared transaction fails or waits for a lock, it is retried in parts, so that a claim or start never holds up a finish.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, run_verified_transaction
+from tasks_app.domain.limits.quotas import RunningLimit
+from tasks_app.domain.tasks.attempts import attempts, starting
+from tasks_app.domain.tasks.attempts.starting import StartBatch
+from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import FREES_SLOT, Answer, FinishItem, Item, Result, StartItem
+
+SHARED_SECONDS_MAX = 2.0  # the longest that the lock wait of a start or claim can delay a finish
+
+
+class Cycle(NamedTuple):
+    results: list[Result]  # one for each item; LOCKED means that it must be sent again
+    claimed: ClaimOutcome | None  # None if there was no claim, or if it failed
+
+
+def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cycle:
+    """Commits the items as `attempts.move` does, and claims. `request.limit` includes the slots that finishes free."""
+    if request is None and not _is_mixed(items):
+        return Cycle(attempts.move(items, wait=False), None)
+    try:
+        cycle = _in_one_transaction(items, request)
+    except (RunningLimit, starting.BudgetConflict):  # Another node took the last permits meanwhile.
+        return Cycle(_without_starts(items), None if request is None else _claim_separately(request))
+    except Exception as error:
+        if isinstance(error, CommitOutcomeUnknown) or is_lost(error):
+            raise
+        telemetry.database_failed("dispatch cycle", error)
+        return Cycle(_without_starts(items), None)
+    attempts.pass_crash_points(items, "committed")
+    if cycle.claimed is not None:
+        claims.committed(cycle.claimed)
+    return cycle
+
+
+def _is_mixed(items: Sequence[Item]) -> bool:
+    return 0 < sum(isinstance(item, StartItem) for item in items) < len(items)
+
+
+def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> Cycle:
+    def run(tx: Tx) -> Cycle:
+        ledger = Ledger(tx)
+        batch = attempts.lock(tx, items, wait=False)
+        results = attempts.move_in(ledger, batch, items)
+        claimed = None if request is None else _claim(ledger, batch, request, items, results)
+        starting.flush_and_spend(ledger, batch)
+        if claimed is not None:
+            claims.confirm(tx, claimed)
+        attempts.pass_crash_points(items, "before_commit")
+        return Cycle(results, claimed)
+
+    def verify(unconfirmed: Cycle) -> Cycle:
+        claimed = unconfirmed.claimed
+        return Cycle(attempts.move(items, wait=False), None if claimed is None else claims.confirm_offers(claimed))
+
+    return run_verified_transaction(run, on_unknown_commit=verify, within_seconds=SHARED_SECONDS_MAX)
+
+
+def _claim(
+    ledger: Ledger, batch: StartBatch, request: ClaimRequest, items: Sequence[Item], results: Sequence[Result]
+) -> ClaimOutcome:
+    finishes = (result for item, result in zip(items, results, strict=True) if isinstance(item, FinishItem))
+    if any(result.answer not in FREES_SLOT for result in finishes):
+        # An attempt that did not end keeps its slot, so `request.limit` is too high.
+        return ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
+    if ledger.changes_resource_keys:
+        ledger.flush(is_last=False)  # makes the next waiters of those keys claimable
+    return claims.claim_alongside(ledger, request, batch.grants)
+
+
+def _without_starts(items: Sequence[Item]) -> list[Result]:
+    """Commits the finishes and releases, and leaves the starts to a later cycle."""
+    ended = iter(attempts.move([item for item in items if not isinstance(item, StartItem)], wait=False))
+    return [Result(item.attempt_id, Answer.LOCKED) if isinstance(item, StartItem) else next(ended) for item in items]
+
+
+def _claim_separately(request: ClaimRequest) -> ClaimOutcome | None:
+    try:
+        return claims.claim(request, within_seconds=SHARED_SECONDS_MAX)
+    except Exception as error:  # The finishes are committed, and their results must be returned.
+        telemetry.database_failed("claim after finish", error)
+        return None

@@ -48,6 +48,39 @@ def test_slow_replies_make_the_reserve_larger_up_to_a_limit() -> None:
     assert very_slow <= 500 * (COVERED_SECONDS + REFILL_SECONDS_MAX) + 1
 
 
+@pytest.mark.parametrize("reply_seconds", [0.02, 0.05, 0.1])
+def test_half_of_the_reserve_fills_every_slot_between_two_replies(reply_seconds: float) -> None:
+    reserve = Reserve(10)
+
+    for number in range(50):
+        now = number * reply_seconds
+        for _ in range(10):
+            reserve.task_finished(now, reply_seconds)
+        offered_at = now - 2 * reply_seconds if reserve.size >= 20 else now
+        assert not reserve.review(now + 0.99 * reply_seconds, waiting_since=offered_at)
+
+    assert reserve.size // 2 >= 10
+
+
+@pytest.mark.parametrize(("now", "waiting_since"), [(1.28, 1.0), (1.0, 0.39)], ids=["stalled", "overdue"])
+def test_very_slow_replies_do_not_make_a_worker_hoard_tasks(now: float, waiting_since: float) -> None:
+    reserve = Reserve(10)
+    finish_tasks(reserve, per_second=100, reply_seconds=5.0)
+
+    assert reserve.size <= 30
+    assert not reserve.review(now, waiting_since + 0.02)
+    assert reserve.review(now, waiting_since)
+
+
+def test_a_lone_finish_needs_one_review() -> None:
+    reserve = Reserve(10)
+    reserve.task_finished(0.0, reply_seconds=0.05)
+
+    reserve.review(reserve.review_at, waiting_since=None)
+
+    assert (reserve.size, reserve.review_at) == (0, math.inf)
+
+
 def test_a_rate_that_varies_a_little_does_not_change_the_size() -> None:
     reserve = Reserve(10)
     size = finish_tasks(reserve, per_second=500)[-1]

@@ -1,7 +1,8 @@
 """Decides how many tasks a worker holds beyond its slots. Pure code: the caller passes in the time.
 
 A task from the reserve takes over a slot without waiting for a claim. It is also unavailable to other workers, so the
-reserve holds only what this worker will start in about a tenth of a second, judging by its recent finishes.
+reserve holds only what this worker will start soon, judging by its recent finishes. Every period grows with the
+measured time of a refill, because a slow node confirms finishes and sends offers in bursts that are further apart.
 """
 
 import math
@@ -9,13 +10,13 @@ from collections import deque
 
 from orbit_sdk.limits import CAPACITY_MAX
 
-WINDOW_SECONDS = 0.2  # The finish rate is measured over this period.
+WINDOW_SECONDS = 0.2  # The finish rate is measured over this period, plus two refills.
 FINISHES_MIN = 4  # With fewer in that period, the next finish is too hard to predict.
-COVERED_SECONDS = 0.1  # The reserve lasts this long at that rate, plus the time that a refill takes.
-# The whole reserve is released after either of these times, each plus the time of a refill:
-STALL_SECONDS_MAX = 0.07  # A task has waited, and no task has finished meanwhile.
-WAIT_SECONDS_MAX = 0.2  # A task has waited, although others have finished.
-REFILL_SECONDS_MAX = 0.03  # A slow database must not make a worker hoard tasks.
+COVERED_SECONDS = 0.1  # The reserve lasts this long at that rate, plus one refill.
+# The whole reserve is released when a task has waited for either of these times:
+STALL_SECONDS_MAX = 0.07  # Plus one refill, if no task has finished meanwhile.
+WAIT_SECONDS_MAX = 0.2  # Plus two refills, although others have finished. That is twice the expected wait.
+REFILL_SECONDS_MAX = 0.2  # A slow database must not make a worker hoard tasks.
 REVIEW_SECONDS = 0.02
 SUSPENSION_SECONDS = 1.0
 TASKS_PER_SLOT_MAX = 6
@@ -26,7 +27,7 @@ class Reserve:
 
     def __init__(self, concurrency: int) -> None:
         self.size = 0
-        self.review_at = math.inf  # When `review` is due. An idle worker needs no timer.
+        self.review_at = math.inf  # When `review` is due. An empty reserve needs no timer.
         self._size_max = min(TASKS_PER_SLOT_MAX * concurrency, CAPACITY_MAX - concurrency)
         self._finished_at: deque[float] = deque()
         self._refill_seconds = 0.0  # A moving average.
@@ -35,7 +36,7 @@ class Reserve:
     def task_finished(self, now: float, reply_seconds: float) -> None:
         """Note a committed finish. A refill follows a finish, and its claim takes about as long as that reply."""
         self._finished_at.append(now)
-        self._refill_seconds += (min(2 * reply_seconds, REFILL_SECONDS_MAX) - self._refill_seconds) / 8
+        self._refill_seconds += (min(2 * reply_seconds, REFILL_SECONDS_MAX) - self._refill_seconds) / 16
         self.review_at = min(self.review_at, now + REVIEW_SECONDS)
 
     def task_offered(self, now: float, *, is_limited: bool) -> None:
@@ -57,18 +58,21 @@ class Reserve:
         must_release = waiting_since is not None and (is_suspended or now > self._release_at(waiting_since))
         if must_release or is_suspended:
             self._finished_at.clear()  # Only new finishes show that slots are becoming free again.
-        while self._finished_at and self._finished_at[0] <= now - WINDOW_SECONDS:
+        window_seconds = WINDOW_SECONDS + 2 * self._refill_seconds
+        while self._finished_at and self._finished_at[0] <= now - window_seconds:
             self._finished_at.popleft()
         finishes = len(self._finished_at)
-        per_second = finishes / WINDOW_SECONDS if finishes >= FINISHES_MIN else 0
+        per_second = finishes / window_seconds if finishes >= FINISHES_MIN else 0
         self._resize(int(per_second * (COVERED_SECONDS + self._refill_seconds)))
-        is_idle = not self._finished_at and waiting_since is None
-        self.review_at = math.inf if is_idle else now + REVIEW_SECONDS
+        is_empty = self.size == 0 and waiting_since is None
+        self.review_at = math.inf if is_empty else now + REVIEW_SECONDS
         return must_release
 
     def _release_at(self, waiting_since: float) -> float:
         stalled_since = max(waiting_since, self._finished_at[-1]) if self._finished_at else waiting_since
-        return min(stalled_since + STALL_SECONDS_MAX, waiting_since + WAIT_SECONDS_MAX) + self._refill_seconds
+        stalled_at = stalled_since + STALL_SECONDS_MAX + self._refill_seconds
+        overdue_at = waiting_since + WAIT_SECONDS_MAX + 2 * self._refill_seconds
+        return min(stalled_at, overdue_at)
 
     def _resize(self, wanted: int) -> None:
         """Ignore small changes: each one costs a message, and a smaller reserve makes the node revoke tasks."""

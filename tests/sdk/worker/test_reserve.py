@@ -72,11 +72,12 @@ def test_very_slow_replies_do_not_make_a_worker_hoard_tasks(now: float, waiting_
     assert reserve.review(now, waiting_since)
 
 
-def test_a_lone_finish_needs_one_review() -> None:
+def test_a_lone_finish_needs_no_timer() -> None:
     reserve = Reserve(10)
     reserve.task_finished(0.0, reply_seconds=0.05)
 
-    reserve.review(reserve.review_at, waiting_since=None)
+    assert reserve.review_at == 0.0
+    reserve.review(0.0, waiting_since=None)
 
     assert (reserve.size, reserve.review_at) == (0, math.inf)
 

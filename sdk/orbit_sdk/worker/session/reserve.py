@@ -37,7 +37,7 @@ class Reserve:
         """Note a committed finish. A refill follows a finish, and its claim takes about as long as that reply."""
         self._finished_at.append(now)
         self._refill_seconds += (min(2 * reply_seconds, REFILL_SECONDS_MAX) - self._refill_seconds) / 16
-        self.review_at = min(self.review_at, now + REVIEW_SECONDS)
+        self._review_if_empty(now)
 
     def task_offered(self, now: float, *, is_limited: bool) -> None:
         """Note an offer. `is_limited`: it holds a resource key, or counts against a limit that other tasks wait for.
@@ -46,8 +46,13 @@ class Reserve:
         """
         if is_limited:
             self._suspended_until = now + SUSPENSION_SECONDS
-        is_urgent = is_limited and self.size > 0
-        self.review_at = min(self.review_at, now if is_urgent else now + REVIEW_SECONDS)
+            self.review_at = now
+        self._review_if_empty(now)
+
+    def _review_if_empty(self, now: float) -> None:
+        """An empty reserve has no timer. The worker is awake now, so this review costs no wake-up."""
+        if self.size == 0:
+            self.review_at = now
 
     def review(self, now: float, waiting_since: float | None) -> bool:
         """Update `size`, and return whether the tasks that have no slot must be released.

@@ -4,15 +4,21 @@ import asyncio
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
 from orbit_sdk.worker.observers import errors_printed
 from orbit_sdk.worker.running.django_connections import ResettingExecutor
 
+_Job = Callable[[], None] | None  # None ends the thread that gets it.
+
 
 class ThreadPool:
     """At most `size` daemon threads, started on demand. Jobs must not raise.
+
+    A job goes to the thread that became idle last. If the threads took turns under a light load, each one's database
+    connection would have been unused for so long that it needed a check before every task.
 
     Not a ThreadPoolExecutor: for tasks of microseconds, a future per attempt costs more than the task.
     """
@@ -20,7 +26,9 @@ class ThreadPool:
     def __init__(self, size: int, *, name: str) -> None:
         self._size = size
         self._name = name
-        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._lock = threading.Lock()  # Keeps a job from entering the backlog while a thread becomes idle.
+        self._backlog: deque[_Job] = deque()
+        self._idle_inboxes: list[queue.SimpleQueue[_Job]] = []
         self._threads: list[threading.Thread] = []
         self._usable = 0  # threads that are neither stuck nor about to end
 
@@ -31,7 +39,7 @@ class ThreadPool:
         """
         if self._usable < min(busy, self._size):
             self._start_thread()
-        self._jobs.put(job)
+        self._assign(job)
 
     def replace_stuck(self) -> None:
         """Start a thread in place of one whose job does not end. Raises RuntimeError."""
@@ -40,7 +48,7 @@ class ThreadPool:
 
     def retire_one(self) -> None:
         """End one thread, because a stuck one that was replaced is available again."""
-        self._jobs.put(None)
+        self._assign(None)
 
     def _start_thread(self) -> None:
         self._threads = [thread for thread in self._threads if thread.is_alive()]
@@ -49,15 +57,30 @@ class ThreadPool:
         self._threads.append(thread)
         self._usable += 1
 
+    def _assign(self, job: _Job) -> None:
+        with self._lock:
+            if self._idle_inboxes:
+                self._idle_inboxes.pop().put(job)
+            else:
+                self._backlog.append(job)
+
+    def _next_job(self, inbox: queue.SimpleQueue[_Job]) -> _Job:
+        with self._lock:
+            if self._backlog:
+                return self._backlog.popleft()
+            self._idle_inboxes.append(inbox)
+        return inbox.get()
+
     def _work(self) -> None:
-        while (job := self._jobs.get()) is not None:
+        inbox: queue.SimpleQueue[_Job] = queue.SimpleQueue()
+        while (job := self._next_job(inbox)) is not None:
             job()
             del job  # An idle thread must not keep its last task in memory.
 
     def stop(self, *, timeout: float) -> None:
         """End idle threads. Busy ones are waited for at most `timeout` seconds and then abandoned."""
         for _ in self._threads:
-            self._jobs.put(None)
+            self._assign(None)
         deadline = time.monotonic() + timeout
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))

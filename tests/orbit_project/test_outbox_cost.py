@@ -206,3 +206,4 @@ def test_recording_a_sent_batch_needs_no_temporary_table_on_disk(send: SendBatch
         send()
 
     assert [tables for tables, statement in seen if statement.startswith("UPDATE")] == [0]
+    assert [statement for tables, statement in seen if tables and "UNION" in statement] == []

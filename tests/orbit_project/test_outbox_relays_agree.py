@@ -117,7 +117,7 @@ def test_both_listen_for_wake_ups_at_the_same_address(url: str, database: dict[s
 def test_a_commit_wakes_the_node(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_relay, "POLL_SECONDS", 3600.0)
     sent = threading.Event()
-    monkeypatch.setattr(node_relay.Outbox, "send", lambda self: sent.set())
+    monkeypatch.setattr(node_relay.Outbox, "send", lambda self, was_woken: sent.set())
     keys = map(str, itertools.count())
     loop = node_relay.loop_for(OutboxConfig("shop/live", settings.ORBIT.database_url))
 

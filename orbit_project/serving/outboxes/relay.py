@@ -96,7 +96,8 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
 
 def loop_for(config: OutboxConfig, load: Load = UNLOADED) -> Loop:
     wake = WakeUp(address_of(config.database, base=_base_of(config)))
-    return Loop(f"outbox {config.namespace}", POLL_SECONDS, Outbox(config).send, wake=wake, load=load)
+    name, outbox = f"outbox {config.namespace}", Outbox(config)
+    return Loop(name, POLL_SECONDS, lambda: outbox.send(was_woken=wake.was_woken), wake=wake, load=load)
 
 
 def _base_of(config: OutboxConfig) -> Path:
@@ -126,12 +127,15 @@ class Outbox:
         self._rotation = KeyRotation(self._table)
         self._bursts = Bursts(self._table, self._read_newer_task)
 
-    def send(self) -> bool:
-        """Send some of what is due and delete some of what has expired. Return whether there may be more."""
+    def send(self, *, was_woken: bool = False) -> bool:
+        """Send some of what is due and delete some of what has expired. Return whether there may be more.
+
+        With `was_woken`, entries that are committed meanwhile do not count, because a wake-up will announce them too.
+        """
         # Django does not manage this connection, because it is not in DATABASES.
         self._databases["default"].close_if_unusable_or_obsolete()
         try:
-            return self._send()
+            return self._send(was_woken=was_woken)
         except DatabaseError:
             self._schema = Schema.FIRST  # A migration may have been reversed.
             raise
@@ -151,18 +155,20 @@ class Outbox:
         finally:
             self._databases.close_all()
 
-    def _send(self) -> bool:
+    def _send(self, *, was_woken: bool) -> bool:
         self._detect_migrations()
         destination_filter = "AND destination = ''" if self._schema >= Schema.DESTINATION_COLUMNS else ""
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
         entries = self._due(destination_filter, order)
         sendable = not_behind_cancels(self._table, entries) if self._schema is Schema.KEYS else entries
         choice = self._bursts.choose(sendable)
-        self._rotation.put_back(self._submit(choice.entries))
+        unsent = self._submit(choice.entries)
+        self._rotation.put_back(unsent)
         self._submit(self._bursts.followers(choice))
         had_commands = self._schema >= Schema.COMMANDS and self._commands.deliver_due()
         has_more_to_prune = self._prune_if_due(destination_filter)
-        return has_more_to_prune or had_commands or bool(entries)
+        sent_all = len(choice.entries) == len(entries) < ENTRIES and not unsent and not choice.waiting
+        return has_more_to_prune or had_commands or (bool(entries) and not (was_woken and sent_all))
 
     def _due(self, destination_filter: str, order: str) -> list[Entry]:
         """Return the next batch. Its statement also reveals migration 0006, so waiting for that costs no query."""

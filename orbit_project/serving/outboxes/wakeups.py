@@ -22,8 +22,10 @@ class WakeUp(threading.Event):
         super().__init__()
         self._listener = Listener(address)
         self._woken_at = 0.0
+        self.was_woken = False  # whether a datagram ended the last wait
 
     def wait(self, timeout: float | None = None) -> bool:
+        self.was_woken = False
         if not self._listener.listen():
             return super().wait(timeout)
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -31,6 +33,7 @@ class WakeUp(threading.Event):
         if self._listener.wait(deadline - time.monotonic(), self):
             self._listener.clear()
             self._woken_at = time.monotonic()
+            self.was_woken = True
             return True
         if self.is_set():
             self._listener.close()

@@ -71,7 +71,7 @@ def outbox_statements(before_update: Callable[[], object] = lambda: None) -> Ite
 
     def observe(cursor: CursorWrapper, statement: str, *arguments: Any) -> Any:
         if "orbit_outbox_" in statement:
-            verbs.append(statement.split()[0])
+            verbs.append(statement.split()[0].lstrip("("))
             if verbs[-1] == "UPDATE" and verbs.count("UPDATE") == 1:
                 before_update()
         return execute(cursor, statement, *arguments)

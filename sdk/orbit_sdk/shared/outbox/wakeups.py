@@ -65,14 +65,17 @@ class Listener:
                 return True
         return False
 
-    def clear(self) -> None:
-        """Discard the wake-ups so far. Call it before a poll, which finds everything that they announced."""
+    def clear(self) -> bool:
+        """Discard the wake-ups so far, and return whether there were any. The next poll finds what they announced."""
         if self._socket is None:
-            return
+            return False
         self._socket.setblocking(False)
+        received = 0
         with suppress(BlockingIOError):
-            for _ in range(DATAGRAMS_PER_WAKE_UP):
+            while received < DATAGRAMS_PER_WAKE_UP:
                 self._socket.recv(1)
+                received += 1
+        return received > 0
 
     def close(self) -> None:
         """Leave the wake-ups to other relays, until the next `wait`."""

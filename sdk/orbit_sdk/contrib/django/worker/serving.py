@@ -58,7 +58,9 @@ class ProjectService:
             f"priority or be refused. {advice}"
         )
 
-    def background_jobs(self, health: Health, *, has_relay: bool) -> list[Job]:
+    def background_jobs(
+        self, health: Health, *, has_relay: bool, is_saturated: Callable[[], bool] = lambda: False
+    ) -> list[Job]:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
@@ -72,7 +74,7 @@ class ProjectService:
         if has_relay:
             guard = guard_for(self.client.credentials)
             relay = Relay(self.client, backend=self._alias, before_round=guard.require_original)
-            jobs.append(partial(relay.run, report=health.record_round))
+            jobs.append(partial(relay.run, report=health.record_round, is_saturated=is_saturated))
         return jobs
 
     def may_relay(self) -> bool:

@@ -231,7 +231,7 @@ def test_a_refused_entry_is_looked_for_in_its_own_database(orbit: InMemoryOrbit)
 def test_two_relays_make_one_task_of_an_entry(orbit: InMemoryOrbit) -> None:
     write("k")
     first, second = Relay(orbit), Relay(orbit)
-    entries = first._due()
+    entries = first._find_work().entries
 
     second.run_once()
     first._send(entries, RoundResult())

@@ -1,7 +1,8 @@
 """Runs the statements that the relay needs for every batch.
 
 They are plain SQL, because building them with the ORM takes several times longer than running them, and because
-they need index hints: with stale statistics, MySQL takes a large table for a small one and scans it.
+they need index hints: with stale statistics, MySQL takes a large table for a small one and scans it. PostgreSQL has
+no hints, and its statistics usually say that no entry is pending, so some conditions are hidden from its planner.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -28,12 +29,20 @@ _ENTRY_IS_DECIDED = (
     f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
     " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
 )
+_ENTRY_IS_DECIDED_OR_DUE = (
+    f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND CASE e.state WHEN 'PENDING' THEN e.next_attempt_at > %s"
+    " WHEN 'REFUSED' THEN e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED') END) IS NULL"
+)
 # An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
 _IS_BEING_CANCELED = (
     "state = 'REFUSED' AND error_code = 'CANCELING' AND EXISTS"
     f" (SELECT 1 FROM orbit_outbox_outboxcommand c WHERE c.state = 'PENDING' AND c.entry_id = {_ENTRIES}.id)"
 )
 
+BY_PRIORITY = ("-priority", "next_attempt_at", "id")
+BY_AGE = ("next_attempt_at", "id")
+
+Order = tuple[str, ...]  # as for `order_by()`
 Changes = dict[str, Any]  # the new values of one entry, by column
 
 
@@ -45,17 +54,18 @@ class DueEntry(NamedTuple):
     burst: str | None
     traceparent: str | None
     created_at: datetime  # as the database driver returns it
+    next_attempt_at: datetime  # likewise
+    priority: int
 
 
 class Work(NamedTuple):
-    """What is due. `has_commands` includes commands that wait for their entry, and `can_deliver` does not.
+    """What is due. `has_commands` includes commands that wait for an entry that is due.
 
-    `has_keys` is true if the pending entries differ in their queues or fairness keys.
+    `has_keys` is true if the entries of a backlog differ in their queues or fairness keys.
     """
 
-    has_entries: bool
+    entries: list[DueEntry]
     has_commands: bool
-    can_deliver: bool
     has_keys: bool
 
 
@@ -66,26 +76,44 @@ class OutboxTable(Table[DueEntry]):
         self._using = using
         self._destination = destination
 
-    def find_work(self) -> Work:
-        """Takes one statement, which is all that polling an idle outbox costs."""
-        entries = f"FROM {self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}{self._seek_hint()}"
-        sources = (entries, _COMMANDS, f"{_COMMANDS} AND {_ENTRY_IS_DECIDED}")
-        tests = ", ".join(f"EXISTS(SELECT 1 {source} LIMIT 1)" for source in sources)
-        keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
-        values = self._due_now() * len(sources) + [self._destination, BEFORE_ALL_KEYS] * 2
-        (found,) = self._rows(f"SELECT {tests}, ({keys} LIMIT 1) < ({keys} DESC LIMIT 1)", values)
-        return Work(*map(bool, found))
+    def find_work(self, limit: int) -> Work:
+        """The oldest due entries, in any order. This one statement is all that polling an idle outbox costs."""
+        source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
+        return self._work(f"{source} ORDER BY {', '.join(BY_AGE)} LIMIT {limit:d}")
 
-    def due_entries(self, order: tuple[str, ...], limit: int) -> list[DueEntry]:
-        """The first due entries. `order` is written as for `order_by()`."""
-        columns = ", ".join(map(connections[self._using].ops.quote_name, DueEntry._fields))
-        ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
-        if connections[self._using].vendor == "sqlite" and order[0] == "-priority":
+    def find_backlog(self, order: Order, limit: int) -> Work:
+        """Like `find_work`, but for many due entries, of which it reads only those that come first in `order`."""
+        vendor = connections[self._using].vendor
+        table, pending = self._on_mysql_by_index(_DUE_INDEXES), self._in_backlog()
+        if vendor == "sqlite" and order == BY_PRIORITY:
             table = self._by_index("orbit_outbox_urgent")  # Without statistics, SQLite would sort the whole backlog.
-        else:
-            table = self._on_mysql_by_index(_DUE_INDEXES)
-        statement = f"SELECT {columns} FROM {table} WHERE {_PENDING_AND_DUE} ORDER BY {ordering} LIMIT {limit:d}"
-        return [DueEntry._make(row) for row in self._rows(statement, self._due_now())]
+        elif vendor == "postgresql" and order == BY_AGE:  # The indexes with the destination have other orders.
+            pending = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
+        ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
+        keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
+        return self._work(
+            f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._first(limit)}",
+            keys_differ=f"({keys} LIMIT 1) < ({keys} DESC LIMIT 1)",
+            key_values=[self._destination, BEFORE_ALL_KEYS] * 2,
+        )
+
+    def _work(self, source: str, *, keys_differ: str = "FALSE", key_values: Sequence[object] = ()) -> Work:
+        """Read the entries from `source`, and one more row, without an ID, that has the other fields of `Work`."""
+        connection, now = connections[self._using], self.timestamp()
+        columns = ", ".join(map(connection.ops.quote_name, DueEntry._fields))
+        entries = f"(SELECT {columns}, FALSE AS has_commands, FALSE AS has_keys FROM {source})"
+        if connection.vendor == "sqlite":  # MariaDB would need a temporary table on disk for this form.
+            entries = f"SELECT * FROM {entries}"
+        commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
+        rows = self._rows(
+            f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{commands}, {keys_differ}",
+            [self._destination, now, self._destination, now, now, *key_values],
+        )
+        has_commands, has_keys = next(row[-2:] for row in rows if row[0] is None)
+        due = [DueEntry._make(row[:-2]) for row in rows if row[0] is not None]
+        if connection.vendor == "mysql":  # In a union with NULL, MariaDB makes an unsigned integer a decimal.
+            due = [entry._replace(attempts=int(entry.attempts)) for entry in due]
+        return Work(due, bool(has_commands), bool(has_keys))
 
     def still_pending(self, ids: Sequence[int]) -> list[DueEntry]:
         if not ids:
@@ -97,7 +125,7 @@ class OutboxTable(Table[DueEntry]):
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
         statement = (
             f"SELECT id, fairness_hash, next_attempt_at <= %s {self._keys_after()}"
-            f" ORDER BY fairness_hash, next_attempt_at, id LIMIT {limit:d}"
+            f" ORDER BY fairness_hash, next_attempt_at, id {self._first(limit)}"
         )
         return self._rows(statement, [self.timestamp(), self._destination, after])
 
@@ -205,6 +233,8 @@ class OutboxTable(Table[DueEntry]):
         assignments, values = _assignments(changes)
         # With the index on `state`, MySQL would also wait for entries that the project has not committed yet.
         table = self._by_index("PRIMARY")
+        if connection.vendor == "postgresql":  # It would look for the IDs among all pending entries.
+            guard = f"({guard}) IS TRUE"
         pending = f"id IN ({_id_list(changes)}) AND {guard}"
         unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {pending} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
         if len(changes) == 1 or not connection.features.has_select_for_update_skip_locked:
@@ -219,7 +249,17 @@ class OutboxTable(Table[DueEntry]):
 
     def _keys_after(self) -> str:
         table = self._by_index("orbit_outbox_by_key")
-        return f"FROM {table} WHERE state = 'PENDING' AND destination = %s AND fairness_hash > %s{self._seek_hint()}"
+        return f"FROM {table} WHERE {self._in_backlog()} AND fairness_hash > %s{self._seek_hint()}"
+
+    def _in_backlog(self) -> str:
+        """The condition for a destination's pending entries. If PostgreSQL expected few, it would sort them all."""
+        if connections[self._using].vendor == "postgresql":
+            return "state = (SELECT 'PENDING') AND destination = (SELECT %s::text)"
+        return "state = 'PENDING' AND destination = %s"
+
+    def _first(self, limit: int) -> str:
+        """A LIMIT clause. PostgreSQL takes an unknown limit for a tenth of the rows, and so avoids sorting them."""
+        return f"LIMIT (SELECT {limit:d})" if connections[self._using].vendor == "postgresql" else f"LIMIT {limit:d}"
 
     def _seek_hint(self) -> str:
         """A further condition, which is always true and names a column that is in no index.

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from django.db import Error as DatabaseError
@@ -31,7 +31,8 @@ from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, retry_all
 from orbit_sdk.contrib.django.outbox.relay.command_relay import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, CommandRelay
 from orbit_sdk.contrib.django.outbox.relay.outages import ATTEMPTS_BEFORE_PROBE, Outage
-from orbit_sdk.contrib.django.outbox.relay.outbox_table import Changes, DueEntry, OutboxTable
+from orbit_sdk.contrib.django.outbox.relay.outbox_table import BY_AGE, BY_PRIORITY, Changes, DueEntry, OutboxTable, Work
+from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
 from orbit_sdk.contrib.django.outbox.wakeups import WakeUps
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.errors import (
@@ -49,7 +50,6 @@ from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
 from orbit_sdk.shared.outbox.cancels import not_behind_cancels
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation
-from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.outbox")
@@ -60,8 +60,6 @@ ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a m
 WARNING_SECONDS = 60.0  # between two warnings about postponed entries
 PRUNE_SECONDS = 60.0
 PRUNE_ENTRIES = 500
-BY_PRIORITY = ("-priority", "next_attempt_at", "id")
-BY_AGE = ("next_attempt_at", "id")
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
 KEPT = timedelta(days=30)  # how long results stay readable; the same as Orbit's default retention
 _ENTRY_BYTES = 512  # the overhead of one entry in a batch: its key, member names and queue id
@@ -82,6 +80,7 @@ class RoundResult:
     sent: int = 0
     refused: int = 0
     later: int = 0
+    may_have_more: bool = field(default=False, compare=False, repr=False)  # that was already due in this round
 
 
 class Relay:
@@ -114,6 +113,7 @@ class Relay:
         self._batch = batch
         self._before_round = before_round
         self._orders = itertools.cycle(ORDERS)
+        self._has_backlog = False
         self._prune_at = 0.0
         self._warn_at = 0.0
 
@@ -124,18 +124,20 @@ class Relay:
         interval: float = POLL_SECONDS,
         kept: timedelta = KEPT,
         report: Callable[[RoundResult | OrbitError], None] = lambda outcome: None,
+        is_saturated: Callable[[], bool] = lambda: False,
     ) -> None:
         """Send what is due until `stopping` is set, and delete sent entries that are older than `kept`.
 
         An empty outbox is polled every `interval` seconds, and when a process on this machine commits an entry.
         Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
         It receives nothing for a round in which Orbit could not be reached.
+        While `is_saturated()` says that no slot is free, a stream of entries is gathered into larger batches.
         """
         guard_connections()
         with closing(WakeUps(self._entries.db, self._destination)) as wake_ups:
+            pacer = Pacer(wake_ups, stopping, interval, is_saturated)
             while not stopping.is_set():
-                began = time.monotonic()
-                wake_ups.clear()
+                pacer.begin_round()
                 try:
                     with own_statements():
                         done = self.run_once()
@@ -160,9 +162,10 @@ class Relay:
                 made_progress = done.seen > done.later
                 if has_more_to_prune or (made_progress and done.seen >= self._batch):
                     continue
-                if not made_progress:
-                    wake_ups.wait(interval, stopping)
-                stopping.wait(began + min(GATHER_SECONDS, interval) - time.monotonic())
+                if made_progress:
+                    pacer.wait_after_work(may_have_more=done.may_have_more)
+                else:
+                    pacer.wait_for_work()
 
     def _prune_if_due(self, kept: timedelta) -> bool:
         """Delete one batch of expired entries, and return whether there may be more."""
@@ -181,14 +184,16 @@ class Relay:
         """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
         self._before_round()
         self._outage.begin_round()
-        work = self._table.find_work()
-        entries = self._due(has_keys=work.has_keys) if work.has_entries else []
+        work = self._find_work()
+        entries = self._batch_of(work)
         done = RoundResult(seen=len(entries))
         choice = self._bursts.choose(not_behind_cancels(self._table, entries))
         self._send(choice.entries, done)
         self._send(self._bursts.followers(choice), done)
-        done.seen = max(done.seen, done.sent + done.refused + done.later)
-        if work.can_deliver or (work.has_commands and done.sent):  # Commands may have been waiting for these entries.
+        recorded = done.sent + done.refused + done.later
+        done.seen = max(done.seen, recorded)
+        done.may_have_more = work.has_commands or bool(choice.waiting) or recorded < len(work.entries)
+        if work.has_commands:
             outcomes = self._commands.deliver_due(self._outage)
             done.seen += outcomes.total()
             done.sent += outcomes[OutboxState.SENT]
@@ -196,9 +201,21 @@ class Relay:
             done.later += outcomes[OutboxState.PENDING]
         return done
 
-    def _due(self, *, has_keys: bool = False) -> list[DueEntry]:
-        entries = self._table.due_entries(next(self._orders), self._batch)
-        if has_keys and len(entries) == self._batch:
+    def _find_work(self) -> Work:
+        """Takes one statement, or two when a backlog begins. Until then, a batch holds everything that is due."""
+        order = next(self._orders)
+        work = None if self._has_backlog else self._table.find_work(self._batch)
+        if work is None or len(work.entries) == self._batch:
+            work = self._table.find_backlog(order, self._batch)
+        self._has_backlog = len(work.entries) == self._batch
+        work.entries.sort(key=lambda entry: (entry.next_attempt_at, entry.id))
+        if order == BY_PRIORITY:
+            work.entries.sort(key=lambda entry: -entry.priority)
+        return work
+
+    def _batch_of(self, work: Work) -> list[DueEntry]:
+        entries = work.entries
+        if work.has_keys and len(entries) == self._batch:
             entries = self._rotation.share(entries)
         fitting = _first_that_fit(entries)
         self._rotation.put_back([entry.id for entry in entries[len(fitting) :]])
@@ -217,6 +234,8 @@ class Relay:
 
     def _send(self, entries: Sequence[DueEntry], done: RoundResult) -> None:
         """Submit the entries, and record every outcome that is known, even if Orbit then rejects the credential."""
+        if not entries:
+            return
         changes: dict[int, Changes] = {}
         try:
             # It takes several requests only if the entries chosen for bursts are larger than those in the batch.

@@ -1,0 +1,49 @@
+"""Decides when a relay without a backlog begins its next round.
+
+Every pause counts from the beginning of the previous round, so an entry that follows a quiet time is sent at once.
+"""
+
+import threading
+import time
+from collections.abc import Callable
+
+from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
+
+SATURATED_GATHER_SECONDS = 0.2  # also the longest delay for an urgent task, or one that another worker could run
+
+
+class Pacer:
+    """The pauses of one relay. None is longer than `interval`, the seconds between polls."""
+
+    def __init__(
+        self, wake_ups: Listener, stopping: threading.Event, interval: float, is_saturated: Callable[[], bool]
+    ) -> None:
+        self._wake_ups = wake_ups
+        self._stopping = stopping
+        self._interval = interval
+        self._is_saturated = is_saturated
+        self._began_at = 0.0
+        self._was_woken = True  # whether a wake-up announced the current round
+
+    def begin_round(self) -> None:
+        self._began_at = time.monotonic()
+        self._was_woken |= self._wake_ups.clear()
+
+    def wait_for_work(self) -> None:
+        """Pause after a round that achieved nothing."""
+        was_woken_in_vain = self._was_woken
+        self._was_woken = self._wake_ups.wait(self._interval, self._stopping)
+        if was_woken_in_vain:
+            self._stopping.wait(self._left_of(GATHER_SECONDS))
+
+    def wait_after_work(self, *, may_have_more: bool) -> None:
+        """Pause after a round that sent something. If no wake-up announced that, none will announce what follows."""
+        expects_wake_up = self._was_woken and not may_have_more
+        self._was_woken = expects_wake_up and self._wake_ups.wait(self._interval, self._stopping)
+        self._stopping.wait(self._left_of(GATHER_SECONDS))
+        while not may_have_more and (left := self._left_of(SATURATED_GATHER_SECONDS)) and self._is_saturated():
+            if self._stopping.wait(min(left, GATHER_SECONDS)):
+                return
+
+    def _left_of(self, seconds: float) -> float:
+        return max(0.0, self._began_at + min(seconds, self._interval) - time.monotonic())

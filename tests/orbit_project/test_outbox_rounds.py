@@ -1,0 +1,58 @@
+"""What a round without a backlog costs, and whether it asks for another."""
+
+from datetime import timedelta
+
+import pytest
+from django.utils import timezone
+
+from orbit_project.serving.outboxes.relay import ENTRIES, Outbox
+from orbit_sdk import SubmitTask
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.limits import BATCH_BODY_BYTES_MAX
+from orbit_sdk.testing import InMemoryOrbit
+from tests.support.sdk.relays import node as node
+from tests.support.sdk.relays import outbox_statements, write
+
+pytestmark = [pytest.mark.django_db, pytest.mark.each_engine]
+
+
+@pytest.fixture
+def sender() -> relay.Relay:
+    return relay.Relay(InMemoryOrbit(queues=["work"]))
+
+
+def test_a_lone_entry_takes_one_read_and_one_update(sender: relay.Relay) -> None:
+    write("k")
+
+    with outbox_statements() as verbs:
+        done = sender.run_once()
+
+    assert (verbs, done.sent, done.may_have_more) == (["SELECT", "UPDATE"], 1, False)
+
+
+def test_entries_that_do_not_fit_ask_for_another_round(sender: relay.Relay) -> None:
+    for number in range(20):
+        outbox.add(f"k{number}", SubmitTask("work", "h", "x" * (BATCH_BODY_BYTES_MAX // 20)))
+
+    assert sender.run_once().may_have_more
+
+
+@pytest.mark.parametrize("state", ["PENDING", "REFUSED"])
+def test_a_signal_that_waits_for_its_entry_adds_nothing_to_a_poll(sender: relay.Relay, state: str) -> None:
+    write("k")
+    OutboxControl(outbox.reference_of("k"), InMemoryOrbit).signal("approved", None)
+    OutboxEntry.objects.update(state=state, next_attempt_at=timezone.now() + timedelta(hours=1))
+
+    with outbox_statements() as verbs:
+        sender.run_once()
+
+    assert verbs == ["SELECT"]
+
+
+def test_a_woken_node_reads_again_only_after_a_full_batch(node: Outbox) -> None:
+    write(*(f"k{number}" for number in range(ENTRIES + 1)))
+
+    assert [node.send(was_woken=True) for _ in range(2)] == [True, False]

@@ -1,0 +1,55 @@
+"""On PostgreSQL, a batch reads few entries of a backlog, whatever the table's statistics say."""
+
+import pytest
+from django.db import connection
+
+from orbit_sdk import SubmitTask
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox.entries import encode_request
+from orbit_sdk.contrib.django.outbox.relay.relay import ORDERS, Relay
+from orbit_sdk.testing import InMemoryOrbit
+
+pytestmark = [pytest.mark.django_db, pytest.mark.postgresql_only("reads its counters")]
+TABLE = OutboxEntry._meta.db_table
+BACKLOG = 6000
+ROWS_MAX = 400  # for one batch
+
+
+def insert(state: str, *, task_id: str = "", keys: int = 1) -> None:
+    connection.cursor().execute(
+        f"INSERT INTO {TABLE} (key, key_digest, request, state, task_id, fairness_hash, attempts, error_code,"
+        " error_message, next_attempt_at, created_at, updated_at)"
+        f" SELECT n, '{state}' || n, %s, '{state}', %s, mod(n, {keys}), 0, '', '', now(), now(), now()"
+        f" FROM generate_series(1, {BACKLOG}) n",
+        [encode_request(SubmitTask("work", "h", None)), task_id],
+    )
+
+
+def rows_read() -> int:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_all_tables WHERE relid = '{TABLE}'::regclass"
+        )
+        return cursor.fetchone()[0]
+
+
+@pytest.mark.parametrize("analyzed", ["never", "before the backlog", "with the backlog"])
+def test_a_batch_does_not_read_the_backlog(analyzed: str) -> None:
+    execute = connection.cursor().execute
+    execute(f"CREATE TEMPORARY TABLE {TABLE} (LIKE {TABLE} INCLUDING ALL)")  # without the statistics of other tests
+    if analyzed == "before the backlog":
+        insert("SENT", task_id="t")
+        execute(f"ANALYZE {TABLE}")
+    insert("PENDING", keys=3)
+    if analyzed == "with the backlog":
+        execute(f"ANALYZE {TABLE}")
+    relay = Relay(InMemoryOrbit(queues=["work"]))
+    relay.run_once()
+
+    rows = []
+    for _ in ORDERS:
+        before = rows_read()
+        assert relay.run_once().sent == 32
+        rows.append(rows_read() - before)
+
+    assert max(rows) <= ROWS_MAX

@@ -28,3 +28,8 @@ class ExtensibleWorker(Worker):
                 raise ConfigError(f"a worker has at most {HELLO_QUEUES_MAX} queues")
             self.queue_ids = [*self.queue_ids, queue_id]
         self._call_soon(Runtime.announce, self._profile())
+
+    def is_saturated(self) -> bool:
+        """Whether the worker runs in this process and has no free slot. Any thread may ask."""
+        runtime = self._runtime
+        return runtime is not None and runtime.protocol.slots.free <= 0

@@ -149,7 +149,7 @@ class Command(BaseCommand):
             if connection.is_development_node(service.client.credentials):
                 self._list_queues(service)
             has_relay = not options["no_relay"] and service.may_relay()
-            jobs = service.background_jobs(health, has_relay=has_relay)
+            jobs = service.background_jobs(health, has_relay=has_relay, is_saturated=worker.is_saturated)
             release_connections()
             with health.watching(worker=True, relay=has_relay):
                 if processes.need_supervisor:

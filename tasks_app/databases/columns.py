@@ -1,5 +1,20 @@
 """The columns that submissions and starts write with raw SQL, in order."""
 
+from typing import NamedTuple
+
+
+class EventRow(NamedTuple):
+    event_id: str
+    namespace_id: str
+    task_id: str
+    queue_id: str
+    type: str
+    revision: int
+    state: str
+    created_at: int
+    data: str | None
+
+
 TASK_INSERT_COLUMNS = (
     "task_id", "namespace_id", "application_id", "queue_id", "handler_ref", "payload_version", "payload", "priority",
     "tier", "state", "lane", "revision", "attempts", "max_attempts", "losses", "retry_mode", "initial_backoff_ms",
@@ -10,7 +25,7 @@ TASK_INSERT_COLUMNS = (
 RECORD_COLUMNS = (
     "record_id", "namespace_id", "operation", "idempotency_key", "digest", "task_id", "queue_id", "created_at",
 )  # fmt: skip
-EVENT_COLUMNS = ("event_id", "namespace_id", "task_id", "queue_id", "type", "revision", "state", "created_at", "data")
+EVENT_COLUMNS = EventRow._fields
 AUDIT_COLUMNS = (
     "audit_id", "namespace_id", "actor_kind", "actor", "action", "object_type", "object_id", "request_id", "reason",
     "revision_before", "revision_after", "data", "created_at",

@@ -124,6 +124,13 @@ class Dialect(ABC):
         """The hint for `WHERE id IN (…)`. Without it, InnoDB scans a table that its statistics describe as small."""
         return self.force_unique_index("PRIMARY")
 
+    def combine_writes(self, writes: Sequence[Query]) -> list[Query]:
+        """Returns as few statements as possible for writes to different rows, whose row counts are not needed.
+
+        They may run in any order, and none may read what another writes.
+        """
+        return list(writes)
+
     def insert_or_add(self, table: str, key: Sequence[str], numbers: Sequence[str], rows: Rows) -> Query:
         """Inserts rows (key, then numbers), or adds their numbers to the rows that have the same (unique) key."""
         sql, params = insert_statement(table, [*key, *numbers], rows)
@@ -163,10 +170,10 @@ def assignments(changes: Mapping[str, str], *, old: str, new: str) -> str:
     )
 
 
-def case_by_id(column: str, keyed: Sequence[tuple[Any, Any]]) -> tuple[str, list[Any]]:
+def case_by_id(column: str, keyed: Sequence[tuple[Any, Any]], *, otherwise: str = "NULL") -> tuple[str, list[Any]]:
     """`CASE column WHEN id THEN value …`: a different value for each row of one UPDATE."""
     arms = " ".join(["WHEN %s THEN %s"] * len(keyed))
-    return f"CASE {column} {arms} END", [part for pair in keyed for part in pair]
+    return f"CASE {column} {arms} ELSE {otherwise} END", [part for pair in keyed for part in pair]
 
 
 def value_by_id(key: str, row_ids: Sequence[Any], values: Sequence[Any]) -> tuple[str, list[Any]]:

@@ -17,7 +17,8 @@ _COMPLETE, _ERROR, _READY = b"CEZ"
 _DISK_FULL = "53100"
 _READ_ONLY = "25006"
 _LITERAL = re.compile(rb"'[^']*'")
-_VERB = re.compile(rb"(?:^|;)[\s(]*(ROLLBACK TO|\w+)")
+# Combined writes count as one statement, with the verb of the first.
+_VERB = re.compile(rb"(?:^|;)[\s(]*(?:WITH \w+ AS \()?(ROLLBACK TO|\w+)")
 _BEGINS = frozenset({b"BEGIN", b"START"})
 _WRITES = frozenset({b"INSERT", b"UPDATE", b"DELETE", b"MERGE"})
 

@@ -34,6 +34,13 @@ class PostgreSQLDialect(Dialect):
         changed = assignments(changes, old=table + ".{}", new="excluded.{}")
         return f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}"
 
+    def combine_writes(self, writes: Sequence[Query]) -> list[Query]:
+        if len(writes) < 2:
+            return list(writes)
+        *others, last = (sql for sql, _ in writes)
+        clauses = ", ".join(f"write_{number} AS ({sql})" for number, sql in enumerate(others))
+        return [(f"WITH {clauses} {last}", [value for _, params in writes for value in params])]
+
     def force_index(self, name: str) -> str:
         return schema_indexes.hint(name)
 

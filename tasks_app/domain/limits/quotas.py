@@ -51,7 +51,8 @@ def counter_statements(
                     params += [-amount, -amount]
             params += [identity, *(amount for amount in (unfinished, running) if amount > 0 and checks_limits)]
             statements.append((f"UPDATE {table} SET {', '.join(changes)} WHERE {key} = %s{guard}", params))
-            refusals.append(full() if unfinished > 0 else RunningLimit(table))
+            # If both counters rise, either limit may have refused. Repeating it without the claim shows which.
+            refusals.append(full() if unfinished > 0 and running <= 0 else RunningLimit(table))
 
     def check(counts: Sequence[int]) -> None:
         for count, refusal in zip(counts, refusals, strict=True):
@@ -108,19 +109,19 @@ def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: 
 
 def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:
     """Spends `amount` starts of a row that has a start rate; matches no row when the budget is too small."""
-    # The bucket is full after per_us at most. Capping the elapsed time there keeps every product within 64 bits.
+    now, period = f"{now_us:d}", "start_rate_per_ms * 1000"
+    # The bucket is full after one period at most. Capping the elapsed time there keeps every product within 64 bits.
     elapsed = (
-        "(CASE WHEN %s - start_level_at > start_rate_per_ms * 1000 THEN start_rate_per_ms * 1000"
-        " WHEN %s > start_level_at THEN %s - start_level_at ELSE 0 END)"
+        f"(CASE WHEN {now} - start_level_at > {period} THEN {period}"
+        f" WHEN {now} > start_level_at THEN {now} - start_level_at ELSE 0 END)"
     )
-    size, refilled = "start_rate_starts * start_rate_per_ms * 1000", f"start_level + {elapsed} * start_rate_starts"
+    size, refilled = f"start_rate_starts * {period}", f"start_level + {elapsed} * start_rate_starts"
     level = f"(CASE WHEN {refilled} > {size} THEN {size} ELSE {refilled} END)"
-    cost = "%s * start_rate_per_ms * 1000"
+    cost = f"{amount:d} * {period}"
     # start_level is assigned before start_level_at: MySQL reads columns as already assigned, from left to right.
     sql = (
         f"UPDATE {table} SET start_level = {level} - {cost},"
-        " start_level_at = CASE WHEN %s > start_level_at THEN %s ELSE start_level_at END"
+        f" start_level_at = CASE WHEN {now} > start_level_at THEN {now} ELSE start_level_at END"
         f" WHERE {key} = %s AND start_rate_starts IS NOT NULL AND {level} >= {cost}"
     )
-    now = [now_us] * 6
-    return sql, [*now, amount, now_us, now_us, identity, *now, amount]
+    return sql, [identity]

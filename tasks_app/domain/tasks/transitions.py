@@ -7,8 +7,8 @@ counters of all tasks in the transaction, and writes them in the documented lock
 
 The rows of fairness keys are protected by the lock on their queue's row.
 
-Rows with the same kind of change are written by one statement, guarded by id, expected state and fencing token. If it
-matches fewer rows than were locked, the whole transaction is rolled back.
+One statement updates all tasks, guarded by id, expected state and fencing token. If it matches fewer rows than were
+locked, the whole transaction is rolled back.
 """
 
 import json
@@ -21,7 +21,7 @@ from django.conf import settings
 
 from tasks_app import ids, states
 from tasks_app.databases import dialect
-from tasks_app.databases.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS
+from tasks_app.databases.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS, EventRow
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
@@ -49,8 +49,10 @@ class StaleGuard(Exception):
 
 
 class _TaskUpdate(NamedTuple):
-    task_id: str
-    fencing_token: int  # before the update
+    """The state and token that a task's row has now, and the columns to write to it."""
+
+    state: TaskState
+    fencing_token: int
     columns: dict[str, Any]
 
 
@@ -70,12 +72,11 @@ class Ledger:
         self._reset()
 
     def _reset(self) -> None:
-        # Grouped by (state before the update, column names). Each group becomes one statement.
-        self._moves: dict[tuple[Any, ...], list[_TaskUpdate]] = defaultdict(list)
+        self._updates: dict[str, _TaskUpdate] = {}  # by task
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
         self._statements: list[Query] = []
-        self._events: list[Sequence[Any]] = []
-        self._begun: list[Sequence[Any]] = []
+        self._events: list[EventRow] = []
+        self._begun: dict[str | None, Sequence[Any]] = {}  # by attempt
         self._resources = resource_keys.Changes()
         self._hints: list[Hint] = []
         self._ended: list[TaskState] = []
@@ -141,7 +142,7 @@ class Ledger:
         self._write(task, dict(changes or {}), event, data)
 
     def add(self, task: TaskRow) -> None:
-        """Counts a task that this transaction has inserted. `flush` checks the quotas and assigns its lane."""
+        """Counts a task that this transaction inserts. `flush` checks the quotas and assigns its lane."""
         self._add_to_counters(task, unfinished=1, running=0)
         if task.state is TaskState.READY and task.resource_ref is not None:
             self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
@@ -187,7 +188,7 @@ class Ledger:
         attempt = (task.attempt_id, task.task_id, task.attempts, task.fencing_token)
         worker = (starter.session_id, starter.worker_name, settings.ORBIT.node_id)
         declared = starter.declarations.get(task.handler_ref, UNDECLARED)
-        self._begun.append((*attempt, *worker, AttemptState.RUNNING.value, self.tx.now_us, *declared))
+        self._begun[task.attempt_id] = (*attempt, *worker, AttemptState.RUNNING.value, self.tx.now_us, *declared)
 
     def end_attempt(
         self, attempt_id: str, state: AttemptState, *, report_digest: bytes | None = None, error: str | None = None
@@ -232,14 +233,8 @@ class Ledger:
 
         The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
         """
-        updates = [_update_tasks(self.tx, state, rows) for (state, _), rows in self._moves.items()]
-        rest = self._statements
-        if self._begun:
-            rest.append(insert_statement("orbit_attempt", (*ATTEMPT_COLUMNS, *Declaration._fields), self._begun))
-        rest += [_update_attempts(self.tx, rows) for rows in self._attempts.values()]
-        if self._events:
-            rest.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
-        self._run([*updates, *rest], is_last=is_last)
+        update = [_update_tasks(self.tx, self._updates)] if self._updates else []
+        self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
         self.keys.note_tasks_written()
         self._keyless_running.clear()
         if is_last:
@@ -252,8 +247,21 @@ class Ledger:
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
         self._reset()
 
+    def _history_writes(self) -> list[Query]:
+        """Returns the statements that write the attempts and the events."""
+        writes: list[Query] = []
+        if self._begun:
+            columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
+            writes.append(insert_statement("orbit_attempt", columns, list(self._begun.values())))
+        writes += [_update_attempts(self.tx, rows) for rows in self._attempts.values()]
+        if self._events:
+            writes.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
+        attempt_ids = [*self._begun, *(attempt_id for rows in self._attempts.values() for attempt_id in rows)]
+        writes_a_row_twice = len(set(attempt_ids)) < len(attempt_ids)
+        return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
+
     def _run(self, writes: list[Query], *, is_last: bool) -> None:
-        """Runs the writes, which begin with the guarded updates, and then updates the keys and the counters.
+        """Runs the writes, which begin with the guarded update, and then updates the keys and the counters.
 
         This is one round trip. Keys can take more, because they are read after the tasks have moved, under their lock.
         """
@@ -292,10 +300,8 @@ class Ledger:
         return self.tx.script([*key_writes, *counters])
 
     def _check_guards(self, row_counts: list[int]) -> None:
-        expected = [len(rows) for rows in self._moves.values()]
-        counts = row_counts[: len(expected)]
-        if counts != expected:
-            raise StaleGuard(f"guarded updates matched {counts} rows, {expected} were locked")
+        if self._updates and row_counts[0] != len(self._updates):
+            raise StaleGuard(f"the guarded update matched {row_counts[0]} rows, {len(self._updates)} were locked")
 
     def _write(
         self, task: TaskRow, columns: dict[str, Any], event: EventType | None, data: dict[str, Any] | None
@@ -312,17 +318,32 @@ class Ledger:
             if event not in states.EVENTS_WITHOUT_REVISION:
                 columns["revision"] = task.revision + 1
                 columns["updated_at"] = now_us
-            state, revision = columns.get("state", task.state.value), columns.get("revision", task.revision)
-            text = json.dumps(data, ensure_ascii=False, separators=(",", ":")) if data else None
-            identifiers = (task.namespace_id, task.task_id, task.queue_id)
-            self._events.append((ids.new_id(now_us), *identifiers, event.value, revision, state, now_us, text))
-            self._hint_about(task, HintKind.TASK_CHANGED, detail=state)
+            row = EventRow(
+                event_id=ids.new_id(now_us),
+                namespace_id=task.namespace_id,
+                task_id=task.task_id,
+                queue_id=task.queue_id,
+                type=event.value,
+                revision=columns.get("revision", task.revision),
+                state=columns.get("state", task.state.value),
+                created_at=now_us,
+                data=json.dumps(data, ensure_ascii=False, separators=(",", ":")) if data else None,
+            )
+            self._events.append(row)
+            self._hint_about(task, HintKind.TASK_CHANGED, detail=row.state)
         if columns:
-            # The guard is the row as it was before this change.
-            self._moves[task.state, tuple(columns)].append(_TaskUpdate(task.task_id, task.fencing_token, columns))
+            self._add_update(task, columns)
         for name, value in columns.items():
             if name != "state" and hasattr(task, name):
                 setattr(task, name, value)
+
+    def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
+        """Merges the changes of one task. The database guards the first, and this method the later ones."""
+        update = self._updates.setdefault(task.task_id, _TaskUpdate(task.state, task.fencing_token, {}))
+        expected = update.columns.get("state", update.state), update.columns.get("fencing_token", update.fencing_token)
+        if (task.state, task.fencing_token) != expected:
+            raise StaleGuard(f"task {task.task_id} was changed through another copy of its row")
+        update.columns.update(columns)
 
     def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
         unfinished = -1 if to in FINAL_STATES else 0
@@ -384,11 +405,38 @@ def _permit_freed(application_id: str, namespace_id: str, queue_id: str, resourc
     return Hint(HintKind.PERMIT_FREED, application_id, namespace_id, queue_id, resource_key=has_key)
 
 
-def _update_tasks(tx: Tx, before: TaskState, rows: list[_TaskUpdate]) -> Query:
-    task_ids, tokens, columns = zip(*sorted(rows, key=lambda row: row.task_id), strict=True)
-    sql, params = tx.dialect.update_by_id("orbit_task", "task_id", task_ids, columns)
-    guard, guard_params = dialect.value_by_id("task_id", task_ids, tokens)
-    return f"{sql} AND state = %s AND fencing_token = {guard}", [*params, before.value, *guard_params]
+def _update_tasks(tx: Tx, updates: Mapping[str, _TaskUpdate]) -> Query:
+    task_ids = sorted(updates)
+    by_state: dict[TaskState, dict[str, dict[str, Any]]] = defaultdict(dict)
+    for task_id in task_ids:
+        by_state[updates[task_id].state][task_id] = updates[task_id].columns
+    names = {name for update in updates.values() for name in update.columns}
+    # `state` is assigned last: MySQL reads columns as already assigned, from left to right.
+    values = {name: _value_by_state(name, by_state) for name in sorted(names, key=lambda name: (name == "state", name))}
+    changes = ", ".join(f"{name} = {value}" for name, (value, _) in values.items())
+    change_params = [param for _, params in values.values() for param in params]
+    state, state_params = dialect.value_by_id("task_id", task_ids, [updates[one].state.value for one in task_ids])
+    token, token_params = dialect.value_by_id("task_id", task_ids, [updates[one].fencing_token for one in task_ids])
+    sql = (
+        f"UPDATE orbit_task{tx.dialect.force_primary_key()} SET {changes}"
+        f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = {state} AND fencing_token = {token}"
+    )
+    return sql, [*change_params, *task_ids, *state_params, *token_params]
+
+
+def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[str, Any]]]) -> Query:
+    """Builds a column's new value. Tasks that leave the same state mostly get the same one, which is then sent once."""
+    arms: dict[TaskState, Query] = {}
+    for state, tasks in by_state.items():
+        values = {task_id: columns[name] for task_id, columns in tasks.items() if name in columns}
+        if len(values) == len(tasks):
+            arms[state] = dialect.value_by_id("task_id", list(values), list(values.values()))
+        elif values:
+            arms[state] = dialect.case_by_id("task_id", list(values.items()), otherwise=name)
+    if len(by_state) == 1:
+        return next(iter(arms.values()))
+    cases = " ".join(f"WHEN '{state.value}' THEN {value}" for state, (value, _) in arms.items())
+    return f"CASE state {cases} ELSE {name} END", [param for _, params in arms.values() for param in params]
 
 
 def _update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:

@@ -8,11 +8,14 @@ from typing import Any
 import pytest
 
 from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.attempts.starting import move_to_running
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.rows import lock_own
+from tasks_app.domain.tasks.rows import lock, lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard
 from tasks_app.rules.endings import Report
-from tasks_app.states import NOT_STARTED, TRANSITIONS, Lane, TaskState
+from tasks_app.states import NOT_STARTED, TRANSITIONS, AttemptState, Lane, TaskState
+from tests.support.domain.query_costs import statements
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import NEVER, SAFE, Tenant
 
@@ -146,6 +149,46 @@ def test_a_row_that_is_not_what_was_locked_refuses_the_whole_transaction(tenant:
 
     with f.refused(StaleGuard):
         run_transaction(move)
+
+
+def test_a_stale_copy_of_a_moved_row_refuses_the_whole_transaction(tenant: Tenant):
+    task_id = f.submit(tenant)
+
+    def move(tx: Tx) -> None:
+        ledger = Ledger(tx)
+        for _ in range(2):
+            ledger.move(lock_own(tx, tenant.principal, task_id), S.CANCELED)
+        ledger.flush()
+
+    with f.refused(StaleGuard):
+        run_transaction(move)
+
+
+def test_one_statement_writes_different_and_repeated_moves(tenant: Tenant):
+    task_ids = f.submit_many(tenant, 5)
+    f.run_one(tenant)
+    f.claim(tenant, limit=3)
+    starter = f.starter(tenant)
+
+    def move(tx: Tx) -> None:
+        ledger, rows = Ledger(tx), lock(tx, task_ids)
+        finished, started, started_and_finished, released, canceled = (rows[task_id] for task_id in task_ids)
+        for row in (started, started_and_finished):
+            move_to_running(ledger, row, starter)
+        for row, result in ((finished, '"完成🙂"'), (started_and_finished, "2")):
+            ledger.end_attempt(str(row.attempt_id), AttemptState.SUCCEEDED, report_digest=bytes(32))
+            ledger.move(row, S.SUCCEEDED, changes={"result": result})
+        ledger.move(released, S.READY)
+        ledger.move(canceled, S.CANCELED)
+        ledger.flush()
+        assert lock(tx, task_ids) == rows
+
+    with statements() as seen:
+        run_transaction(move)
+
+    assert sum(sql.count("UPDATE orbit_task") for sql, _ in seen) == 1
+    assert [f.row(task_id).result for task_id in task_ids] == ['"完成🙂"', None, "2", None, None]
+    assert sorted(attempt.state for attempt in f.rows_of("orbit_attempt")) == ["RUNNING", "SUCCEEDED", "SUCCEEDED"]
 
 
 # -- revisions and events

@@ -231,8 +231,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 '""',
                 (
                     f"{TASKS}/transitions.py",
-                    " AND state = %s AND fencing_token = {guard}",
-                    " AND %s IS NOT NULL AND {guard} IS NOT NULL",
+                    " AND state = {state} AND fencing_token = {token}",
+                    " AND {state} IS NOT NULL AND {token} IS NOT NULL",
                 ),
             ),
         ],

@@ -5,7 +5,9 @@ that matches is accepted and canceled in one transaction, so it has a result and
 """
 
 import json
+import time
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple, Self
 
 from tasks_app import ids
@@ -17,6 +19,7 @@ from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import ActorKind, StandingCancel
 
 TRANSIT_US_MAX: Final = US_PER_SECOND
+_CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
 
 
 class Criteria(NamedTuple):
@@ -87,7 +90,25 @@ def query(namespace_id: str, enqueued_at: int) -> Query:
     )
 
 
+def exists(namespace_id: str, enqueued_at: int | None) -> Query:
+    """An expression for whether `query` finds an order. None covers a task that was not in an outbox."""
+    if enqueued_at is None:
+        return "FALSE", ()
+    sql, params = query(namespace_id, enqueued_at)
+    return f"EXISTS ({sql})", params
+
+
 def clock_correction(sent_at: int) -> int:
     """What to add to a sender's times to get the database's. A small difference is the request's time in transit."""
+    monotonic_us = time.monotonic_ns() // 1000
+    estimated_now = monotonic_us + _clock_offset_us(monotonic_us // _CLOCK_READ_EVERY_US)
+    if abs(estimated_now - sent_at) <= TRANSIT_US_MAX:
+        return 0
     difference = database_now_us() - sent_at
     return difference if abs(difference) > TRANSIT_US_MAX else 0
+
+
+@lru_cache(maxsize=1)
+def _clock_offset_us(_period: int) -> int:
+    """How far the database's clock is ahead of the monotonic one. It is read once in each period."""
+    return database_now_us() - time.monotonic_ns() // 1000

@@ -82,9 +82,7 @@ class Endpoint(APIView):
         if cached is not None and all(map(cached.may, declared.actions)):
             self.principal, self._principal_is_cached = cached, True
         else:
-            self.principal = authenticate(http)
-            for action in declared.actions:
-                self.principal.require(action)
+            self.authorize()
         if length > 0:
             _check_media_type(http)
         for name, value in kwargs.items():
@@ -96,6 +94,13 @@ class Endpoint(APIView):
         if length > 0 and not declared.body_schema:
             raise errors.InvalidArgument.field("", "this method does not accept a body")
         self.document = parse_document(http.body, depth_max=declared.body_depth_max) if length > 0 else _NO_BODY
+
+    def authorize(self) -> None:
+        """Reads the credential from the database. Raises Unauthenticated, RateLimited or PermissionDenied."""
+        self._principal_is_cached = False
+        self.principal = authenticate(self.http)
+        for action in self.operation.actions:
+            self.principal.require(action)
 
     def fields(self) -> Fields:
         """Returns the fields of the body. Rejects missing and unknown fields, according to the operation's schema."""
@@ -147,9 +152,10 @@ class Endpoint(APIView):
         return HttpResponse(body, status=status, content_type=JSON, headers=headers)
 
     def handle_exception(self, exc: Exception) -> Any:
-        if self._principal_is_cached and isinstance(exc, errors.OrbitError):
+        is_refusal = isinstance(exc, errors.OrbitError) and not isinstance(exc, errors.Unavailable)
+        if self._principal_is_cached and is_refusal:
             try:
-                authenticate(self.http)  # 401 comes before any other refusal
+                self.authorize()  # 401 and 403 come before any other refusal
             except Exception as error:
                 exc = error
         response = refuse(self.http, exc)

@@ -19,7 +19,7 @@ from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Param
 from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.schema_components import PRIORITY, STATE
-from tasks_app.databases.transactions import transaction_deadline
+from tasks_app.databases.transactions import reading, transaction_deadline
 from tasks_app.domain.tasks import cancellation, reads, reconciliation, wait_reasons
 from tasks_app.domain.tasks.attempts import history
 from tasks_app.domain.tasks.reads import TaskFilter, TaskView
@@ -187,6 +187,7 @@ class TaskBatch(TaskEndpoint):
         body_bytes_max=limits.BATCH_BODY_BYTES_MAX,
         body_depth_max=limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS,
         responses={200: Returns(ref("BatchResult"), "One result per item, in order.")},
+        reads_credential=True,
     )
     def post(self, request: Request) -> HttpResponse:
         if header_values(self.http, "idempotency-key"):
@@ -199,7 +200,19 @@ class TaskBatch(TaskEndpoint):
                 self.submission(*item, trace, at) for item, trace, at in zip(items, traces, times, strict=True)
             ]
             results = batches.accept_all(self.principal, submissions, is_over=is_over)
+            if self._principal_is_cached:
+                self._refuse_if_unusable({result.verdict for result in results}, is_over)
         return self.respond(batch_document(results, "idempotency_key", [key for key, _ in items]))
+
+    def _refuse_if_unusable(self, verdicts: set[batches.Verdict], is_over: Callable[[], bool]) -> None:
+        """Refuses the whole request if a cached principal hid that the credential or the database is unusable."""
+        if batches.Verdict.ACCEPTED in verdicts or is_over():
+            return
+        if batches.Verdict.UNKNOWN in verdicts:
+            with reading() as tx:
+                tx.row("SELECT 1")  # This fails in an outage. A task may exist, so 401 or 403 would be wrong.
+        else:
+            self.authorize()
 
 
 class Task(Endpoint):

@@ -1,11 +1,13 @@
 """What an acceptance over HTTP costs the database: durable commits, round trips and statements, counted by the server
 and by a proxy in front of it, never timed."""
 
+import time
 from typing import Any
 
 import pytest
 from django.db import connection
 
+from tasks_app.domain.tasks import standing_cancels
 from tests.support.database_proxy import DatabaseProxy
 from tests.support.domain.statement_count import statements
 from tests.tasks_app import factories
@@ -24,15 +26,15 @@ def send(caller: Caller, name: str, count: int, **members: Any) -> None:
     assert answer.data["summary"]["accepted"] == count
 
 
-# Round trips: credential, keys and queue in the transaction; its rows; COMMIT. A batch looks at its credential before.
+# Round trips: credential, keys and queue in the transaction; its rows; COMMIT.
 @pytest.mark.parametrize(
     ("count", "members", "round_trips", "sent"),
     [
         (1, {}, 3, 12),
-        (32, {}, 4, 13),
+        (32, {}, 3, 12),
         # The row of the key is locked, and the lines of those who wait for it are looked at: once for all.
         (1, {"resource_key": "k"}, 6, 15),
-        (32, {"resource_key": "k"}, 7, 16),
+        (32, {"resource_key": "k"}, 6, 15),
     ],
     ids=["one", "32", "one with a resource key", "32 with a resource key"],
 )
@@ -45,7 +47,21 @@ def test_one_commit_and_a_few_round_trips_accept_one_task_and_thirty_two(
     assert len(proxy.commits) - commits == 1
     assert proxy.round_trips - trips <= round_trips
     if connection.vendor == "postgresql":
-        # The idempotency keys' locks, the settings for a batch's first read, and a second read of the resource key.
-        sent += 1 + (count > 1) + ("resource_key" in members)
+        # It adds the idempotency keys' locks and a second read of the resource key, and combines four inserts.
+        sent += 1 + ("resource_key" in members) - 3
     assert statements(proxy) - asked - 1 <= sent
     assert len(factories.rows_of("orbit_task")) == 2 * count
+
+
+def test_a_relayed_task_needs_only_its_transaction(caller: Caller, proxy: DatabaseProxy, monkeypatch):
+    def relay(key: str) -> None:
+        now, items = time.time_ns() // 1000, [{"idempotency_key": key, "task": caller.task_body()}]
+        caller.post("/v1/tasks:batch", {"items": items}, headers={"Orbit-Enqueued": f"{now},{now}"}).expect(200)
+
+    monkeypatch.setattr(standing_cancels, "_CLOCK_READ_EVERY_US", 10**18)
+    relay("first")
+    asked, trips = statements(proxy), proxy.round_trips
+    relay("then")
+    assert proxy.round_trips - trips <= 3
+    assert statements(proxy) - asked - 1 <= (10 if connection.vendor == "postgresql" else 12)
+    assert len(factories.rows_of("orbit_task")) == 2

@@ -11,7 +11,7 @@ from tasks_app.api import task_views
 from tasks_app.domain.tasks.submission import batches, submission
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import Unavailable
-from tasks_app.models import CredentialQueue
+from tasks_app.models import Credential, CredentialQueue
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
@@ -211,6 +211,34 @@ def test_a_credential_revoked_midway_rejects_its_item_and_stops_the_rest(
     answer = send(caller, *numbered(caller, 4)).expect(200)
     assert statuses(answer) == ["ACCEPTED", "REJECTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED"]
     assert codes(answer)[1] == "UNAUTHENTICATED"
+
+
+@pytest.mark.parametrize(("change", "status"), [({"revoked_at": 1}, 401), ({"actions": "tasks:read"}, 403)])
+def test_a_credential_that_just_sent_a_batch_is_refused_as_soon_as_it_loses_access(
+    caller: Caller, change: dict[str, Any], status: int
+):
+    send(caller, item(caller, "first")).expect(200)
+    Credential.objects.update(**change)
+    send(caller).expect(status)
+    send(caller, item(caller, "first"), item(caller, "then")).expect(status)
+    assert len(factories.rows_of("orbit_task")) == 1
+
+
+def test_an_unknown_outcome_is_not_turned_into_401(caller: Caller, monkeypatch: pytest.MonkeyPatch):
+    send(caller, item(caller, "first")).expect(200)
+    factories.revoke(caller.tenant)
+    monkeypatch.setattr(submission, "_accept_with_retries", lambda *_: [Unavailable()])
+    assert statuses(send(caller, item(caller, "then")).expect(200)) == ["UNKNOWN"]
+    caller.submit().expect(503)
+
+
+def test_an_outage_just_after_a_batch_is_503(caller: Caller):
+    def fail(*_: Any) -> None:
+        raise OperationalError("down")
+
+    send(caller, item(caller, "first")).expect(200)
+    with connection.execute_wrapper(fail):
+        send(caller, item(caller, "then")).expect(503)
 
 
 def test_a_narrowed_scope_midway_refuses_the_item_and_continues(

@@ -42,11 +42,13 @@ from tasks_app.states import Policy, TaskState
 class QueueRow(NamedTuple):
     """A queue's default priority, and its quota and that of its application."""
 
+    queue_id: str
     default_priority: int | None
     max_unfinished: int | None
     unfinished: int
     application_max_unfinished: int | None
     application_unfinished: int
+    has_standing_cancels: bool  # whether a bulk cancel in its namespace may cover one of the submissions
 
     def quota_error(self, added_to_queue: int = 0, added_to_application: int = 0) -> OrbitError | None:
         """Returns the error if no further task fits. This only avoids writes: the guarded counter updates decide."""
@@ -285,27 +287,28 @@ def _build_task(
 
 
 def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
-    """Reads in one round trip, and then locks any unique keys, bursts and parent tasks. Raises Unauthenticated."""
+    """Reads, usually in one round trip, and then locks any unique keys, bursts and parents. Raises Unauthenticated."""
     namespace_id = principal.namespace_id
     submissions = [candidate.submission for candidate in candidates]
-    keys = [submission.key for submission in submissions]
+    operation, keys = submissions[0].operation, [submission.key for submission in submissions]
     requests = [submission.request for submission in submissions]
-    resource_keys = {request.resource_key for request in requests if request.resource_key is not None}
-    queries = [
-        current_query(tx, principal),
-        duplicates.records_query(tx, namespace_id, submissions[0].operation, keys),
-        _queues_query(namespace_id, {request.queue_id for request in requests}),
-    ]
-    if resource_keys:
-        queries.append(_resource_refs_query(tx, namespace_id, resource_keys))
-    enqueue_times = [submission.enqueued_at for submission in submissions if submission.enqueued_at is not None]
-    if enqueue_times:
-        queries.append(standing_cancels.query(namespace_id, min(enqueue_times)))
-    locks = idempotency_locks.queries(tx, namespace_id, submissions[0].operation, keys)
-    credential_rows, record_rows, queue_rows, *optional_results = tx.queries(*locks, *queries)[len(locks) :]
-    records = {record.key: record for record in map(duplicates.Record._make, record_rows)}
-    current = principal_of(tx, credential_rows)
-    queues = {queue_id: QueueRow(*columns) for queue_id, *columns in queue_rows}
+    first_enqueued_at = min((one.enqueued_at for one in submissions if one.enqueued_at is not None), default=None)
+    queries = {
+        "credential": current_query(tx, principal),
+        "records": duplicates.records_query(tx, namespace_id, operation, keys),
+        "queues": _queues_query(namespace_id, {request.queue_id for request in requests}, first_enqueued_at),
+    }
+    if resource_keys := {request.resource_key for request in requests if request.resource_key is not None}:
+        queries["resource_refs"] = _resource_refs_query(tx, namespace_id, resource_keys)
+    locks = idempotency_locks.queries(tx, namespace_id, operation, keys)
+    rows = dict(zip(queries, tx.queries(*locks, *queries.values())[len(locks) :], strict=True))
+
+    current = principal_of(tx, rows["credential"])
+    records = {record.key: record for record in map(duplicates.Record._make, rows["records"])}
+    queues = {queue.queue_id: queue for queue in map(QueueRow._make, rows["queues"])}
+    cancels: list[Order] = []
+    if first_enqueued_at is not None and any(queue.has_standing_cancels for queue in queues.values()):
+        cancels = [Order.from_row(*row) for row in tx.rows(*standing_cancels.query(namespace_id, first_enqueued_at))]
     may_be_new = [
         submission
         for submission, validation_error in candidates
@@ -317,20 +320,23 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
         principal=current,
         records=records,
         queues=queues,
-        resource_refs=dict(optional_results[0]) if resource_keys else {},
+        resource_refs=dict(rows.get("resource_refs", ())),
         parents=parents,
         bursts=bursts,
         unique_keys=unique_keys,
-        cancels=[Order.from_row(*row) for row in optional_results[-1]] if enqueue_times else [],
+        cancels=cancels,
     )
 
 
-def _queues_query(namespace_id: str, queue_ids: Collection[str]) -> Query:
+def _queues_query(namespace_id: str, queue_ids: Collection[str], enqueued_at: int | None) -> Query:
+    """Selects the fields of `QueueRow`."""
+    has_cancels, params = standing_cancels.exists(namespace_id, enqueued_at)
     return (
-        "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished"
+        "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished,"
+        f" {has_cancels}"
         " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
         f" WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s",
-        [*queue_ids, namespace_id],
+        [*params, *queue_ids, namespace_id],
     )
 
 

@@ -1,26 +1,22 @@
 """Builds and inserts the rows of the tasks that `admission.py` has admitted."""
 
 import json
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tasks_app import ids
-from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
+from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS, EventRow
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
-from tasks_app.domain.fairness import backlogs
-from tasks_app.domain.fairness.changes import Group, KeyChanges
-from tasks_app.domain.limits import quotas, resource_keys
 from tasks_app.domain.tasks import restored
 from tasks_app.domain.tasks.origins import child_origin, new_origin
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.references import reference_of
-from tasks_app.domain.tasks.rows import lock
+from tasks_app.domain.tasks.rows import TaskRow, from_columns
 from tasks_app.domain.tasks.submission.admission import Snapshot
-from tasks_app.domain.tasks.submission.bursts import Bursts
 from tasks_app.domain.tasks.submission.registry import References, require_references
 from tasks_app.domain.tasks.submission.values import NewTask
 from tasks_app.domain.tasks.transitions import Ledger
@@ -28,7 +24,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Operation
 from tasks_app.observability import tallies
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, TaskState
+from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, Steps, TaskState
 
 _Row = Sequence[Any]
 
@@ -38,86 +34,65 @@ class _Rows(NamedTuple):
 
     key: str
     record: _Row  # without its id
-    task: _Row
-    event: _Row
+    task: Mapping[str, Any]  # by column
+    event: EventRow
     audit_entry: _Row
 
 
 def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> None:
     """Inserts the tasks, cancels the debounced tasks that they replace, and runs their `after_insert` hooks.
 
-    Raises Unregistered at the first use of a handler or resource key, and KeyTaken after a race for a debounce key.
+    Raises Unregistered at the first use of a handler or resource key, KeyTaken after a race for a debounce key, and
+    QueueFull or ApplicationFull.
     """
-    principal, bursts = snapshot.principal, snapshot.bursts
-    references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
-    bursts.store(tx)
-    rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
-    if bursts.replaced or any(new.canceled_by or new.has_expired or _follows_restore(new) for new in new_tasks):
-        _insert_and_move(tx, principal, new_tasks, rows, references, bursts)
-    else:
-        _insert_tasks(tx, principal, new_tasks, rows, references)
+    ledger = Ledger(tx, checks_limits=not all(new.submission.recovered_id for new in new_tasks))
+    _add_tasks(ledger, snapshot, new_tasks)
+    ledger.flush()
     for submission, task, _ in new_tasks:
         if submission.after_insert is not None:
             submission.after_insert(tx, task)
+
+
+def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> None:
+    """Adds the tasks to the ledger. Their rows exist after its next flush."""
+    tx, principal, bursts = ledger.tx, snapshot.principal, snapshot.bursts
+    tasks = [new.task for new in new_tasks]
+    references = require_references(principal.namespace_id, tasks, snapshot.resource_refs)
+    bursts.store(tx)
+    rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
+    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(rows, tasks)])
+    added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
+    for task in added.values():
+        ledger.add(task)
+    tx.after_commit(lambda: _notify(principal, new_tasks, references))
+    if bursts.replaced or any(new.canceled_by or new.has_expired or _follows_restore(new) for new in new_tasks):
+        tx.script(inserts)  # The ledger can move only tasks that exist.
+        _move_on_arrival(ledger, snapshot, new_tasks, added)
+    else:
+        for statement in inserts:
+            ledger.also(*statement)
+
+
+def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
+    """Returns a new task's row without reading it. The columns that are not inserted have their defaults."""
+    stored = {"steps": Steps.NONE.value, **columns}
+    return from_columns([stored.get(field.name) for field in fields(TaskRow)])
 
 
 def _follows_restore(new: NewTask) -> bool:
     return bool(new.submission.fencing_token or new.submission.recovered_id)
 
 
-def _insert_tasks(
-    tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], rows: Sequence[_Rows], references: References
+def _move_on_arrival(
+    ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], inserted: Mapping[str, TaskRow]
 ) -> None:
-    """Inserts the tasks with one statement per table, and updates the quota counters. Raises if a quota is exceeded."""
-    tasks = [new.task for new in new_tasks]
-    task_inserts = _task_inserts(tx, rows)
-    related_inserts = _related_inserts(rows, tasks)
-    counter_updates, check_quotas = quotas.counter_statements(
-        {queue_id: (count, 0) for queue_id, count in Counter(task.queue_id for task in tasks).items()},
-        {principal.application_id: (len(tasks), 0)},
-    )
+    """Cancels replaced debounced tasks, and new tasks that a bulk cancel covers.
 
-    resource_changes = _resource_key_changes(new_tasks, references)
-    fairness_changes = _fairness_key_changes(principal, new_tasks, references)
-    pending = task_inserts + related_inserts
-    # Keys are read after the tasks exist, while they are locked. This takes extra round trips.
-    if resource_changes:
-        tx.script(pending)
-        fairness_changes.note_opened(resource_keys.settle(tx, resource_changes))
-        pending = []
-    if fairness_changes:
-        queue_ids = {task.queue_id for task in tasks}
-        _, pending = backlogs.settle(tx, fairness_changes, task_writes=pending, also_lock=queue_ids)
-    row_counts = tx.script([*pending, *counter_updates])
-    check_quotas(row_counts[len(pending) :])
-
-    tx.after_commit(lambda: _notify(principal, new_tasks, references))
-
-
-def _insert_and_move(
-    tx: Tx,
-    principal: Principal,
-    new_tasks: Sequence[NewTask],
-    rows: Sequence[_Rows],
-    references: References,
-    bursts: Bursts,
-) -> None:
-    """Like `_insert_tasks`, but also cancels replaced debounced tasks, and new tasks that a bulk cancel covers.
-
-    One ledger counts both changes, so a replacement fits in a full queue. `_insert_tasks` is faster without a ledger.
+    The ledger also counts the new tasks, so a replacement fits in a full queue.
     A task that may have run before a restore, and must not run twice, becomes UNKNOWN.
     One whose deadline passed in an outbox becomes EXPIRED.
     """
-    ledger = Ledger(tx, checks_limits=not all(new.submission.recovered_id for new in new_tasks))
-    tasks = [new.task for new in new_tasks]
-    tx.script(_task_inserts(tx, rows))
-    for statement in _related_inserts(rows, tasks):
-        ledger.also(*statement)
-    inserted = lock(tx, [task.task_id for task in tasks])
-    for task in inserted.values():
-        ledger.add(task)
-    tx.after_commit(lambda: _notify(principal, new_tasks, references))
-    bursts.cancel_replaced(ledger, inserted, principal.actor)
+    snapshot.bursts.cancel_replaced(ledger, inserted, snapshot.principal.actor)
     for new in new_tasks:
         if (order := new.canceled_by) is not None:
             row, data = inserted[new.task.task_id], {"reason": order.reason} if order.reason else None
@@ -129,7 +104,6 @@ def _insert_and_move(
     for row in (inserted[new.task.task_id] for new in new_tasks if new.has_expired):
         if row.state in NOT_STARTED:
             ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
-    ledger.flush()
 
 
 def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
@@ -138,9 +112,10 @@ def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
     by_key = sorted(rows, key=attrgetter("key"))
     # The ids rise in the same order, because rows that arrive out of order leave the primary key's pages half empty.
     records = [(ids.new_id(tx.now_us), *row.record) for row in by_key]
+    tasks = [[row.task[name] for name in TASK_INSERT_COLUMNS] for row in rows]
     return [
         insert_statement("orbit_idempotency_record", RECORD_COLUMNS, records),
-        insert_statement("orbit_task", TASK_INSERT_COLUMNS, [row.task for row in rows]),
+        insert_statement("orbit_task", TASK_INSERT_COLUMNS, tasks),
     ]
 
 
@@ -156,30 +131,6 @@ def _related_inserts(rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Q
     if children:
         statements.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
     return statements
-
-
-def _resource_key_changes(new_tasks: Sequence[NewTask], references: References) -> resource_keys.Changes:
-    """Returns the resource keys that the new ready tasks wait for."""
-    changes = resource_keys.Changes()
-    for new in new_tasks:
-        resource_ref = _resource_ref(new.task, references)
-        if new.task.state is TaskState.READY and resource_ref is not None:
-            changes.note(resource_ref, held=0, group=(new.task.queue_id, _handler_ref(new, references)))
-    return changes
-
-
-def _fairness_key_changes(principal: Principal, new_tasks: Sequence[NewTask], references: References) -> KeyChanges:
-    """Returns the queues that get tasks with a fairness key, and the keys that get a claimable task."""
-    changes = KeyChanges()
-    for new in new_tasks:
-        task = new.task
-        if task.fairness_key is None:
-            continue
-        changes.note_new_task(task.queue_id)
-        if task.state is TaskState.READY and task.resource_key is None:
-            group = Group(Lane.OPEN.value, _handler_ref(new, references), _tier(principal, task))
-            changes.note_claimable(task.queue_id, task.fairness_key, group)
-    return changes
 
 
 def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: References) -> None:
@@ -209,25 +160,34 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
     operation = submission.operation.value
     actor, reason = submission.actor or principal.actor, submission.reason
     record = (operation, submission.key, submission.digest, task.task_id, task.queue_id, now)
-    event_data = json.dumps({"priority": task.priority})
-    event = (task.task_id, task.queue_id, EventType.ACCEPTED.value, 1, str(task.state), now, event_data)
+    event = EventRow(
+        event_id=ids.new_id(now),
+        namespace_id=namespace_id,
+        task_id=task.task_id,
+        queue_id=task.queue_id,
+        type=EventType.ACCEPTED.value,
+        revision=1,
+        state=task.state.value,
+        created_at=now,
+        data=json.dumps({"priority": task.priority}),
+    )
     return _Rows(
         key=submission.key,
         record=(namespace_id, *record),
         task=_task_row(tx, principal, new, references, origin),
-        event=(ids.new_id(now), namespace_id, *event),
+        event=event,
         audit_entry=audit.entry(
             tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, reason=reason, revision_after=1
         ),
     )
 
 
-def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References, origin: str) -> _Row:
+def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References, origin: str) -> dict[str, Any]:
     submission, task, _ = new
     retry = task.retry
     resource_ref = _resource_ref(task, references)
     waits_for_key = resource_ref is not None and task.state is TaskState.READY
-    columns = {
+    return {
         "task_id": task.task_id,
         "namespace_id": principal.namespace_id,
         "application_id": principal.application_id,
@@ -266,7 +226,6 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "expires_in_ms": submission.request.expires_in_ms,
         "reference": reference_of(submission.key) if submission.operation is Operation.TASK_SUBMIT else None,
     }
-    return [columns[name] for name in TASK_INSERT_COLUMNS]
 
 
 def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:

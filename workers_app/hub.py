@@ -15,6 +15,7 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.domain.tasks.inquiries import undeclared
+from tasks_app.domain.tasks.submission import immediate_claim
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind
@@ -23,6 +24,7 @@ from tasks_app.runtime.threads import BoundedPool
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Admit, Dispatcher
+from workers_app.claiming.new_work import TurnsForNewWork
 from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 from workers_app.connections.commit_queues import CommitQueues
@@ -91,6 +93,7 @@ class WorkersHub:
         self._by_session: dict[str, WorkerConnection] = {}
         self._timers: list[asyncio.Task[None]] = []
         self._background = Background()
+        self._stop_lending_turns: Callable[[], None] = lambda: None
         self._watches = 0
         self._closes_inquiries = False
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
@@ -100,6 +103,7 @@ class WorkersHub:
 
     async def start(self) -> None:
         self._relay.subscribe(self._on_local_hint)
+        self._stop_lending_turns = immediate_claim.subscribe(TurnsForNewWork(self.dispatcher))
         self._timers = [
             asyncio.create_task(_every(TICK_SECONDS, self._tick, "tick")),
             asyncio.create_task(_every(WATCH_SECONDS, self._watch, "watch")),
@@ -126,6 +130,7 @@ class WorkersHub:
 
     async def stop(self) -> None:
         self.begin_drain()
+        self._stop_lending_turns()
         for connection in list(self._connections.values()):
             connection.end(CloseCode.NODE_RESTARTS, "the node is restarting")
         # Wait for the sockets to close, which releases their unstarted attempts.

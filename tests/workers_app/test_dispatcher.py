@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import product
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, Emp
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tests.workers_app.scheduling import PREPARE, RENDER, claimant
+from workers_app.claiming import new_work
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 
@@ -351,3 +353,36 @@ async def test_a_slot_that_becomes_free_during_a_claim_gets_the_slow_keys_task(
     database.gate.set()
 
     await connection.has(1)
+
+
+class TestTurnsForNewWork:
+    @pytest.fixture
+    async def waiting(self, dispatcher, database):
+        connection = Connection(dispatcher, 2)
+        await claims_ended(dispatcher, database)
+        return connection
+
+    async def test_an_accepting_thread_claims_for_the_waiting_worker(self, dispatcher, database, waiting, monkeypatch):
+        monkeypatch.setattr(new_work, "ANSWER_SECONDS_MAX", 60)
+        turn = await asyncio.to_thread(new_work.TurnsForNewWork(dispatcher), "q", RENDER)
+        assert dispatcher.claim_for_new_work("q", RENDER) is None  # one claim of an application at a time
+        database.tasks = 1
+        turn.report(database.claim(turn.request))
+        await waiting.has(1)
+        await claims_ended(dispatcher, database, 2)
+
+    async def test_a_thread_that_gives_up_leaves_no_turn_taken(self, dispatcher, waiting):
+        with ThreadPoolExecutor() as thread:
+            assert thread.submit(new_work.TurnsForNewWork(dispatcher), "q", RENDER).result() is None  # blocks the loop
+        await asyncio.sleep(0)
+        assert not dispatcher.claims_running
+
+    async def test_it_does_not_overtake_another_application(self, dispatcher, database, waiting):
+        Connection(dispatcher, 1, "other", name="c2", application="b")
+        assert dispatcher.claim_for_new_work("q", RENDER) is None
+        await claims_ended(dispatcher, database, 2)
+
+    async def test_it_needs_a_free_slot_for_the_handler(self, dispatcher, waiting):
+        assert dispatcher.claim_for_new_work("q", PREPARE) is None
+        dispatcher.want("c1", 0)
+        assert dispatcher.claim_for_new_work("q", RENDER) is None

@@ -1,6 +1,7 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
-A claim runs in a thread pool, or in the transaction that finishes attempts of its connection (`combined_claim`).
+A claim runs in a thread pool, in the transaction that finishes attempts of its connection (`combined_claim`), or in
+the one that accepts the tasks that its connection is waiting for (`claim_for_new_work`).
 
 Only the claim itself runs in a thread; all other code here runs on the event loop. A connection never waits for a
 claim: it requests tasks with `want` and receives them through `deliver`.
@@ -29,6 +30,8 @@ from workers_app.claiming.tier_shares import Allocation, Credits
 
 # (application, then): calls `then` once the application may make another claim, usually at once.
 Admit = Callable[[str, Callable[[], None]], object]
+# A claim for the caller to run in its own transaction, and the future that it must then give the outcome.
+LentClaim = tuple[ClaimRequest, asyncio.Future[ClaimOutcome | None]]
 
 _QUEUE_REASONS = (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED, EmptyReason.KEY_LIMIT)
 
@@ -86,6 +89,7 @@ class Dispatcher:
         # Queues and applications whose limit cut a claim short: a freed permit triggers a claim only for these.
         self._limited_queues: set[str] = set()
         self._limited_applications: set[str] = set()
+        self._exhausted_queues: set[str] = set()
         self._slow_queues: set[str] = set()  # Their next task is claimed only for a free slot (`slow_keys.py`).
 
     # -- Connections
@@ -98,7 +102,8 @@ class Dispatcher:
         """Stops claiming for the connection. The tasks of a running claim still go to its `deliver`."""
         if connection_id in self._connections:
             self._scheduler.unregister(connection_id)
-            del self._connections[connection_id]
+            _, claimant = self._connections.pop(connection_id)
+            self._exhausted_queues.difference_update(claimant.queue_ids)
             self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
@@ -169,14 +174,22 @@ class Dispatcher:
     async def _in_pool(self, request: ClaimRequest) -> ClaimOutcome:
         return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
 
-    def combined_claim(
-        self, ended: Mapping[str, int]
-    ) -> tuple[ClaimRequest, asyncio.Future[ClaimOutcome | None]] | None:
+    def combined_claim(self, ended: Mapping[str, int]) -> LentClaim | None:
         """The next claim, if it is for one of the connections whose attempts are about to end (`ended` counts them).
 
         The caller runs it in the transaction that ends them, answers the workers, and then sets the outcome.
         """
-        turn = next(filter(None, map(self._next_of, ended, ended.values())), None)
+        return self._lend(next(filter(None, map(self._next_of, ended, ended.values())), None))
+
+    def has_run_out(self, queue_id: str) -> bool:
+        """Whether the queue's last claim wanted more tasks than there were. Any thread may ask."""
+        return queue_id in self._exhausted_queues
+
+    def claim_for_new_work(self, queue_id: str, handler_ref: int) -> LentClaim | None:
+        """The next claim, if a worker with a free slot is waiting for such a task."""
+        return self._lend(self._scheduler.next_for_new_work(queue_id, handler_ref, time.monotonic()))
+
+    def _lend(self, turn: ClaimTurn | None) -> LentClaim | None:
         if turn is None:
             return None
         outcome: asyncio.Future[ClaimOutcome | None] = asyncio.get_running_loop().create_future()
@@ -249,6 +262,10 @@ class Dispatcher:
         is_short, now = 0 < len(offers) < turn.limit, time.monotonic()
         self._scheduler.finished(turn, len(offers), now, exhausted=is_short, needs_slot=outcome.needs_free_slot)
         self._note_limits(turn, outcome)
+        if len(offers) < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK):
+            self._exhausted_queues.update(turn.queue_ids)
+        else:
+            self._exhausted_queues.difference_update(turn.queue_ids)
         if offers:
             tracing.claimed(offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=turn.claimant.session_id)
             connection.deliver(offers)  # A connection that has closed releases them.

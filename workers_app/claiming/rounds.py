@@ -129,6 +129,13 @@ class Waitlist:
         paced = _first_of(self.paced) if self.serves(paced=True) else None
         return paced if waiting is None or (paced is not None and _rank(paced) < _rank(waiting)) else waiting
 
+    @property
+    def lacks_only_work(self) -> bool:
+        """Whether a connection with a free slot would be served at once, if work were announced."""
+        application = self.queue.application
+        connections = (*self.waiting, *(self.paced if self.pacing is Pacing.WORK else ()))
+        return not (application.running or application.paused) and any(one.free_slots for one in connections)
+
     def has_free_slot_besides(self, connection: Connection) -> bool:
         return any(other.free_slots and other is not connection for other in (*self.waiting, *self.paced))
 

@@ -186,6 +186,20 @@ class ClaimScheduler:
         self.request(connection_id, before, now, urgent_capacity=connection.urgent_capacity)
         return None
 
+    def next_for_new_work(self, queue_id: str, handler_ref: int, now: float) -> ClaimTurn | None:
+        """Returns the claim that a new task would cause, if it is for a free slot and no other claim is due.
+
+        Otherwise changes nothing. This is for a claim that runs in the same transaction that adds the task.
+        """
+        self._advance(now)
+        if self._turns.any_open or len(self._running) >= self.limits.claims_at_once:
+            return None
+        waitlists = self._waitlists_by_scope.get(("queue", queue_id), {})
+        if not any(handler_ref in waitlist.key.handler_refs and waitlist.lacks_only_work for waitlist in waitlists):
+            return None
+        self.clear(queue_id=queue_id, handler_ref=handler_ref)
+        return self._turn(*self._turns.first({}))
+
     def _first(self, running_attempts: Mapping[str, int] | None) -> tuple[Waitlist, Connection] | None:
         """The waitlist and connection of the next claim, if one may run now."""
         if not self._turns.any_open or len(self._running) >= self.limits.claims_at_once:

@@ -19,7 +19,7 @@ from django.db import Error, OperationalError
 from tasks_app.databases.pool import PoolTimeout, using_reserve
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 from tasks_app.domain.tasks.attempts import attempts, history
-from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest
+from tasks_app.domain.tasks.claims.claims import ClaimOutcome
 from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.rules.attempt_items import (
@@ -34,6 +34,7 @@ from tasks_app.rules.attempt_items import (
 )
 from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.threads import BoundedPool
+from workers_app.claiming.dispatcher import LentClaim
 from workers_app.connections.group_commit import Batcher, Transaction, in_thread
 
 T = TypeVar("T", bound=Item)
@@ -76,9 +77,8 @@ class CommitQueue(Generic[T]):
         return results
 
 
-# Takes the number of finishing attempts by connection. Returns the claim that may share their transaction, if any, and
-# a future for its outcome.
-CombinedClaim = Callable[[Mapping[str, int]], tuple[ClaimRequest, "asyncio.Future[ClaimOutcome | None]"] | None]
+# Takes the number of finishing attempts by connection. Returns the claim that may share their transaction, if any.
+CombinedClaim = Callable[[Mapping[str, int]], LentClaim | None]
 
 
 class CommitQueues:

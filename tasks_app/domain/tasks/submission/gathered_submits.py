@@ -1,8 +1,8 @@
 """Group commit for single submits: those that arrive together share a transaction.
 
 A submit starts a transaction immediately if its credential has none running. Submits that arrive in the meantime share
-the next one, so an idle node adds no delay and a busy one commits less often. After `BATCH_WAIT_SECONDS`, the next
-transaction starts alongside a slow one. A submit that gets no outcome from a shared transaction is retried separately.
+the next one, so an idle node adds no delay and a busy one commits less often. Only beside a blocked transaction
+does the next one start early. A submit that gets no outcome from a shared transaction is retried separately.
 
 There is no background thread: one of the waiting request threads, the leader, runs the transaction for the whole batch.
 Each credential has its own backlog, so one tenant's locks and load do not delay another.
@@ -13,11 +13,12 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
-from tasks_app.databases.transactions import BATCH_WAIT_SECONDS, transaction_deadline
+from tasks_app.databases.transactions import transaction_deadline
 from tasks_app.domain.tasks.submission.submission import Accepted, Outcome, Submission, accept, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.observability import telemetry
+from tasks_app.runtime.patience import Patience
 
 SHARED_SECONDS_MAX: Final = 1.0  # the longest that one submit's lock wait can delay the rest of its batch
 
@@ -40,6 +41,7 @@ class _Backlog:
     running: int = 0
 
 
+_patience = Patience()
 _lock = threading.Lock()
 _backlogs: dict[str, _Backlog] = {}  # by credential; removed when idle
 
@@ -66,7 +68,7 @@ def _enqueue(principal: Principal, request: _Request) -> tuple[_Backlog, list[_R
         backlog.waiting.append(request)
         if not backlog.running:
             return backlog, _take_batch(backlog)
-    request.wakeup.wait(BATCH_WAIT_SECONDS)
+    request.wakeup.wait(_patience.seconds)
     with _lock:
         batch = _take_batch(backlog) if request in backlog.waiting else []
     return backlog, batch
@@ -81,9 +83,11 @@ def _take_batch(backlog: _Backlog) -> list[_Request]:
 def _lead(principal: Principal, backlog: _Backlog, batch: list[_Request]) -> None:
     """Runs the batch, wakes the next leader, and passes the outcomes to the threads that wait for them."""
     outcomes: list[Outcome] = []
+    began = time.monotonic()
     try:
         outcomes = _accept_batch(principal, [request.submission for request in batch])
     finally:
+        _patience.record(time.monotonic() - began)
         with _lock:
             backlog.running -= 1
             if backlog.waiting:

@@ -17,6 +17,7 @@ from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.rows import TaskRow, from_columns
 from tasks_app.domain.tasks.submission.admission import Snapshot
+from tasks_app.domain.tasks.submission.immediate_claim import ImmediateClaim
 from tasks_app.domain.tasks.submission.registry import References, require_references
 from tasks_app.domain.tasks.submission.values import NewTask
 from tasks_app.domain.tasks.transitions import Ledger
@@ -39,38 +40,47 @@ class _Rows(NamedTuple):
     audit_entry: _Row
 
 
-def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> None:
+def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim: ImmediateClaim | None) -> None:
     """Inserts the tasks, cancels the debounced tasks that they replace, and runs their `after_insert` hooks.
 
-    Raises Unregistered at the first use of a handler or resource key, KeyTaken after a race for a debounce key, and
-    QueueFull or ApplicationFull.
+    Raises Unregistered at the first use of a handler or resource key, KeyTaken after a race for a debounce key,
+    QueueFull, ApplicationFull and ClaimFailed.
     """
     ledger = Ledger(tx, checks_limits=not all(new.submission.recovered_id for new in new_tasks))
-    _add_tasks(ledger, snapshot, new_tasks)
-    ledger.flush()
+    principal = snapshot.principal
+    references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
+    added = _add_tasks(ledger, snapshot, new_tasks, references)
+    claimed: set[str] = set()
+    # A hook may still change its task, and the limits that a recovery ignores must apply to every claim.
+    if claim is None or any(new.submission.after_insert or new.submission.recovered_id for new in new_tasks):
+        ledger.flush()
+    else:
+        claimed = claim.flush(ledger, added)
+    tx.after_commit(lambda: _notify(principal, new_tasks, references, claimed))
     for submission, task, _ in new_tasks:
         if submission.after_insert is not None:
             submission.after_insert(tx, task)
 
 
-def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> None:
+def _add_tasks(
+    ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], references: References
+) -> list[TaskRow]:
     """Adds the tasks to the ledger. Their rows exist after its next flush."""
     tx, principal, bursts = ledger.tx, snapshot.principal, snapshot.bursts
     tasks = [new.task for new in new_tasks]
-    references = require_references(principal.namespace_id, tasks, snapshot.resource_refs)
     bursts.store(tx)
     rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
     inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(rows, tasks)])
     added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
     for task in added.values():
         ledger.add(task)
-    tx.after_commit(lambda: _notify(principal, new_tasks, references))
     if bursts.replaced or any(new.canceled_by or new.has_expired or _follows_restore(new) for new in new_tasks):
         tx.script(inserts)  # The ledger can move only tasks that exist.
         _move_on_arrival(ledger, snapshot, new_tasks, added)
     else:
         for statement in inserts:
             ledger.also(*statement)
+    return list(added.values())
 
 
 def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
@@ -133,16 +143,17 @@ def _related_inserts(rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Q
     return statements
 
 
-def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: References) -> None:
-    """Notifies the scheduler of the ready tasks, and counts all tasks in the statistics."""
+def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: References, claimed: set[str]) -> None:
+    """Notifies the scheduler of the ready tasks that are not `claimed` yet, and counts all tasks in the statistics."""
     hints = [
         Hint(
-            HintKind.WORK_ADDED,
+            HintKind.TASK_CHANGED if new.task.task_id in claimed else HintKind.WORK_ADDED,
             namespace_id=principal.namespace_id,
             queue_id=new.task.queue_id,
             task_id=new.task.task_id,
             handler_ref=_handler_ref(new, references),
             priority=new.task.priority,
+            detail=TaskState.READY.value if new.task.task_id in claimed else "",
         )
         for new in new_tasks
         if new.task.state is TaskState.READY and new.canceled_by is None and not new.has_expired

@@ -11,11 +11,13 @@ submission has an idempotency key, and one of these outcomes:
 """
 
 from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, CommitOutcomeUnknown, Tx, run_insert_transaction
 from tasks_app.domain.tasks.submission import admission, inserts, registry
+from tasks_app.domain.tasks.submission.immediate_claim import ClaimFailed, ImmediateClaim
 from tasks_app.domain.tasks.submission.values import Accepted, Candidate, IfHeld, KeyTaken, Outcome, Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, PermissionDenied, Unauthenticated, Unavailable
@@ -40,37 +42,45 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     Call it again with the rest. A database error is raised, because it says nothing about any single submission.
     """
     candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
-    try:
-        outcomes = _accept_with_retries(principal, candidates)
-    except CommitOutcomeUnknown:
-        outcomes = _resolve_unknown_commit(principal, candidates)
+    with closing(ImmediateClaim()) as claim:
+        try:
+            outcomes = _accept_with_retries(principal, candidates, claim)
+        except CommitOutcomeUnknown:
+            outcomes = _resolve_unknown_commit(principal, candidates)
+            claim.resolve_unknown_commit()
     if _any_accepted(outcomes):
         crash_points.point("accept.committed")
     _record_metrics(outcomes)
     return outcomes
 
 
-def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
+def _accept_in(
+    tx: Tx, principal: Principal, candidates: Sequence[Candidate], claim: ImmediateClaim | None
+) -> list[Outcome]:
     """The transaction: reads the idempotency keys and quotas, decides on each candidate, and inserts the new tasks."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
     outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
     snapshot.unique_keys.store(tx, principal.namespace_id)
     if new_tasks:
-        inserts.write_tasks(tx, snapshot, new_tasks)
+        inserts.write_tasks(tx, snapshot, new_tasks, claim)
         crash_points.point("accept.before_commit")
     if not _any_accepted(outcomes):
         tx.set_rollback()  # `admit` lets a replay or plan write rows of its own, which a refusal must undo.
     return outcomes
 
 
-def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
+def _accept_with_retries(
+    principal: Principal, candidates: Sequence[Candidate], claim: ImmediateClaim | None = None
+) -> list[Outcome]:
     """Repeats the transaction until at least the first candidate has an outcome. Each error below rolls it back."""
     while True:
-        transaction = partial(_accept_in, principal=principal, candidates=candidates)
+        transaction = partial(_accept_in, principal=principal, candidates=candidates, claim=claim)
         try:
             # If a concurrent request commits the same key first, our insert fails. A retry then finds its row.
             return run_insert_transaction(transaction, unique="idempotency_key_unique")
         except KeyTaken:  # Such a race was noticed before the insert.
+            continue
+        except ClaimFailed:
             continue
         except registry.Unregistered as missing:  # This is the first use of a handler or resource key.
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)

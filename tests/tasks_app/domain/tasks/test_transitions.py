@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.attempts.starting import move_to_running
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock, lock_own

@@ -27,7 +27,7 @@ def no_line_is_left() -> Iterator[None]:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody stops waiting for the transaction that is under way."""
-    monkeypatch.setattr(gathered_submits, "BATCH_WAIT_SECONDS", 60.0)
+    monkeypatch.setattr(gathered_submits, "_patience", gathered_submits.Patience(60.0))
 
 
 def test_submits_that_come_while_one_is_under_way_share_the_next_transaction(

@@ -1,0 +1,102 @@
+"""Claims in the transaction that accepts tasks, if a worker on this node is waiting for them. That saves a commit.
+
+It is an ordinary claim in an ordinary turn of the scheduler, so limits and the dispatch order apply as always. It is
+tried once. Whatever goes wrong, the tasks are accepted without it.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
+from tasks_app.domain.limits.quotas import RunningLimit
+from tasks_app.domain.tasks.attempts.starting import Grants
+from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest
+from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.errors import OrbitError
+from tasks_app.observability import telemetry
+from tasks_app.states import TaskState
+
+
+class Turn(NamedTuple):
+    request: ClaimRequest
+    report: Callable[[ClaimOutcome | None], object]  # Call it exactly once, with None if the claim failed.
+
+
+# Takes the queue and handler of a new task, in the accepting thread. Returns a turn if a worker is waiting for it.
+TurnSource = Callable[[str, int], Turn | None]
+_sources: list[TurnSource] = []
+
+
+def subscribe(source: TurnSource) -> Callable[[], None]:
+    """Asks `source` for turns until the result is called."""
+    _sources.append(source)
+    return lambda: _sources.remove(source)
+
+
+class ClaimFailed(Exception):
+    """The transaction must be repeated, which leaves the claim out."""
+
+
+class ImmediateClaim:
+    """The claim of one group of submissions, across the retries of their transaction. Always `close` it."""
+
+    def __init__(self) -> None:
+        self._was_tried = False
+        self._turn: Turn | None = None
+        self._unconfirmed: ClaimOutcome | None = None
+
+    def flush(self, ledger: Ledger, new_tasks: Sequence[TaskRow]) -> set[str]:
+        """Flushes the ledger, with a claim if it gets a turn. Returns the claimed tasks, or raises ClaimFailed."""
+        self.close()  # An earlier try was rolled back.
+        self._turn = None if self._was_tried else _ask_for_turn(new_tasks)
+        self._was_tried = True
+        if self._turn is None:
+            ledger.flush()
+            return set()
+        ledger.flush(is_last=False)
+        outcome = self._unconfirmed = _claim_and_flush(ledger, self._turn.request)
+        ledger.tx.after_commit(lambda: self._report(outcome))
+        return {offer.task.task_id for offer in outcome.offers}
+
+    def resolve_unknown_commit(self) -> None:
+        """Delivers the offers that the database has. Call it once the lost transaction has ended."""
+        if self._turn is not None and self._unconfirmed is not None:
+            try:
+                self._report(claims.confirm_offers(self._unconfirmed))
+            except UNAVAILABLE_ERRORS as error:  # Their leases will expire.
+                telemetry.database_failed("claim with accept", error)
+
+    def close(self) -> None:
+        """Gives the turn back, unless its claim was committed."""
+        self._report(None)
+
+    def _report(self, outcome: ClaimOutcome | None) -> None:
+        if self._turn is not None:
+            if outcome is not None:
+                claims.committed(outcome)
+            self._turn.report(outcome)
+            self._turn = None
+
+
+def _ask_for_turn(tasks: Sequence[TaskRow]) -> Turn | None:
+    """A task with a key becomes claimable only in a later flush, so a claim here could pass it over."""
+    ready = [task for task in tasks if task.state is TaskState.READY]
+    if not ready or any(task.fairness_key is not None or task.resource_ref is not None for task in ready):
+        return None
+    return next(filter(None, (source(ready[0].queue_id, ready[0].handler_ref) for source in tuple(_sources))), None)
+
+
+def _claim_and_flush(ledger: Ledger, request: ClaimRequest) -> ClaimOutcome:
+    try:
+        outcome = claims.claim_alongside(ledger, request, Grants())
+        ledger.flush()
+        claims.confirm(ledger.tx, outcome)
+    except UNAVAILABLE_ERRORS:
+        raise  # `run_transaction` decides whether to retry.
+    except Exception as error:
+        if not isinstance(error, RunningLimit | OrbitError):
+            telemetry.database_failed("claim with accept", error)
+        raise ClaimFailed from error
+    return outcome

@@ -1,6 +1,5 @@
 """The arithmetic, the checks and the report of `make compare`."""
 
-import heapq
 import sys
 from types import SimpleNamespace
 
@@ -8,23 +7,13 @@ import pytest
 
 from bench.compare import project_measurement, report, rounds
 from bench.compare.processes import cpu_seconds, find_child, running
-from bench.compare.programs.work import ACCOUNTS, RECORD, relative_length
+from bench.compare.programs.work import ACCOUNTS, RECORD
 from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances
 from bench.compare.results import Result, Results
 from bench.compare.systems import SYSTEMS
 from bench.compare.usage import Usage
 from bench.compare.workloads import WORKLOADS
 from tests.support.server import ROOT
-
-
-def simulated_starts(tasks: int, mean_seconds: float, gap_seconds: float) -> list[Start]:
-    """Run the tasks on ten slots, each of which is idle for the gap between two tasks."""
-    free_at, starts = [0.0] * 10, []
-    for number in range(tasks):
-        start = Start(number, heapq.heappop(free_at), mean_seconds * relative_length(number))
-        heapq.heappush(free_at, start.at + start.seconds + gap_seconds)
-        starts.append(start)
-    return starts
 
 
 def results_with(rates: dict[str, list[float]]) -> Results:
@@ -46,15 +35,16 @@ def complete_results() -> Results:
     return Results("abc1234", "2 cores", 1, measured=measured)
 
 
-@pytest.mark.parametrize(("gap_seconds", "rate"), [(0, 100), (0.004, 96.15), (0.025, 80)])
-def test_a_short_measurement_gives_the_rate_that_the_slots_sustain(gap_seconds, rate):
-    starts = simulated_starts(250, 0.1, gap_seconds)
-
-    assert tasks_per_second(starts, 0.1) == pytest.approx(rate, rel=0.005)
+def test_a_draining_rate_is_taken_from_the_first_start_to_the_last_stored_result():
+    assert tasks_per_second([Start(1, 7.5, 0), Start(0, 7.0, 0), Start(2, 7.25, 0)], stored_at=10) == 1
 
 
-def test_the_rate_of_empty_tasks_is_taken_from_the_first_start_to_the_last():
-    assert tasks_per_second([Start(1, 7.5, 0), Start(0, 7.0, 0), Start(2, 7.25, 0)], 0) == 4
+def test_without_stored_results_a_draining_rate_ends_with_the_last_task():
+    assert tasks_per_second([Start(0, 7.0, 1.0), Start(1, 7.25, 0.25)], stored_at=None) == 2
+
+
+def test_only_celery_has_no_results_to_count():
+    assert [system.name for system in SYSTEMS.values() if system.succeeded is None] == ["celery"]
 
 
 @pytest.mark.parametrize(
@@ -197,6 +187,12 @@ def test_each_light_load_has_a_table_with_ratios_to_dj_queue():
     at_3, at_30 = text.split("| 30 tasks/s on PostgreSQL |")
     assert "| Orbit Django | 57.0 (3.00×) |" in at_3
     assert "| Orbit Django | 110 (5.00×) |" in at_30
+
+
+def test_a_light_load_also_reports_idle_statements_and_the_commits_of_a_backlog():
+    measured = [Result(1, "orbit-django", "light-postgres", {"idle_statements": [25], "drain_writing_commits": [1.35]})]
+
+    assert "| Orbit Django | 25 | 1.35 |" in report.markdown(Results("abc1234", "2 cores", 1, measured=measured))
 
 
 def test_a_run_knows_which_rounds_it_lacks():

@@ -4,7 +4,7 @@ import random
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 
 from bench.compare import servers
@@ -17,7 +17,7 @@ from bench.compare.workloads import Workload
 Figures = dict[str, list[float]]  # Each figure has one sample, except the latency.
 
 LATENCY_SECONDS = 2.0
-SETTLE_SECONDS = 0.3  # for the last results to be committed, and for a duplicate to show up
+SETTLE_SECONDS = 0.3  # for a duplicate to show up
 COUNTERS = {
     "log_flushes": "Innodb_log_writes",  # MariaDB does not count log flushes, but nearly every log write has one.
     "flushes": "Innodb_data_fsyncs",  # Also counts the flushes of a table's file when it grows.
@@ -48,11 +48,12 @@ class Measurement:
             self._await_starts(worker, 1)
             with self._watching(figures, tasks, worker=worker):
                 self._await_starts(worker, tasks)
-            self._await_results(worker, tasks)
+                stored_at = self._await_results(worker, tasks)
+            time.sleep(SETTLE_SECONDS)
             figures["worker_memory_mib"] = [memory_mib(worker.process.pid)]
         starts = read_starts(self.testbed.records)
         verify(starts, tasks)
-        return {"rate": [tasks_per_second(starts, self.workload.task_ms / 1000)], **figures}
+        return {"rate": [tasks_per_second(starts, stored_at)], **figures}
 
     def _latency(self, client: Program, samples_min: int) -> Figures:
         """Enqueue one task at a time for an idle worker. The first task only shows that the worker is ready."""
@@ -66,6 +67,7 @@ class Measurement:
                     enqueued_at.append(client.call("enqueue", len(enqueued_at))[0])
                     self._await_starts(worker, len(enqueued_at))
             self._await_results(worker, len(enqueued_at))
+            time.sleep(SETTLE_SECONDS)
         starts = read_starts(self.testbed.records)
         verify(starts, len(enqueued_at))
         return {"latency_ms": [(start.at - enqueued_at[start.number]) * 1000 for start in starts if start.number]}
@@ -83,11 +85,14 @@ class Measurement:
         seconds = 60 * max(1.0, self.scale)
         worker.wait_until(lambda: count_starts(self.testbed.records) >= tasks, f"{tasks} tasks to start", seconds)
 
-    def _await_results(self, worker: Program, tasks: int) -> None:
-        time.sleep(SETTLE_SECONDS)
-        if self.system.is_orbit:
-            succeeded = "SELECT COUNT(*) FROM orbit_task WHERE state = 'SUCCEEDED'"
-            worker.wait_until(lambda: self.testbed.query_orbit(succeeded) == [(tasks,)], "all tasks to succeed", 10)
+    def _await_results(self, worker: Program, tasks: int) -> float | None:
+        """Return the time at which all results were stored, or None if the system stores none."""
+        if self.system.succeeded is None:
+            return None
+        with closing(self.testbed.open_results(self.system)) as database:
+            count = f"SELECT COUNT(*) FROM {self.system.succeeded.format(orbit=database.name)}"
+            worker.wait_until(lambda: database.number(count) >= tasks, f"{tasks} tasks to succeed", 60 + tasks / 20)
+            return time.monotonic()
 
     @contextmanager
     def _counting(self, figures: Figures, tasks: int) -> Iterator[None]:

@@ -73,6 +73,9 @@ class ProjectMeasurement(Measurement):
                 database = project.database.usage_during(load)
                 measured = cpu.per_task(tasks, idle_cpu) | database.per_task(tasks, idle_database) | waits
                 figures |= {f"{name}_at_{rate}": samples for name, samples in measured.items()}
+            backlog = self.workload.tasks_for(self.system, self.scale)
+            drained = project.database.usage_during(partial(self._drain, worker, backlog))
+            figures |= {f"drain_{name}": each for name, each in drained.per_task(backlog, idle_database).items()}
         self._verify(first_credit=0)
         idle = idle_cpu.per_second() | idle_database.per_second()
         return figures | {f"idle_{name}": [amount] for name, amount in idle.items()}
@@ -88,7 +91,7 @@ class ProjectMeasurement(Measurement):
             figures |= self._idle(worker)
             for prefix, tasks in (("backlog_", backlog), ("tenfold_backlog_", 10 * backlog)):
                 with self._charging(figures, worker, prefix):
-                    project.producers[0].call("enqueue_backlog", tasks)
+                    project.producers[0].call("enqueue_backlog", "work", tasks)
             first_credit = project.enqueued()
             figures["busy_connections"] = [self._busy_connections()]
             self._finish(worker)
@@ -112,6 +115,11 @@ class ProjectMeasurement(Measurement):
             producer.receive("pace")
         time.sleep(AFTERMATH_SECONDS)
         self._finish(worker)
+
+    def _drain(self, worker: Program, tasks: int) -> None:
+        self._project.producers[0].call("enqueue_backlog", self.system.task, tasks)
+        self._finish(worker)
+        time.sleep(AFTERMATH_SECONDS)
 
     def _waits(self, first: int) -> Figures:
         project = self._project

@@ -48,14 +48,10 @@ def verify_balances(balances: Mapping[int, int], numbers: Iterable[int]) -> None
         raise MeasurementFailed(f"the final value is wrong in {wrong} of {ACCOUNTS} rows")
 
 
-def tasks_per_second(starts: Sequence[Start], mean_seconds: float) -> float:
-    """Return the rate between the first start and the last.
+def tasks_per_second(starts: Sequence[Start], stored_at: float | None) -> float:
+    """Return the rate from the first start until the last result was stored.
 
-    A task that sleeps counts by the time that it has slept when the last task starts. Counting starts instead would
-    include the tasks that are still running, and would put a short measurement above what the slots can do.
+    `stored_at` is None for a system that stores no results. The end of its last task counts instead.
     """
-    first, last = min(start.at for start in starts), max(start.at for start in starts)
-    if mean_seconds == 0:
-        return (len(starts) - 1) / (last - first)
-    slept = sum(min(start.seconds, last - start.at) for start in starts)
-    return slept / mean_seconds / (last - first)
+    ended = max(start.at + start.seconds for start in starts) if stored_at is None else stored_at
+    return len(starts) / (ended - min(start.at for start in starts))

@@ -87,6 +87,16 @@ def light_columns(engine: str, rate: int) -> list[Column]:
     ]
 
 
+def idle_and_backlog_columns(engine: str) -> list[Column]:
+    workload = f"light-{engine}"
+    return [
+        Column("Statements per second when idle", workload, "idle_statements"),
+        Column("CPU per second when idle, ms", workload, "idle_total_cpu_ms"),
+        Column("Statements per task in a backlog", workload, "drain_statements", decimals=1),
+        Column("Writing commits per task in a backlog", workload, "drain_writing_commits", decimals=2),
+    ]
+
+
 def markdown(results: Results) -> str:
     software = [SOFTWARE.get(name, "{}").format(version) for name, version in sorted(results.versions.items())]
     summary = f"Commit {results.commit}, medians of {results.rounds} round{'s' * (results.rounds > 1)}."
@@ -100,20 +110,21 @@ def markdown(results: Results) -> str:
         parts.append("pgqueuer stores no results. Its rate counts the successes in its log table.")
     parts += _section(
         "Light load",
-        "These figures are from one round. Costs are above idle, and include the task's own two queries. "
-        f"Ratios are to {BASELINE}.",
+        "These figures are from one round. Costs per task are above idle, and include the task's own two statements "
+        f"and one commit. Ratios are to {BASELINE}.",
         [
             table(results, light_columns(engine, rate), f"{rate} tasks/s on {title}")
             for engine, title in ENGINES.items()
             for rate in LIGHT_RATES
-        ],
+        ]
+        + [table(results, idle_and_backlog_columns(engine), f"On {title}") for engine, title in ENGINES.items()],
     )
     parts += _section(
         "Cost of a task", f"These figures are from one round. Ratios are to {BASELINE}.", [cost_table(results)]
     )
     parts += _section(
         "Draining and enqueueing",
-        f"Draining rates count starts. Ratios are to {BASELINE}.",
+        f"Draining rates count stored results, except for Celery, which stores none. Ratios are to {BASELINE}.",
         [table(results, columns) for columns in (EXECUTION, ENQUEUEING, SCENARIOS)],
     )
     if results.delay_ms is not None:

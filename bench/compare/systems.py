@@ -6,6 +6,7 @@ from typing import Literal
 PROGRAMS = "bench.compare.programs"
 ORBIT_APP = "orbit_sdk.contrib.django"
 ORBIT_TASK_TABLES = ("orbit_task", "orbit_event", "orbit_attempt", "orbit_idempotency_record", "orbit_audit_entry")
+ORBIT_SUCCEEDED = "{orbit}.orbit_task WHERE state = 'SUCCEEDED'"
 ENGINES = {"mariadb": "MariaDB", "postgres": "PostgreSQL"}
 
 
@@ -42,6 +43,13 @@ class System:
     def is_orbit(self) -> bool:
         return self.name.startswith("orbit")
 
+    @property
+    def succeeded(self) -> str | None:
+        """The rows of its stored results, as in `Setup`. Celery stores none."""
+        if self.is_orbit:
+            return ORBIT_SUCCEEDED
+        return self.setup.succeeded if self.setup else None
+
 
 _WORKER = System(
     "orbit-worker", "Orbit Worker", "django5", "mariadb", "with_orbit", f"-m {PROGRAMS}.with_orbit", bulk_size=32
@@ -60,7 +68,7 @@ _DJANGO = System(
         ORBIT_APP,
         "-m django orbit --concurrency {slots}",
         tables="|".join([*ORBIT_TASK_TABLES, "orbit_outbox_outboxentry", "orbit_outbox_completionrecord"]),
-        succeeded="{orbit}.orbit_task WHERE state = 'SUCCEEDED'",
+        succeeded=ORBIT_SUCCEEDED,
     ),
 )
 _DBOS = Setup(

@@ -10,7 +10,7 @@ from functools import cached_property
 from pathlib import Path
 
 from bench.compare import servers
-from bench.compare.databases import MariaDB, PostgreSQL
+from bench.compare.databases import Database, MariaDB, PostgreSQL
 from bench.compare.deployment import SLOTS, Deployment
 from bench.compare.processes import Program, running
 from bench.compare.systems import ORBIT_APP, ORBIT_TASK_TABLES, PROGRAMS, Setup, System
@@ -89,6 +89,13 @@ class Testbed(ExitStack):
         environ = self._environ(system, self._port(system, workload), workload.slots, workload.task_ms)
         stop_signal = signal.SIGTERM if system.is_orbit else signal.SIGKILL
         return running(command, self.output / f"{system.name}.log", environ, stop_signal=stop_signal)
+
+    def open_results(self, system: System) -> Database:
+        """Connect to the database that holds the system's results in the workloads without an engine."""
+        port = self.servers[system.server].port
+        if system.server == "postgres":
+            return PostgreSQL(port, "postgres")
+        return MariaDB(port, self._orbit_database if system.is_orbit else self._project_database(system))
 
     def query_orbit(self, *statements: str) -> list[tuple[int, ...]]:
         return servers.query(self.servers["mariadb"].port, f"USE {self._orbit_database}", *statements)

@@ -12,7 +12,7 @@ LIGHT_RATES = (3, 30)  # tasks per second
 class Workload:
     name: str
     kind: Literal["backlog", "latency", "bulk", "single", "sustained", "light", "cost"]
-    tasks: int  # for "latency", the smallest number of samples; "sustained" and "light" run for a fixed time instead
+    tasks: int  # for "latency", the smallest number of samples; for "light", its backlog; "sustained" ignores it
     task_ms: int = 0
     slots: int = 10
     delayed: bool = False  # The worker and the node reach the database through the delaying proxy.
@@ -58,7 +58,7 @@ _ALL = (
     Workload("100slots", "backlog", 1200, task_ms=100, slots=100, peers=("dj_queue",)),
     Workload("delay", "backlog", 500, task_ms=20, delayed=True, peers=("dj_queue",)),
     *(Workload(f"sustained-{engine}", "sustained", 0, engine=engine) for engine in ENGINES),
-    *(Workload(f"light-{engine}", "light", 0, engine=engine) for engine in ENGINES),
+    *(Workload(f"light-{engine}", "light", 1000, engine=engine) for engine in ENGINES),
     *(Workload(f"cost-{engine}", "cost", 1000, engine=engine) for engine in ENGINES),
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

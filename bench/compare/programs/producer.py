@@ -47,12 +47,12 @@ def enqueue_singly(task: str, count: int) -> None:
         system.enqueue_task(task, _next_number(time.monotonic()))
 
 
-def enqueue_backlog(count: int) -> None:
-    """Enqueue empty tasks in one transaction, so that a running worker finds all of them at once."""
+def enqueue_backlog(task: str, count: int) -> None:
+    """Enqueue tasks in one transaction, so that a running worker finds all of them at once."""
     numbers = [_next_number(time.monotonic()) for _ in range(count)]
     with transaction.atomic():
         for first in range(0, count, BULK_SIZE):
-            system.enqueue_many(numbers[first : first + BULK_SIZE])
+            system.enqueue_many(numbers[first : first + BULK_SIZE], task)
 
 
 def _next_number(due: float) -> int:

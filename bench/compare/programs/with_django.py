@@ -1,7 +1,6 @@
 """The systems that keep their tasks in a Django project's database: Orbit, dj_queue, django-ox and django-q2."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import django
 from django.core.management import call_command
@@ -32,16 +31,17 @@ def enqueue_task(name: str, number: int) -> None:
         getattr(tasks, name).enqueue(number)
 
 
-def enqueue_many(numbers: Sequence[int]) -> None:
-    backend: Any = work.get_backend()
+def enqueue_many(numbers: Sequence[int], name: str = "work") -> None:
+    task = getattr(tasks, name)
+    backend = task.get_backend()
     if QUEUE_APP == "dj_queue":
-        backend.enqueue_all([(work, [number], {}) for number in numbers])
+        backend.enqueue_all([(task, [number], {}) for number in numbers])
     elif hasattr(backend, "enqueue_many"):
-        backend.enqueue_many(work, [((number,), {}) for number in numbers])
+        backend.enqueue_many(task, [((number,), {}) for number in numbers])
     else:  # With `--checkout`, Orbit may be a release without a bulk call.
         with transaction.atomic():
             for number in numbers:
-                work.enqueue(number)
+                task.enqueue(number)
 
 
 def migrate() -> None:

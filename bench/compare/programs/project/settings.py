@@ -49,10 +49,11 @@ if QUEUE_APP == "django_q":
         "bulk": 10,
         "ack_failures": True,
         "max_attempts": 5,
+        "save_limit": 0,  # Like the others, it keeps every result.
         "log_level": "WARNING",
     }
-    if ENGINE:  # Like the others, it then keeps every result and its processes, and polls ten times a second.
-        Q_CLUSTER |= {"save_limit": 0, "recycle": 1_000_000, "poll": 0.1}
+    if ENGINE:  # Like the others, it then keeps its processes and polls ten times a second.
+        Q_CLUSTER |= {"recycle": 1_000_000, "poll": 0.1}
 elif RUNS_NODE:
     TASKS: dict[str, object] = {
         "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}}}

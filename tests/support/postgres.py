@@ -89,8 +89,11 @@ class PrivatePostgres:
 
 
 @contextlib.contextmanager
-def private_postgres() -> Iterator[PrivatePostgres]:
-    """Start a server with temporary data, and stop and remove it afterwards. Raises PostgresUnavailable."""
+def private_postgres(*settings: str) -> Iterator[PrivatePostgres]:
+    """Start a server with temporary data, and stop and remove it afterwards. Raises PostgresUnavailable.
+
+    `settings` are added to postgresql.conf as lines.
+    """
     programs = find_programs()
     if programs is None:
         raise PostgresUnavailable("PostgreSQL is not installed (Debian: apt-get install postgresql)")
@@ -105,6 +108,7 @@ def private_postgres() -> Iterator[PrivatePostgres]:
                 f"external_pid_file = '{home / PID_FILE}'\nmax_connections = 400\n"
                 "max_wal_size = 256MB\n"
             )
+            configuration.writelines(f"{setting}\n" for setting in settings)
         server.run("pg_ctl", "start", data, "--wait")
         try:
             yield server

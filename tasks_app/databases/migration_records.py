@@ -12,10 +12,9 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 
-def record_atomically(plan: Sequence[tuple[Migration, bool]], **kwargs: object) -> None:
-    """A receiver of `pre_migrate`, which Django sends once for each app."""
+def record_atomically(plan: Sequence[tuple[Migration, bool]]) -> None:
     for migration, is_backwards in plan:
-        if not is_backwards and not any(isinstance(one, _RunDeferredSql) for one in migration.operations):
+        if not is_backwards:
             migration.operations = [*migration.operations, _RunDeferredSql()]  # type: ignore[misc]
 
 

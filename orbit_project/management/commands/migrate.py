@@ -1,15 +1,18 @@
 """Django's `migrate`, made safe to run from many nodes at once and with timeouts that allow for large tables."""
 
 import time
+from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.core.management.commands.migrate import Command as DjangoMigrate
 from django.db import OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
 from django.db.models.signals import pre_migrate
 
 from tasks_app.databases.assertions import require_supported_database
@@ -17,6 +20,7 @@ from tasks_app.databases.backend import backend_of
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.migration_lock import MigrationLockTimeout, lock_tries
 from tasks_app.databases.migration_records import record_atomically
+from tasks_app.databases.migration_rendering import limit_rendering
 from tasks_app.databases.mysql.storage_engines import convert_to_innodb, tables_without_innodb
 from tasks_app.databases.transactions import error_code
 
@@ -41,8 +45,7 @@ class Command(DjangoMigrate):
         # Taking the lock creates its table or file. Django applies `--prune` even with `--plan` or `--check`.
         is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
         lock = nullcontext() if is_read_only else backend_of(connection).upkeep.migration_lock(print_waiting)
-        if connection.features.can_rollback_ddl:
-            pre_migrate.connect(record_atomically)
+        pre_migrate.connect(prepare_plan, sender=apps.get_app_config("tasks_app"))  # Every app sends the same plan.
         try:
             with backend_of(connection).long_statements(), lock:
                 self._convert_tables(connection, options)
@@ -76,3 +79,9 @@ class Command(DjangoMigrate):
             if options["verbosity"] >= 1:
                 self.stdout.write(f"Converting {table} to InnoDB")
             convert_to_innodb(connection, table)
+
+
+def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: object) -> None:
+    limit_rendering(plan)  # This comes first, or it would render all models for the operation added below.
+    if connections[using].features.can_rollback_ddl:
+        record_atomically(plan)

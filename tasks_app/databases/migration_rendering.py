@@ -1,0 +1,70 @@
+"""Keeps `migrate` from rebuilding model classes that an operation does not use.
+
+After each operation, Django renders the changed model and the models related to it. Nearly all of Orbit's models are
+related, so that takes far longer than creating the tables. An operation on a single table needs only its own model and
+the keys that it refers to. Any other operation gets a complete, current set of models.
+"""
+
+import copy
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from django.db import migrations
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+# The models of libraries have few relations, so Django's way is cheaper for them.
+_OWN_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app", "orbit_project")
+# The operations on a single table, each with the attribute that names its model. A subclass might do more.
+_MODEL_ATTRIBUTES: Final[dict[type[Operation], str]] = {
+    migrations.CreateModel: "name_lower",
+    migrations.AlterModelOptions: "name_lower",
+    migrations.AddField: "model_name_lower",
+    migrations.AddIndex: "model_name_lower",
+    migrations.RemoveIndex: "model_name_lower",
+    migrations.AddConstraint: "model_name_lower",
+    migrations.RemoveConstraint: "model_name_lower",
+}
+
+
+def limit_rendering(plan: Sequence[tuple[migrations.Migration, bool]]) -> None:
+    for migration, is_backwards in plan:
+        if migration.app_label in _OWN_APPS and not is_backwards:
+            migration.operations = list(_with_limited_rendering(migration.operations))  # type: ignore[misc]
+
+
+def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operation]:
+    for operation in operations:
+        adds_primary_key = isinstance(operation, migrations.AddField) and operation.field.primary_key
+        if type(operation) in _MODEL_ATTRIBUTES and not adds_primary_key:
+            limited: Any = copy.copy(operation)  # It keeps its class, which `--fake-initial` inspects.
+            limited.state_forwards = partial(_change_one_model, operation)
+            yield limited
+        else:
+            yield _RenderAllModels()
+            yield operation
+
+
+def _change_one_model(operation: Operation, app_label: str, state: ProjectState) -> None:
+    model_name = getattr(operation, _MODEL_ATTRIBUTES[type(operation)])
+    apps = state.apps
+    del state.apps  # Django renders nothing for a state that has no classes yet.
+    operation.state_forwards(app_label, state)
+    state.apps = apps
+    apps.unregister_model(app_label, model_name)
+    apps.render_multiple([state.models[app_label, model_name]])
+    state.is_delayed = True  # This is how Django records that relations may point to outdated classes.
+
+
+class _RenderAllModels(Operation):
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        state.clear_delayed_apps_cache()
+        state.is_delayed = False
+        state.apps  # noqa: B018 (renders them once for both states of the next operation)
+
+    def database_forwards(
+        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
+    ) -> None:
+        """Changes no table."""

@@ -1,12 +1,9 @@
 """Orbit's command line: `manage.py …` in a checkout, `orbit-server …` where the package is installed."""
 
-import gc
 import os
 import sys
 
 from tasks_app.release import VERSION
-
-GC_THRESHOLD = 10_000  # With the default, imports and migrations spend much of their time in the collector.
 
 
 def main() -> None:
@@ -20,15 +17,14 @@ def main() -> None:
         for name in [name for name in os.environ if name.startswith("ORBIT_")]:
             del os.environ[name]
         os.environ["ORBIT_DEBUG"] = "1"
-    gc.set_threshold(GC_THRESHOLD)
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
     try:
-        from django.core.management import execute_from_command_line
+        from orbit_project.startup import CommandLine
     except ImportError as missing:
         raise SystemExit(
             f"manage.py: Django cannot be imported ({missing}). Run `make run` first, or use .venv/bin/python."
         ) from missing
-    execute_from_command_line(sys.argv)
+    CommandLine(sys.argv).execute()
 
 
 def _is_help_request(arguments: list[str]) -> bool:

@@ -14,9 +14,9 @@ def main() -> None:
     number, *arguments = sys.argv[1:]
     # This must run before importing any module that creates a metric.
     values.ValueClass = values.MultiProcessValue(lambda: number)
-    from django.core.management import execute_from_command_line
+    from orbit_project.startup import CommandLine
 
-    execute_from_command_line(["manage.py", "orbit_serve", *arguments])
+    CommandLine(["manage.py", "orbit_serve", *arguments]).execute()
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from django.core.checks import CheckMessage, Error, Warning, register
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import DatabaseInMemory
+from orbit_sdk.contrib.django.server.discovery import own_url
 from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, invalid_settings, server_version
 from orbit_sdk.contrib.django.server.options import WEAK_KEY, NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
@@ -33,7 +34,7 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             yield Error(f"{place}: {problem}", id="orbit_sdk.E020")
         if node.has_weak_key and not _is_development():
             yield Warning(f"{place}: {WEAK_KEY}", id="orbit_sdk.W020")
-        if node.is_embedded:
+        if node.is_embedded and not own_url(node):  # A parent that runs the node has already checked the server.
             yield from _check_server(place, node)
 
 

@@ -1,13 +1,16 @@
 """`OPTIONS["NODE"]` without a node: its checks, and how a process chooses among the listed addresses."""
 
+import json
 import socket
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 from django.core.checks import run_checks
 from django.db.models.functions import Now
 
 from orbit_sdk.contrib.django.server.connection import create_client, find_credentials
+from orbit_sdk.contrib.django.server.discovery import OWN_NODE_VARIABLE
 from orbit_sdk.contrib.django.server.installed import published_host, server_environment
 from orbit_sdk.contrib.django.server.models import NodeAddress
 from orbit_sdk.contrib.django.server.options import node_options
@@ -62,6 +65,16 @@ def test_an_invalid_option_is_named_without_its_secret(settings, node, message):
     assert message in found["E020"]
     assert "W001" not in found
     assert "s3cret" not in str(found)
+
+
+def test_a_child_of_the_command_does_not_check_its_running_server_again(settings, monkeypatch):
+    name = node_options({"NODE": DATABASE}).name
+    monkeypatch.setenv(OWN_NODE_VARIABLE, json.dumps({name: "http://127.0.0.1:8470"}))
+
+    with mock.patch("subprocess.run") as run:
+        assert check(settings, DATABASE) == {}
+
+    run.assert_not_called()
 
 
 def test_node_excludes_a_credentials_file(settings):

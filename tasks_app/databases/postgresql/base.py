@@ -1,8 +1,9 @@
-"""The PostgreSQL backend. Unlike Django's, it keeps no state in a session, so it works behind PgBouncer.
+"""The PostgreSQL backend. Unlike Django's, it keeps no state in a shared session, so it works behind PgBouncer.
 
 The driver is always in autocommit mode. BEGIN and the transaction's settings (`session`) travel in the packet of the
 first statement. A statement outside a transaction gets the same settings, because the server runs a packet as one
-transaction. There are no prepared statements and no server-side cursors.
+transaction. A direct connection keeps the usual settings in its session, so its plain reads are sent alone. There are
+no prepared statements and no server-side cursors.
 
 A connection that has been idle is pinged before its next use outside a transaction. It is discarded if its server is
 gone or refuses writes, and the next one may reach another server.
@@ -61,7 +62,8 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
     dialect = PostgreSQLDialect()
     sends_batches = not drivers.IS_PSYCOPG2
     has_result_sets = not drivers.IS_PSYCOPG2
-    session_attributes = ("_used_at",)
+    session_attributes = ("_used_at", "_session_settings")
+    _session_settings: session.Settings | None = None
     _used_at = 0.0
     _lock_wait = ROW_LOCK_SECONDS
     _transaction_lock = ""  # locks a random number until the current transaction ends
@@ -81,6 +83,25 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
         connection.autocommit = True
         drivers.return_bytes(connection)
         return connection
+
+    def init_connection_state(self) -> None:
+        self._session_settings = None
+        super().init_connection_state()
+        self._configure_session()
+
+    def _configure_session(self) -> None:
+        info = self.connection.info
+        if self._send(session.session_settings(announced_pid=info.backend_pid, server_version=info.server_version)):
+            self._session_settings = session.USUAL
+
+    @contextmanager
+    def without_session_settings(self) -> Iterator[None]:
+        """Lifts the time limits for a statement that cannot bring settings. After an error, preambles supply them."""
+        if self._session_settings is not None:
+            self._session_settings = None
+            self._send("RESET ALL")
+        yield
+        self._configure_session()
 
     def _configure_timezone(self, connection: drivers.Connection) -> bool:
         """Left to `preamble`."""
@@ -115,17 +136,19 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
         finally:
             self.settings_dict["OPTIONS"] = default
 
-    def preamble(self) -> list[str]:
+    def preamble(self, *, is_standalone_read: bool) -> list[str]:
         """The statements that the caller must send ahead of its own, in the same packet."""
         if drivers.transaction_status(self.connection) != drivers.IDLE:
             return []
         options = self.settings_dict["OPTIONS"]
-        settings = session.local_settings(
-            role=options.get("assume_role"),
-            lock_seconds=self._lock_wait,
-            response_seconds=options["read_timeout"],
-            server_version=self.connection.info.server_version,
-        )
+        is_long = options["read_timeout"] > time_limits.RESPONSE_TIMEOUT_SECONDS
+        needed = session.Settings(options.get("assume_role"), self._lock_wait, is_long)
+        if needed != self._session_settings:
+            settings = session.local_settings(needed, self.connection.info.server_version)
+        elif is_standalone_read:
+            return []
+        else:
+            settings = f"SELECT {session.DURABLE_COMMIT}"
         if self.autocommit:
             return [session.STANDALONE, settings]
         self._transaction_lock = f"pg_advisory_xact_lock({secrets.randbits(63)})"
@@ -166,10 +189,12 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
         if self.connection is not None and drivers.transaction_status(self.connection) != drivers.IDLE:
             self._send(statement)
 
-    def _send(self, statement: str) -> None:
+    def _send(self, statement: str) -> int:
+        """Sends a statement without a preamble, and returns its number of rows."""
         with self.wrap_database_errors, self.round_trip(commits=statement == "COMMIT"):
             with self.connection.cursor() as cursor:
                 cursor.execute(statement)
+                return int(cursor.rowcount)
 
     def is_usable(self) -> bool:
         if self.connection is None:

@@ -52,7 +52,11 @@ class CursorWrapper:
 
     def _execute(self, query: str, args: Parameters) -> None:
         is_standalone = self._connection.autocommit
-        preamble = [] if is_standalone and _NEEDS_NO_TRANSACTION.match(query) else self._connection.preamble()
+        if is_standalone and _NEEDS_NO_TRANSACTION.match(query):
+            with self._connection.without_session_settings(), self._connection.round_trip():
+                self.cursor.execute(query, args)
+            return
+        preamble = self._connection.preamble(is_standalone_read=is_standalone and bool(_PLAIN_READ.match(query)))
         with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
             self.cursor.execute("; ".join([*preamble, query]), args)
         for _ in preamble:

@@ -1,29 +1,56 @@
-"""The settings that each PostgreSQL transaction sets for itself. None of them needs a privilege.
+"""The settings that Orbit's statements need on PostgreSQL. None of them needs a privilege.
 
-Behind PgBouncer, consecutive transactions use different sessions, which the project's own queries use too. Orbit can
-therefore neither rely on a session's settings nor change them.
+Behind PgBouncer, consecutive transactions use different sessions, which the project's own queries use too, so each
+transaction sets them for itself. A direct connection owns its session and sets them once.
 """
 
 import re
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from tasks_app.databases.postgresql.statistics import PLANNER_SETTINGS
-from tasks_app.databases.time_limits import NEXT_STATEMENT_SECONDS, RESPONSE_TIMEOUT_SECONDS
+from tasks_app.databases.time_limits import NEXT_STATEMENT_SECONDS, RESPONSE_TIMEOUT_SECONDS, ROW_LOCK_SECONDS
 
 SCHEMA: Final = "orbit"
 BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
 STANDALONE: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
 _FIRST_WITH_TRANSACTION_TIMEOUT: Final = 170_000
-# Every other level flushes the commit, and the operator chose it for their standbys.
-_DURABLE_COMMIT: Final = "COALESCE(NULLIF(current_setting('synchronous_commit'), 'off'), 'on')"
+# Every other level flushes the commit, and the operator chose it for their standbys. It is never set for a session,
+# which would then ignore the operator's later changes.
+DURABLE_COMMIT: Final = (
+    "set_config('synchronous_commit', COALESCE(NULLIF(current_setting('synchronous_commit'), 'off'), 'on'), true)"
+)
+
+
+class Settings(NamedTuple):
+    """What can differ between transactions."""
+
+    role: str | None = None
+    lock_seconds: int = ROW_LOCK_SECONDS
+    is_long: bool = False
+
+
+USUAL: Final = Settings()
+
+
+def session_settings(*, announced_pid: int, server_version: int) -> str:
+    """A statement that applies `USUAL` to the session and returns a row, but only on a direct connection.
+
+    A pooler announces a made-up process id when a client connects, because it has to route cancel requests itself.
+    """
+    values = _values(USUAL, server_version) | {"default_transaction_isolation": "read committed"}
+    return f"SELECT {_set_configs(values, is_local=False)} WHERE pg_backend_pid() = {announced_pid}"
 
 
 @cache
-def local_settings(*, role: str | None, lock_seconds: int, response_seconds: float, server_version: int) -> str:
+def local_settings(settings: Settings, server_version: int) -> str:
     """A statement that applies the settings until the transaction ends. It contains no `%`."""
-    is_long = response_seconds > RESPONSE_TIMEOUT_SECONDS
+    return f"SELECT {_set_configs(_values(settings, server_version), is_local=True)}, {DURABLE_COMMIT}"
+
+
+def _values(settings: Settings, server_version: int) -> dict[str, str]:
+    role, lock_seconds, is_long = settings
     client_silence = "0" if is_long else f"{NEXT_STATEMENT_SECONDS}s"
     values = {
         "search_path": SCHEMA,  # With `public`, Django would find the project's `django_migrations`.
@@ -41,8 +68,11 @@ def local_settings(*, role: str | None, lock_seconds: int, response_seconds: flo
         values["transaction_timeout"] = "0"
     if role:
         values["role"] = role
-    expressions = {name: _literal(value) for name, value in values.items()} | {"synchronous_commit": _DURABLE_COMMIT}
-    return "SELECT " + ", ".join(f"set_config('{name}', {value}, true)" for name, value in expressions.items())
+    return values
+
+
+def _set_configs(values: dict[str, str], *, is_local: bool) -> str:
+    return ", ".join(f"set_config('{name}', {_literal(value)}, {is_local})" for name, value in values.items())
 
 
 def without_preamble(packet: str) -> str:

@@ -60,11 +60,37 @@ def terminate(owner, tx):
     owner.execute("SELECT pg_terminate_backend(%s, 60000)", tx.row("SELECT pg_backend_pid()"))
 
 
-def test_settings_apply_behind_pgbouncer_and_do_not_reach_its_other_clients(url, use, owner):
+@pytest.fixture
+def other_defaults(owner):
     for name, (default, _) in SETTINGS.items():
         variable = f"default_{name}" if name == "transaction_isolation" else name
         owner.execute(f"ALTER ROLE current_user SET {variable} = '{default}'")
 
+
+def test_a_direct_connection_sends_a_read_alone_and_keeps_its_settings(other_defaults):
+    *values, sent = Tx().row(f"{SHOW}, current_query()")
+
+    assert sent == f"{SHOW}, current_query()"
+    differing = {name for name, value in zip(SETTINGS, values, strict=True) if value != SETTINGS[name][1]}
+    assert differing <= {"synchronous_commit"}
+    assert Tx().row(f"WITH written AS ({INSERT}) {SHOW}") == WANTED
+    assert run_transaction(lambda tx: tx.row(SHOW)) == WANTED
+
+
+def test_a_concurrent_index_build_is_free_of_the_time_limits(other_defaults, owner):
+    owner.execute(
+        f"{INSERT}; CREATE FUNCTION unlimited(int) RETURNS int IMMUTABLE LANGUAGE plpgsql"
+        " AS $$ BEGIN ASSERT current_setting('statement_timeout') = '1h'; RETURN 1; END $$"
+    )
+    try:
+        Tx().execute("CREATE INDEX CONCURRENTLY ON orbit.item (orbit.unlimited(id))")
+    finally:
+        owner.execute("DROP FUNCTION unlimited CASCADE")
+
+    assert Tx().row("SELECT current_setting('statement_timeout')") == ("11s",)
+
+
+def test_settings_apply_behind_pgbouncer_and_do_not_reach_its_other_clients(url, use, owner, other_defaults):
     with pgbouncer(url, pool_size=1) as pooled, type(owner).connect(pooled, autocommit=True) as project:
         use(pooled)
         assert {Tx().row(SHOW) for _ in range(10)} == {WANTED}

@@ -8,12 +8,14 @@ attempts are recorded in the task rows until they are released, finish or expire
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from django.db.models import F
 
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.databases.dialect import placeholders
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.attempts.attempts import release_in
 from tasks_app.domain.tasks.inquiries.asking import due_subjects
 from tasks_app.domain.tasks.rows import TaskRow, held_by_session
@@ -126,36 +128,65 @@ def watch(
     connected: Sequence[Connected], *, held_queues: Collection[str], mark_seen: bool, inquiries: bool = False
 ) -> WatchReport:
     """Checks all connections of a node at once, which `held_queues` are paused and, optionally, the inquiries."""
-    sessions = WorkerSession.objects.filter(pk__in=[one.claimant.session_id for one in connected])
-
-    def run(tx: Tx) -> WatchReport:
-        rows = list(sessions.values_list("pk", "connection_id", "drain_requested_at"))
-        owners = {session_id: owner for session_id, owner, _ in rows}
-        taken_over = set()
-        for one in connected:
-            owner = owners.get(one.claimant.session_id, "")
-            if owner is None:  # marked as dead while the database was unreachable
-                unowned = WorkerSession.objects.filter(pk=one.claimant.session_id, connection_id=None)
-                unowned.update(connection_id=one.connection_id, disconnected_at=None, seen_at=tx.now_us)
-            elif owner != one.connection_id:
-                taken_over.add(one.connection_id)
+    session_ids = [one.claimant.session_id for one in connected]
+    with reading() as tx:
         consumers = {one: _consumer(tx, one) for one in {one.credential_id for one in connected}}
-        unauthorised = frozenset(
-            one.connection_id
-            for one in connected
-            if (principal := consumers[one.credential_id]) is None
-            or not all(map(principal.in_scope, one.claimant.queue_ids))
-        )
-        if mark_seen:
-            # Skip a locked row until the next check, so that it does not delay the check for all applications.
-            free = sessions.filter(connection_id__isnull=False).select_for_update(skip_locked=True)
-            WorkerSession.objects.filter(pk__in=list(free.values_list("pk", flat=True))).update(seen_at=tx.now_us)
-        drain_requested = frozenset(owner for _, owner, asked_at in rows if asked_at is not None)
-        paused = Queue.objects.filter(pk__in=held_queues, paused=True).values_list("pk", flat=True)
-        due = due_subjects(tx) if inquiries else frozenset()
-        return WatchReport(tx.now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused), due)
+        rows = _read_watched(tx, session_ids)
+        now_us = tx.now_us
+        has_due = any(row.next_inquiry_at is not None and row.next_inquiry_at <= now_us for row in rows)
+        due = due_subjects(tx) if inquiries and has_due else frozenset()
+    owners = {row.session_id: row.connection_id for row in rows}
+    taken_over = set()
+    for one in connected:
+        owner = owners.get(one.claimant.session_id, "")
+        if owner is None:  # marked as dead while the database was unreachable
+            _revive(one)
+        elif owner != one.connection_id:
+            taken_over.add(one.connection_id)
+    unauthorised = frozenset(
+        one.connection_id
+        for one in connected
+        if (principal := consumers[one.credential_id]) is None
+        or not all(map(principal.in_scope, one.claimant.queue_ids))
+    )
+    if mark_seen:
+        _mark_seen(session_ids, now_us)
+    drain_requested = frozenset(row.connection_id for row in rows if row.drain_requested_at is not None)
+    paused = Queue.objects.filter(pk__in=held_queues, paused=True).values_list("pk", flat=True)
+    return WatchReport(now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused), due)
 
-    return run_transaction(run)
+
+class _WatchedRow(NamedTuple):
+    session_id: str
+    connection_id: str | None
+    drain_requested_at: int | None
+    next_inquiry_at: int | None  # of any queue; reading it here saves an idle node a statement
+
+
+def _read_watched(tx: Tx, session_ids: Sequence[str]) -> list[_WatchedRow]:
+    rows = tx.rows(
+        "SELECT session_id, connection_id, drain_requested_at,"
+        " (SELECT MIN(due_at) FROM orbit_inquiry WHERE due_at IS NOT NULL)"
+        f" FROM orbit_worker_session WHERE session_id IN ({placeholders(session_ids)})",
+        session_ids,
+    )
+    return [_WatchedRow._make(row) for row in rows]
+
+
+def _revive(one: Connected) -> None:
+    unowned = WorkerSession.objects.filter(pk=one.claimant.session_id, connection_id=None)
+    run_transaction(lambda tx: unowned.update(connection_id=one.connection_id, disconnected_at=None, seen_at=tx.now_us))
+
+
+def _mark_seen(session_ids: Sequence[str], now_us: int) -> None:
+    """Skips a locked row until the next check, so that it does not delay the check for all applications."""
+
+    def run(tx: Tx) -> None:
+        owned = WorkerSession.objects.filter(pk__in=session_ids, connection_id__isnull=False)
+        free = list(owned.select_for_update(skip_locked=True).values_list("pk", flat=True))
+        WorkerSession.objects.filter(pk__in=free).update(seen_at=now_us)
+
+    run_transaction(run)
 
 
 def _consumer(tx: Tx, credential_id: str) -> Principal | None:

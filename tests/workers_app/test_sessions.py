@@ -10,6 +10,7 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.errors import NotFound, PermissionDenied, Unauthenticated
 from tasks_app.limits import SESSION_RESUME_SECONDS
+from tests.support.domain.query_costs import statements
 from tests.support.in_turn import in_turn
 from tests.support.workers.sessions import change, open_session
 from tests.tasks_app import factories
@@ -150,6 +151,13 @@ def test_watch_finds_paused_queues_among_those_held(tenant: Tenant) -> None:
     opened, _not_held = open_session(tenant), tenant.queue()
     run_transaction(lambda tx: tx.execute("UPDATE orbit_queue SET paused = TRUE"))
     assert watch(connected(opened, tenant), queues=(tenant.queue_id,)).paused_queues == {tenant.queue_id}
+
+
+def test_watch_takes_two_reads_while_nothing_happens(tenant: Tenant) -> None:
+    one = connected(open_session(tenant), tenant)
+    with statements() as sent:
+        sessions.watch([one], held_queues=(), mark_seen=False, inquiries=True)
+    assert len(sent) <= 2, sent
 
 
 def test_watch_marks_sessions_as_seen_when_asked(tenant: Tenant) -> None:

@@ -1,9 +1,10 @@
 """Lists the periodic work of a node: sweeps, plans, retention and metrics collection.
 
 Each has its own thread, so that a long retention run never delays a sweep. The policy stored with each row decides what
-happens to it.
+happens to it. The frequent ones run only while `idle_poll` finds work for them.
 """
 
+from orbit_project.serving import idle_poll
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.domain.alerts.sending import Alerts
 from tasks_app.domain.operators import bulk_runner
@@ -25,7 +26,7 @@ COUNTING_STOP_SECONDS = 1.0  # a shutdown waits no longer for the database to st
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
     parents = ParentWaker()
-    return [
+    jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
         Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load),
         Loop("resource keys", 1.0, lambda: recheck_resource_keys() >= RECHECK_BATCH, load=load),
@@ -39,6 +40,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),
         Loop("retention", 60.0, Retention().step, load=load),
     ]
+    return [*jobs, Loop("idle poll", idle_poll.POLL_SECONDS, lambda: idle_poll.poll(jobs), load=load)]
 
 
 def counting(load: Load = UNLOADED) -> Loop:

@@ -47,12 +47,20 @@ class Loop:
         self._load = load
         self._runs_at_stop = runs_at_stop
         self._wake = wake or threading.Event()
+        self._is_idle = False
+        self._has_skipped = False
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"orbit-{name}", daemon=True)
         telemetry.LOOP_ERRORS.labels(loop=name)  # exports the series before its first failure
 
     def start(self) -> None:
         self._thread.start()
+
+    def set_idle(self, is_idle: bool) -> None:
+        """An idle loop skips its runs unless it is woken. When it has work again, it catches up at once."""
+        self._is_idle = is_idle
+        if self._has_skipped and not is_idle:
+            self._wake.set()
 
     def ask_to_stop(self) -> None:
         """No further batch begins, except the one that `runs_at_stop` asks for."""
@@ -70,12 +78,17 @@ class Loop:
 
     def _run(self) -> None:
         failures = 0
+        may_skip = False  # The first run may set something up, and the run after a failure logs the recovery.
         while True:
-            self._wake.wait(_pause(self.seconds, failures))
-            self._wake.clear()
+            is_woken = self._wake.wait(_pause(self.seconds, failures))
+            if is_woken:
+                self._wake.clear()
             if self._stopping.is_set():
                 break
-            failures = self._run_batches(failures)
+            self._has_skipped = may_skip and self._is_idle and not is_woken
+            if not self._has_skipped:
+                failures = self._run_batches(failures)
+                may_skip = not failures
         if self._runs_at_stop:
             self._run_batches(failures)
         connections.close_all()

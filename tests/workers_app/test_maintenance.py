@@ -158,3 +158,25 @@ def test_a_loop_with_much_to_do_pauses_between_its_parts_in_overload(
     run(loop)
     eventually(lambda: work.calls > 3)
     assert len(pauses) == 2, "after the last part there is nothing to pause for"
+
+
+def test_an_idle_loop_runs_once_and_then_only_when_it_is_woken(run, work: Work) -> None:
+    wake, busy = threading.Event(), Work()
+    loop = Loop("idle", 0.001, work, wake=wake)
+    loop.set_idle(True)
+    run(loop, Loop("busy", 0.001, busy))
+    eventually(lambda: work.calls and busy.calls > 20)
+    assert work.calls == 1
+    wake.set()
+    eventually(lambda: work.calls == 2)
+
+
+def test_a_loop_that_skipped_a_run_catches_up_without_waiting(run, work: Work, monkeypatch) -> None:
+    pauses = [3600, 3600, 0, 0]
+    monkeypatch.setattr(periodic, "_pause", lambda seconds, failures: pauses.pop())
+    loop = Loop("l", 3600, work)
+    loop.set_idle(True)
+    run(loop)
+    eventually(lambda: len(pauses) == 1)
+    loop.set_idle(False)
+    eventually(lambda: work.calls == 2)

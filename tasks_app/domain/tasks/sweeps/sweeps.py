@@ -12,13 +12,15 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import restored
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
 from tasks_app.domain.tasks.inquiry_rows import Declarations
-from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.rows import TaskRow, due_by_application_sql, lock
 from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
-from tasks_app.domain.tasks.sweeps.selection import BatchSelector, DueTask
+from tasks_app.domain.tasks.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import NOT_STARTED, EventType, TaskState
+
+_END_OF_TIME_US = 2**62
 
 _selector = BatchSelector()  # remembers which tenant is next, and which tasks to skip for now
 
@@ -41,6 +43,13 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
     if not more:
         _selector.stop_skipping_busy_tasks()  # Nothing else is due, so the next sweep can return to them.
     return Swept(len(due), changed, more)
+
+
+def next_sweep_sql(tx: Tx) -> str:
+    """A query for the time from which sweeps are needed, which is shortly before the first task is due."""
+    if _selector.expected:  # This node must wake its workers, even if another node has swept the tasks.
+        return "SELECT 0"
+    return f"SELECT MIN(at) - {LOOKAHEAD_US} FROM ({due_by_application_sql(tx, str(_END_OF_TIME_US))}) AS earliest"
 
 
 def _sweep_batch(due: Sequence[DueTask]) -> int:

@@ -1,0 +1,51 @@
+"""Asks in one statement which maintenance loops have work, so that the others send none.
+
+A loop still finds and checks its own rows. The queries here may therefore report too much, but never too little.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.tasks.sweeps import sweeps
+from tasks_app.runtime.periodic import Loop
+
+POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
+
+
+def poll(loops: Sequence[Loop]) -> None:
+    """Tells each loop whether it is idle. After an error none is, so that one locked table does not stop them all."""
+    idle: set[str] = set()
+    try:
+        idle = idle_loops()
+    finally:
+        for loop in loops:
+            loop.set_idle(loop.name in idle)
+
+
+def idle_loops() -> set[str]:
+    """Returns the names of the loops that have nothing to do."""
+    with reading() as tx:
+        names, selects = zip(*_due_times(tx), strict=True)
+        ((now_us, *times),) = tx.rows(f"SELECT {tx.now_sql}, " + ", ".join(f"({select})" for select in selects))
+    due = {name for name, due_at in zip(names, times, strict=True) if due_at is not None and due_at <= now_us}
+    return set(names) - due
+
+
+def _due_times(tx: Tx) -> list[tuple[str, str]]:
+    """Pairs a loop's name with a query for the time from which it has work. 0 means now, and NULL means never."""
+    return [
+        ("sweep", sweeps.next_sweep_sql(tx)),
+        ("children", "SELECT 0 FROM orbit_wait WHERE child_id > '' ORDER BY child_id LIMIT 1"),
+        ("resource keys", _earliest("orbit_resource_key", "recheck_at")),
+        ("fairness keys", _earliest("orbit_fairness_key", "expires_at")),
+        ("fairness keys", "SELECT 0 FROM orbit_queue WHERE has_fairness_keys LIMIT 1"),
+        ("plans", _earliest("orbit_plan", "next_fire_at")),
+        ("webhooks", "SELECT 0 FROM orbit_webhook WHERE paused_at IS NULL LIMIT 1"),
+        ("bulk operations", _earliest("orbit_bulk_operation", "run_at")),
+        ("observation", "SELECT COALESCE(MIN(due_at), 0) FROM orbit_observation"),
+    ]
+
+
+def _earliest(table: str, column: str) -> str:
+    return f"SELECT MIN({column}) FROM {table} WHERE {column} IS NOT NULL"

@@ -225,6 +225,7 @@ class Dispatcher:
             starts_ahead=connection.reserve > 0,
             free_slots=turn.free_slots,
             slow_keys=connection.slow_keys,
+            is_speculative=turn.counted,
         )
         self._claims.spawn(self._run(turn, request, connection, claim(request)), "claim")
         # The throttle delays the next claim, not this one: a delayed claim would occupy one of the node's claim slots.

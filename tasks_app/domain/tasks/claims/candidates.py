@@ -138,6 +138,17 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
     return cap_urgent(candidates, capacity.urgent_left), capacity.by_queue
 
 
+def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
+    """Whether any of the queues has a ready task. It ignores limits, because a claim must report those."""
+    with reading() as tx:
+        first_task = (
+            f"SELECT 1 FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
+            " WHERE queue_id = q.queue_id AND state = 'READY' LIMIT 1"
+        )
+        queues = f"SELECT 1 FROM orbit_queue q WHERE q.queue_id IN ({dialect.placeholders(queue_ids)})"
+        return bool(tx.rows(f"{queues} AND ({first_task}) = 1 LIMIT 1", list(queue_ids)))
+
+
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
     """Returns the queues that are neither paused nor full and have a task that some worker could claim."""
     wanted = sorted(queue_ids)

@@ -121,7 +121,7 @@ def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: ResourcePermi
 
 
 def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOutcome:
-    if request.is_empty:
+    if request.is_empty or (request.is_speculative and not claim_candidates.has_ready_tasks(request.queue_ids)):
         return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)
 
     def run(tx: Tx) -> ClaimOutcome:

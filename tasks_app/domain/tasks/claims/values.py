@@ -64,6 +64,7 @@ class ClaimRequest:
     transaction that claims them. With `starts_ahead`, they may have to wait for a slot, so fewer of them qualify.
     `slow_keys` are (queue, fairness key) pairs. If such a key holds a slot, its tasks must be among the first
     `free_slots`. The later tasks of a claim wait in the worker's reserve.
+    `is_speculative` means that no work is expected, so a plain read checks for some before a transaction begins.
     """
 
     claimant: Claimant
@@ -75,6 +76,7 @@ class ClaimRequest:
     starts_ahead: bool = False
     free_slots: int = 0
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
+    is_speculative: bool = False
 
     @property
     def is_empty(self) -> bool:

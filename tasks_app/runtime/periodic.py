@@ -22,6 +22,7 @@ _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1
 # Under heavy overload, a loop with a backlog pauses after each batch, but briefly enough not to delay work that becomes
 # due for other tenants.
 OVERLOAD_PAUSE_RATIO, OVERLOAD_PAUSE_SECONDS_MAX = 5, 0.3
+IDLE_SECONDS_MAX = 1.5  # `set_idle` must be repeated, so that a caller that hangs does not stop the loop.
 
 
 class Loop:
@@ -47,7 +48,7 @@ class Loop:
         self._load = load
         self._runs_at_stop = runs_at_stop
         self._wake = wake or threading.Event()
-        self._is_idle = False
+        self._idle_until = 0.0
         self._has_skipped = False
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"orbit-{name}", daemon=True)
@@ -58,7 +59,7 @@ class Loop:
 
     def set_idle(self, is_idle: bool) -> None:
         """An idle loop skips its runs unless it is woken. When it has work again, it catches up at once."""
-        self._is_idle = is_idle
+        self._idle_until = time.monotonic() + IDLE_SECONDS_MAX if is_idle else 0.0
         if self._has_skipped and not is_idle:
             self._wake.set()
 
@@ -85,7 +86,7 @@ class Loop:
                 self._wake.clear()
             if self._stopping.is_set():
                 break
-            self._has_skipped = may_skip and self._is_idle and not is_woken
+            self._has_skipped = may_skip and time.monotonic() < self._idle_until and not is_woken
             if not self._has_skipped:
                 failures = self._run_batches(failures)
                 may_skip = not failures

@@ -160,7 +160,8 @@ def test_a_loop_with_much_to_do_pauses_between_its_parts_in_overload(
     assert len(pauses) == 2, "after the last part there is nothing to pause for"
 
 
-def test_an_idle_loop_runs_once_and_then_only_when_it_is_woken(run, work: Work) -> None:
+def test_an_idle_loop_runs_once_and_then_only_when_it_is_woken(run, work: Work, monkeypatch) -> None:
+    monkeypatch.setattr(periodic, "IDLE_SECONDS_MAX", 3600)
     wake, busy = threading.Event(), Work()
     loop = Loop("idle", 0.001, work, wake=wake)
     loop.set_idle(True)
@@ -172,6 +173,7 @@ def test_an_idle_loop_runs_once_and_then_only_when_it_is_woken(run, work: Work) 
 
 
 def test_a_loop_that_skipped_a_run_catches_up_without_waiting(run, work: Work, monkeypatch) -> None:
+    monkeypatch.setattr(periodic, "IDLE_SECONDS_MAX", 3600)
     pauses = [3600, 3600, 0, 0]
     monkeypatch.setattr(periodic, "_pause", lambda seconds, failures: pauses.pop())
     loop = Loop("l", 3600, work)
@@ -180,3 +182,11 @@ def test_a_loop_that_skipped_a_run_catches_up_without_waiting(run, work: Work, m
     eventually(lambda: len(pauses) == 1)
     loop.set_idle(False)
     eventually(lambda: work.calls == 2)
+
+
+def test_an_idle_loop_runs_again_if_its_poll_hangs(run, work: Work, monkeypatch) -> None:
+    monkeypatch.setattr(periodic, "IDLE_SECONDS_MAX", 0.05)
+    loop = Loop("l", 0.001, work)
+    loop.set_idle(True)
+    run(loop)
+    eventually(lambda: work.calls > 2)

@@ -143,12 +143,9 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
         options = self.settings_dict["OPTIONS"]
         is_long = options["read_timeout"] > time_limits.RESPONSE_TIMEOUT_SECONDS
         needed = session.Settings(options.get("assume_role"), self._lock_wait, is_long)
-        if needed != self._session_settings:
-            settings = session.local_settings(needed, self.connection.info.server_version)
-        elif is_standalone_read:
+        if is_standalone_read and needed == self._session_settings:
             return []
-        else:
-            settings = f"SELECT {session.DURABLE_COMMIT}"
+        settings = session.local_settings(needed, self._session_settings, self.connection.info.server_version)
         if self.autocommit:
             return [session.STANDALONE, settings]
         self._transaction_lock = f"pg_advisory_xact_lock({secrets.randbits(63)})"

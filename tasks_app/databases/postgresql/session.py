@@ -44,9 +44,11 @@ def session_settings(*, announced_pid: int, server_version: int) -> str:
 
 
 @cache
-def local_settings(settings: Settings, server_version: int) -> str:
-    """A statement that applies the settings until the transaction ends. It contains no `%`."""
-    return f"SELECT {_set_configs(_values(settings, server_version), is_local=True)}, {DURABLE_COMMIT}"
+def local_settings(settings: Settings, of_session: Settings | None, server_version: int) -> str:
+    """A statement that applies what the session lacks until the transaction ends. It contains no `%`."""
+    present = {} if of_session is None else _values(of_session, server_version)
+    missing = {name: value for name, value in _values(settings, server_version).items() if present.get(name) != value}
+    return "SELECT " + ", ".join(filter(None, [_set_configs(missing, is_local=True), DURABLE_COMMIT]))
 
 
 def _values(settings: Settings, server_version: int) -> dict[str, str]:

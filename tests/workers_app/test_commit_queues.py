@@ -17,6 +17,7 @@ from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import TaskState
 from tests.tasks_app import factories
+from tests.tasks_app.concurrency import holding
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler
 from workers_app.connections.commit_queues import CommitQueues
@@ -117,3 +118,26 @@ def test_finishes_releases_and_starts_that_arrive_together_share_one_cycle(tenan
     answers = [result.answer for (result,) in asyncio.run(send_all())]
     commit_queues.close(wait_seconds=10)
     assert (answers, cycle.call_count) == ([Answer.STARTED, Answer.COMMITTED, Answer.RELEASED], 1)
+
+
+@pytest.mark.server_only("SQLite has no row locks")
+@pytest.mark.parametrize(("blocked", "first"), [("start", Answer.COMMITTED), ("finish", Answer.STARTED)])
+def test_a_start_and_a_finish_do_not_wait_for_each_others_locks(tenant, monkeypatch, blocked, first) -> None:
+    other = tenant.queue()
+    factories.submit(tenant, queue_id=other)
+    running, reserved = factories.run_one(tenant, queue_ids=[other]), factories.reserved(tenant)
+    factories.change_queue(tenant, start_rate=(5, 60_000))  # so that the start writes its queue's row
+    items = [StartItem(factories.held(reserved), factories.starter(tenant)), factories.report_of(running)]
+    monkeypatch.setattr("tasks_app.domain.tasks.dispatch.SHARED_SECONDS_MAX", 0.5)
+    commit_queues = CommitQueues(threads=4)
+
+    with asyncio.Runner() as runner:
+        loop, run = runner.get_loop(), partial(commit_queues.dispatch.run, application_id=tenant.application_id)
+        with holding("orbit_queue", "queue_id = %s", [tenant.queue_id if blocked == "start" else other]):
+            sent = [loop.create_task(run([item])) for item in items]
+            (done,), waiting = runner.run(asyncio.wait(sent, return_when=asyncio.FIRST_COMPLETED))
+        runner.run(asyncio.wait(waiting))
+
+    commit_queues.close(wait_seconds=10)
+    assert done.result()[0].answer is first
+    assert [one.result()[0].answer for one in sent] == [Answer.STARTED, Answer.COMMITTED]

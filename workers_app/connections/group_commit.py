@@ -11,7 +11,7 @@ another. The state belongs to one event loop; the transactions run in thread poo
 
 import asyncio
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
@@ -156,9 +156,7 @@ class Batcher(Generic[Item, Result]):
             results = await self._transaction(items, pool, key)
         except Exception as error:
             if len(batch) > 1 and self._splits(error):
-                middle = len(batch) // 2
-                await self._commit(batch[:middle], pool, key)
-                await self._commit(batch[middle:], pool, key)
+                await self._commit_in_parts(batch, pool, key)
                 return
             for request in batch:
                 if not request.results.done():
@@ -170,3 +168,15 @@ class Batcher(Generic[Item, Result]):
             position += len(request.items)
             if not request.results.done():
                 request.results.set_result(part)
+
+    async def _commit_in_parts(self, batch: list[_Request[Item, Result]], pool: BoundedPool, key: Hashable) -> None:
+        """Retries different kinds of items side by side, so that none waits for another's lock, or else in halves."""
+        by_kind: dict[frozenset[type], list[_Request[Item, Result]]] = defaultdict(list)
+        for request in batch:
+            by_kind[frozenset(map(type, request.items))].append(request)
+        if len(by_kind) > 1:
+            await asyncio.gather(*(self._commit(part, pool, key) for part in by_kind.values()))
+        else:
+            middle = len(batch) // 2
+            await self._commit(batch[:middle], pool, key)
+            await self._commit(batch[middle:], pool, key)

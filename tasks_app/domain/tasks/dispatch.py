@@ -15,7 +15,7 @@ from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.observability import telemetry
-from tasks_app.rules.attempt_items import FREES_SLOT, Answer, FinishItem, Item, Result, StartItem
+from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Item, Result, StartItem
 
 SHARED_SECONDS_MAX = 2.0  # the longest that the lock wait of a start or claim can delay a finish
 
@@ -26,18 +26,21 @@ class Cycle(NamedTuple):
 
 
 def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cycle:
-    """Commits the items as `attempts.move` does, and claims. `request.limit` includes the slots that finishes free."""
+    """Commits the items as `attempts.move` does, and claims. `request.limit` includes the slots that finishes free.
+
+    If starts fail together with other items, the error is raised. The caller then retries each kind separately.
+    """
     if request is None and not _is_mixed(items):
         return Cycle(attempts.move(items, wait=False), None)
     try:
         cycle = _in_one_transaction(items, request)
-    except (RunningLimit, starting.BudgetConflict):  # Another node took the last permits meanwhile.
-        return Cycle(_without_starts(items), None if request is None else _claim_separately(request))
     except Exception as error:
-        if isinstance(error, CommitOutcomeUnknown) or is_lost(error):
+        if request is not None and isinstance(error, RunningLimit):  # Another node took the last permits meanwhile.
+            return Cycle(run_cycle(items).results, _claim_separately(request))
+        if _is_mixed(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         telemetry.database_failed("dispatch cycle", error)
-        return Cycle(_without_starts(items), None)
+        return run_cycle(items)
     attempts.pass_crash_points(items, "committed")
     if cycle.claimed is not None:
         claims.committed(cycle.claimed)
@@ -74,15 +77,9 @@ def _claim(
     if any(result.answer not in FREES_SLOT for result in finishes):
         # An attempt that did not end keeps its slot, so `request.limit` is too high.
         return ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
-    if ledger.changes_resource_keys:
-        ledger.flush(is_last=False)  # makes the next waiters of those keys claimable
+    if ledger.makes_tasks_claimable:
+        ledger.flush(is_last=False)  # They may come first in the dispatch order.
     return claims.claim_alongside(ledger, request, batch.grants)
-
-
-def _without_starts(items: Sequence[Item]) -> list[Result]:
-    """Commits the finishes and releases, and leaves the starts to a later cycle."""
-    ended = iter(attempts.move([item for item in items if not isinstance(item, StartItem)], wait=False))
-    return [Result(item.attempt_id, Answer.LOCKED) if isinstance(item, StartItem) else next(ended) for item in items]
 
 
 def _claim_separately(request: ClaimRequest) -> ClaimOutcome | None:

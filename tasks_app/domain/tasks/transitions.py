@@ -225,8 +225,9 @@ class Ledger:
         return {*self._queues, *self.keys.queues}
 
     @property
-    def changes_resource_keys(self) -> bool:
-        return bool(self._resources)
+    def makes_tasks_claimable(self) -> bool:
+        """Whether the next flush requeues a task, or may hand a resource key to its next waiter."""
+        return bool(self._resources) or any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
 
     def flush(self, *, is_last: bool = True) -> None:
         """Writes everything collected so far. Raises StaleGuard, or RunningLimit from the counters and keys.

@@ -55,8 +55,12 @@ class ImmediateClaim:
         if self._turn is None:
             ledger.flush()
             return set()
-        ledger.flush(is_last=False)
-        outcome = self._unconfirmed = _claim_and_flush(ledger, self._turn.request)
+        try:
+            ledger.flush(is_last=False)
+            outcome = self._unconfirmed = _claim_and_flush(ledger, self._turn.request)
+        except Exception:
+            self.close()  # The application's other claims must not wait for the retry.
+            raise
         ledger.tx.after_commit(lambda: self._report(outcome))
         return {offer.task.task_id for offer in outcome.offers}
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tasks_app.domain.tasks import dispatch
-from tasks_app.domain.tasks.attempts import attempts, starting
+from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import reservation
 from tasks_app.domain.tasks.claims.claims import EmptyReason
 from tasks_app.domain.tasks.dispatch import run_cycle
@@ -98,11 +98,11 @@ def test_a_cycle_moves_every_kind_of_work_and_reads_limits_and_credentials_once(
     tasks = f.reserved(tenant, **fields), f.running(tenant, **fields), f.reserved(tenant, **fields)
     waiting = f.submit(tenant, retry=f.SAFE, **fields)
     items = [start_of(tenant, tasks[0]), f.report_of(tasks[1]), ReleaseItem(f.held(tasks[2]))]
-    request = f.order(tenant, starter=f.starter(tenant))
+    request = f.order(tenant, limit=2, starter=f.starter(tenant))
     with statements() as sent:
         cycle = run_cycle(items, request)
     assert answers(cycle) == ["STARTED", "COMMITTED", "RELEASED"]
-    assert [f.state(task) for task in (*tasks, waiting)] == ["RUNNING", "SUCCEEDED", "READY", "RUNNING"]
+    assert [f.state(task) for task in (*tasks, waiting)] == ["RUNNING", "SUCCEEDED", "RESERVED", "RUNNING"]
     text = " ".join(sql for sql, _ in sent)
     assert (text.count("FROM orbit_credential "), text.count("a.max_running")) == (1, 1)
     assert_sound()
@@ -128,11 +128,11 @@ def test_a_start_beside_a_finish_spends_its_rate_limit(tenant: Tenant, limit):
     assert_sound()
 
 
-def test_a_start_that_fails_does_not_hold_up_a_finish(tenant: Tenant, monkeypatch):
-    running, reserved = f.running(tenant), f.reserved(tenant)
-    monkeypatch.setattr(starting, "move_to_running", lambda *_: 1 / 0)
-    assert answers(run_cycle([start_of(tenant, reserved), f.report_of(running)])) == ["LOCKED", "COMMITTED"]
-    assert (f.state(reserved), f.state(running)) == ("RESERVED", "SUCCEEDED")
+def test_a_released_task_keeps_its_place_in_the_claim_of_its_cycle(tenant: Tenant):
+    running, released = f.running(tenant), f.reserved(tenant)
+    later = f.submit(tenant)
+    run_cycle([f.report_of(running), ReleaseItem(f.held(released))], f.order(tenant, limit=1))
+    assert (f.state(released), f.state(later)) == ("RESERVED", "READY")
 
 
 @pytest.mark.server_only("SQLite has no row locks")

@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 import pytest
-from django.db import OperationalError
+from django.db import OperationalError, connection
 
 from orbit_project.serving import idle_poll
 from orbit_project.serving.idle_poll import idle_loops
@@ -16,6 +16,8 @@ from tasks_app.domain.upkeep.observation import observe_if_due
 from tasks_app.models import BulkOperation, FairnessKey, Observation, Plan, ResourceKey
 from tests.support.domain.plans import definition
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, statements, work_of
+from tests.support.domain.table_statistics import analyze_tables
+from tests.support.domain.webhooks import make as make_webhook
 from tests.tasks_app import factories as f
 
 pytestmark = pytest.mark.each_engine
@@ -64,6 +66,7 @@ def bulk_operation(tenant):
         ("fairness keys", expired_fairness_key),
         ("fairness keys", lambda tenant: f.submit(tenant, fairness_key="k")),
         ("plans", due_plan),
+        ("webhooks", lambda tenant: make_webhook(tenant, "https://shop.example/hook")),  # nothing is sent to it
         ("bulk operations", bulk_operation),
         ("observation", lambda tenant: Observation.objects.update(due_at=f.now())),
         ("observation", lambda tenant: Observation.objects.all().delete()),
@@ -94,6 +97,8 @@ def test_the_poll_does_not_read_a_backlog_of_delayed_tasks(tenant):
     task_id = f.submit(tenant, delay_ms=3_600_000)
     alone = work_of(idle_loops)
     f.backlog(task_id, BACKLOG)
+    if connection.vendor == "mysql":  # Like the sweep, it needs statistics there.
+        analyze_tables()
     assert_not_more(work_of(idle_loops), alone)
     assert "sweep" in idle_loops()
 

@@ -127,7 +127,7 @@ async def test_claims_carry_what_the_connection_announced_and_offers_reach_it(
 ) -> None:
     database.tasks = 3
     await Connection(dispatcher, 3).has(3)
-    assert database.orders == [ClaimRequest(claimant("a", "q"), ("q",), 3, free_slots=3)]
+    assert database.orders == [ClaimRequest(claimant("a", "q"), ("q",), 3, free_slots=3, is_speculative=True)]
 
 
 async def test_permit_that_a_draining_worker_frees_wakes_another_namespace_of_its_application(dispatcher, database):

@@ -56,8 +56,7 @@ def claim(request: ClaimRequest, *, within_seconds: float = TRANSACTION_SECONDS_
 
 def claim_alongside(ledger: Ledger, request: ClaimRequest, grants: Grants) -> ClaimOutcome:
     """Claims in a transaction that has other work. The caller flushes, then calls `confirm` and `committed`."""
-    with telemetry.CLAIM_SECONDS.time():
-        return _claim_in(ledger, request, grants, wait_for_resource_keys=False)
+    return _claim_in(ledger, request, grants, wait_for_resource_keys=False)
 
 
 def _claim_in(ledger: Ledger, request: ClaimRequest, grants: Grants, *, wait_for_resource_keys: bool) -> ClaimOutcome:

@@ -57,7 +57,8 @@ class ImmediateClaim:
             return set()
         try:
             ledger.flush(is_last=False)
-            outcome = self._unconfirmed = _claim_and_flush(ledger, self._turn.request)
+            with telemetry.CLAIM_SECONDS.time():
+                outcome = self._unconfirmed = _claim_and_flush(ledger, self._turn.request)
         except Exception:
             self.close()  # The application's other claims must not wait for the retry.
             raise

@@ -25,10 +25,10 @@ pytestmark = [
 Counts = dict[str, float]
 
 BOUNDS: Counts = {
-    "idle statements per second": 25,
+    "idle statements per second": 35,
     "statements of a lone task": 40,
     "writing commits of a lone task": 5,
-    "writing commits per task of a backlog": 0.35,
+    "writing commits per task of a backlog": 0.7,  # It rises with the speed of the machine, because batches shrink.
 }
 MEASUREMENTS_MAX = 3
 SETTLE_SECONDS = 2

@@ -325,6 +325,11 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "if bytes(record.digest) != digest:",
                 "if bytes(record.digest) == digest:",
             ),
+        ],
+    ),
+    (
+        "COMMIT lost before.*(closed|reset)",  # This bug needs a firing and its repetition to be lost.
+        [
             Bug(
                 "a plan forgets what came due while the database was away",
                 "instants have None",

@@ -2,7 +2,6 @@
 
 import asyncio
 from concurrent.futures import Future, wait
-from functools import partial
 
 from tasks_app.domain.tasks.submission.immediate_claim import Turn
 from workers_app.claiming.dispatcher import Dispatcher
@@ -32,6 +31,6 @@ class TurnsForNewWork:
         try:
             if claim := self._dispatcher.claim_for_new_work(queue_id, handler_ref):
                 request, outcome = claim
-                turn = Turn(request, partial(self._loop.call_soon_threadsafe, outcome.set_result))
+                turn = Turn(request, lambda claimed: self._loop.call_soon_threadsafe(outcome.set_result, claimed))
         finally:
             answer.set_result(turn)

@@ -178,7 +178,7 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
         queue_id=task.queue_id,
         type=EventType.ACCEPTED.value,
         revision=1,
-        state=task.state.value,
+        state=str(task.state),
         created_at=now,
         data=json.dumps({"priority": task.priority}),
     )

@@ -83,6 +83,7 @@ LIBRARY_TESTS = (
     "tests/orbit_project/serving/test_orbit_serve.py"
     "::test_pages_have_their_scripts_and_styles_without_a_command_that_collects_them",
     "tests/orbit_project/test_requirements.py",
+    "tests/orbit_project/test_migration_rendering.py",  # It relies on internals of Django.
     "tests/admin/test_second_factor.py",
     "tests/tasks_app/api/test_openapi.py",
     "--deselect=tests/tasks_app/api/test_openapi.py::test_the_document_is_openapi_3_1_and_valid",

@@ -33,6 +33,7 @@ from functools import partial
 from typing import Any, Final
 
 from django.conf import settings
+from django.db.models import Q
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
@@ -118,7 +119,7 @@ def with_task(name: str, table: str, key: str, days: Callable[[], int]) -> Kind:
 
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
         rows, last = _oldest(tx, table, key, "task_id", after, cutoff, size)
-        return _of_ended_tasks(rows), last
+        return _of_ended_tasks(rows, as_of=cutoff + days() * US_PER_DAY), last
 
     return Kind(name, days, find, lambda tx, keys, cutoff: _delete(tx, table, key, keys))
 
@@ -132,9 +133,13 @@ def _oldest(tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int,
     return rows, rows[-1][0] if len(rows) == size else None
 
 
-def _of_ended_tasks(rows: Sequence[Row]) -> list[Any]:
-    """The keys of those (key, task id) pairs that name no unfinished task."""
-    tasks = with_ids(Task, {task_id for _, task_id in rows}).filter(state__in=sorted(UNFINISHED))
+def _of_ended_tasks(rows: Sequence[Row], *, as_of: int | None = None) -> list[Any]:
+    """The keys of those (key, task id) pairs that name no unfinished task, and none that ended after `as_of`.
+
+    For `is_behind`, `as_of` is a day ago: the old rows of a task that has only just ended are not overdue.
+    """
+    ended_later = Q() if as_of is None else Q(finished_at__gt=as_of)
+    tasks = with_ids(Task, {task_id for _, task_id in rows}).filter(Q(state__in=sorted(UNFINISHED)) | ended_later)
     unfinished = set(tasks.values_list("pk", flat=True))
     return [key for key, task_id in rows if task_id not in unfinished]
 
@@ -170,7 +175,8 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
         expired.append(task_id)
     # Children stay until their parent has ended: it may read their results again after any of its waits.
     parents = dict(Child.objects.filter(child_id__in=expired).values_list("child_id", "parent_id"))
-    return _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired]), last
+    as_of = cutoff + settings.ORBIT.retain_tasks_days * US_PER_DAY
+    return _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired], as_of=as_of), last
 
 
 def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
@@ -193,7 +199,8 @@ def _find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Expired:
     """Their ids are numbers that rise with time."""
     rows = PlanFiring.objects.filter(id__gt=after).order_by("id").values_list("id", "task_id", "created_at")[:size]
     old = [(firing_id, task_id) for firing_id, task_id, created_at in rows if from_datetime(created_at) < cutoff]
-    return _of_ended_tasks(old), old[-1][0] if len(old) == size else None
+    as_of = cutoff + settings.ORBIT.retain_tasks_days * US_PER_DAY
+    return _of_ended_tasks(old, as_of=as_of), old[-1][0] if len(old) == size else None
 
 
 def _delete_firings(tx: Tx, keys: Sequence[int], cutoff: int) -> int:

@@ -281,6 +281,16 @@ def test_retention_is_behind_a_day_after_something_could_have_gone(tenant: Tenan
         assert retention.is_behind(TASKS) is is_behind
 
 
+def test_the_old_rows_of_a_task_that_has_just_ended_are_not_overdue(tenant: Tenant, in_days) -> None:
+    finished(tenant)
+    ended_at = now() + 100 * DAY
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_task SET finished_at = %s", [ended_at]))
+    kinds = [kind for kind in retention.kinds() if kind.name in ("events", "receipts")]
+    for days, is_behind in ((100.9, False), (101.1, True)):
+        in_days(days)
+        assert [retention.is_behind(kind) for kind in kinds] == [is_behind, is_behind]
+
+
 def test_tasks_that_are_due_in_years_are_kept_and_do_not_hide_that_retention_is_behind(tenant: Tenant, in_days) -> None:
     distant = {"delay_ms": 3650 * DAY // 1000}
     first = submit(tenant, key="distant", **distant)

@@ -6,6 +6,7 @@ The classes have no defaults, so that an engine cannot silently inherit the beha
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import cast
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -47,6 +48,14 @@ class Backend(ABC):
         """Raises the timeouts of sessions opened inside, for commands that change or read whole tables."""
 
 
+@dataclass(frozen=True, slots=True)
+class Size:
+    """The space that tables and their indexes take, including the free space inside them."""
+
+    total_bytes: int
+    outbox_bytes: int | None = None  # part of the total; None if no outbox was measured
+
+
 class Upkeep(ABC):
     """Checks and maintains the database behind one connection."""
 
@@ -82,6 +91,10 @@ class Upkeep(ABC):
     @abstractmethod
     def old_snapshots(self, before_us: int) -> dict[str, int]:
         """Returns what has kept the server from removing old rows since `before_us` or longer, and since when."""
+
+    @abstractmethod
+    def size(self) -> Size:
+        """Returns how much space Orbit uses in this database, without reading its tables."""
 
 
 class Errors(ABC):

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.actions import StrOrPromise
 from tasks_app.admin.columns import relative_time
-from tasks_app.admin.dashboard import getting_started
+from tasks_app.admin.dashboard import getting_started, space
 from tasks_app.admin.dashboard.overview import overview
 from tasks_app.admin.dashboard.trend import current_trend
 from tasks_app.admin.tenant_scope import application_ids
@@ -77,9 +77,10 @@ add_tile("late", _("Applications with overdue work"), attention.late, _TASK, "?q
 add_tile("webhooks", _("Failing webhooks"), attention.failing_webhooks, "tasks_app.webhook", "?failing=1")
 add_tile("nodes", _("Unresponsive nodes"), attention.silent_nodes, "tasks_app.node", "?silent=1")
 add_tile("snapshots", _("Old database snapshots"), snapshots.old_snapshots, _QUEUE, url="tasks_app_queue_backlog")
+add_tile("cleanup", _("Overdue cleanup"), space.overdue_cleanup, "tasks_app.application", "#orbit-space", url="index")
 
 _TASK_ERRORS: Final = ("unknown", "dead")
-_NEVER_PASSED: Final = ("snapshots",)  # not every database engine can check these
+_NEVER_PASSED: Final = ("snapshots", "cleanup")  # these are not checked on every engine, or for every user
 _EXPLANATIONS: Final = {
     "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
     "dead": _("These tasks failed and will not be retried automatically."),
@@ -93,6 +94,7 @@ _EXPLANATIONS: Final = {
     "snapshots": _(
         "These transactions or replicas keep the database from removing old rows, so tasks start more and more slowly."
     ),
+    "cleanup": _("Some data should have been deleted over a day ago."),
 }
 
 
@@ -109,6 +111,8 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
         context["trend"] = current_trend(application_ids(request), tile_result("unknown", request).latest, now_us)
+    if request.user.has_perm(_tiles["cleanup"].right):
+        context["space"] = space.report(application_ids(request))
     return context
 
 

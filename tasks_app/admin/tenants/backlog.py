@@ -9,6 +9,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration, wait_text
 from tasks_app.admin.dashboard.index import tile_result
+from tasks_app.admin.dashboard.space import covers_every_tenant
 from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.domain.reports import attention, fairness
 from tasks_app.domain.upkeep import checks, retention
@@ -26,6 +27,7 @@ _RETAINED: Final = {
     "audit": _("Audit log"),
     "submission audit": _("Audit log of submissions"),
     "bulk": _("Bulk operations"),
+    "cancels": _("Filters of bulk cancels"),
     "throughput": _("Chart data"),
     "reports": _("Storage node reports"),
     "notifications": _("Storage notifications"),
@@ -71,12 +73,14 @@ class FairnessPage(OrbitModelAdmin):
         """Shows each application's share of the work, and the health of the database."""
         self.authorize(request)
         shares = fairness.shares(application_ids(request))
+        shows_cleanup = covers_every_tenant(application_ids(request))
         context = {
+            "shows_cleanup": shows_cleanup,
             "shares": [(one, wait_text(one.hour.waited_ms(50)), wait_text(one.hour.waited_ms(95))) for one in shares],
             "check": checks.last_run(),
             "database_retries": telemetry.database_retries(),
             "retention": [
-                (_RETAINED.get(kind.name, kind.name), kind.days(), retention.is_behind(kind))
+                (_RETAINED.get(kind.name, kind.name), kind.days(), shows_cleanup and retention.is_behind(kind))
                 for kind in retention.kinds()
             ],
         }

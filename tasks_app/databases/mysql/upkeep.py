@@ -7,7 +7,7 @@ from typing import Final
 from django.db import OperationalError, ProgrammingError
 
 from tasks_app.databases.assertions import first_row
-from tasks_app.databases.backend import Upkeep
+from tasks_app.databases.backend import Size, Upkeep
 from tasks_app.databases.dialect import Rows
 from tasks_app.databases.migration_lock import HOLD_SECONDS_MAX, TABLE, lock_tries
 from tasks_app.databases.mysql import checks, statistics
@@ -76,3 +76,8 @@ class MySQLUpkeep(Upkeep):
     def old_snapshots(self, before_us: int) -> dict[str, int]:
         """InnoDB shows transactions only to users with the PROCESS privilege."""
         return {}
+
+    def size(self) -> Size:
+        """This is InnoDB's estimate, which MySQL caches for up to a day."""
+        sql = "SELECT SUM(data_length + index_length) FROM information_schema.tables WHERE table_schema = DATABASE()"
+        return Size(int(first_row(self.connection, sql)[0]))

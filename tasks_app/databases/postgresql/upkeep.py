@@ -2,16 +2,24 @@
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager
+from typing import Final
 
 from django.core.management.base import CommandError
 from django.db import ProgrammingError
 
 from tasks_app.databases.assertions import first_row
-from tasks_app.databases.backend import Upkeep
+from tasks_app.databases.backend import Size, Upkeep
 from tasks_app.databases.postgresql import checks, snapshots, statistics
 from tasks_app.databases.postgresql.errors import NO_SUCH_TABLE, PERMISSION_DENIED, sqlstate
 from tasks_app.databases.postgresql.migration_lock import migration_lock
 from tasks_app.databases.postgresql.session import SCHEMA
+
+# The outbox is in one of the project's schemas. Its size can be read without a privilege.
+_SIZE: Final = """
+    SELECT SUM(pg_total_relation_size(oid))::bigint,
+        (SUM(pg_total_relation_size(oid)) FILTER (WHERE relname ~ '^orbit_outbox_'))::bigint
+    FROM pg_class WHERE relkind = 'r' AND (relnamespace = current_schema()::regnamespace OR relname ~ '^orbit_outbox_')
+"""
 
 
 class PostgreSQLUpkeep(Upkeep):
@@ -57,3 +65,6 @@ class PostgreSQLUpkeep(Upkeep):
 
     def old_snapshots(self, before_us: int) -> dict[str, int]:
         return snapshots.held_since(self.connection, before_us)
+
+    def size(self) -> Size:
+        return Size(*first_row(self.connection, _SIZE))

@@ -9,7 +9,7 @@ from typing import Final, cast
 from django.db.backends.sqlite3.base import DatabaseWrapper
 
 from tasks_app.databases.assertions import dotted, first_row, parse_version
-from tasks_app.databases.backend import Upkeep
+from tasks_app.databases.backend import Size, Upkeep
 from tasks_app.databases.dialect import Rows
 from tasks_app.databases.migration_lock import lock_tries
 
@@ -60,3 +60,7 @@ class SQLiteUpkeep(Upkeep):
     def old_snapshots(self, before_us: int) -> dict[str, int]:
         """SQLite keeps no old rows in its tables."""
         return {}
+
+    def size(self) -> Size:
+        sql = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+        return Size(first_row(self.connection, sql)[0])

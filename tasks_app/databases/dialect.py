@@ -2,12 +2,15 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence, Sized
-from typing import Any
+from typing import Any, Final
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 Query = tuple[str, Sequence[Any]]  # a statement and its parameters
 Rows = Sequence[Sequence[Any]]
+
+# For an index that only PostgreSQL has, the one that serves its queries on the other engines.
+SUBSTITUTE_INDEXES: Final = {"task_in_state": "task_to_claim"}
 
 
 class Dialect(ABC):

@@ -77,9 +77,9 @@ def _has_many_entries(index: str, scope: Q) -> bool:
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
     def condition(request: HttpRequest) -> Q:
         in_state = Q(queue_id__in=_queue_ids(request), state=state)
-        if _has_many_entries("task_to_claim", in_state):
+        if _has_many_entries("task_in_state", in_state):
             return Q(state=state)
-        return _in_index(request, "task_to_claim", in_state)  # A scan could take many pages to reach a few old tasks.
+        return _in_index(request, "task_in_state", in_state)  # A scan could take many pages to reach a few old tasks.
 
     return condition
 

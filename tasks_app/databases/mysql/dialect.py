@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, cast
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from tasks_app.databases.dialect import Dialect, Query, Rows, assignments, insert_statement
+from tasks_app.databases.dialect import SUBSTITUTE_INDEXES, Dialect, Query, Rows, assignments, insert_statement
 
 if TYPE_CHECKING:
     from tasks_app.databases.mysql.base import DatabaseWrapper
@@ -33,7 +33,7 @@ class MySQLDialect(Dialect):
         return "ON DUPLICATE KEY UPDATE " + assignments(changes, old="{}", new="VALUES({})")
 
     def force_index(self, name: str) -> str:
-        return f" FORCE INDEX ({name})"
+        return f" FORCE INDEX ({SUBSTITUTE_INDEXES.get(name, name)})"
 
     def force_unique_index(self, name: str) -> str:
         return self.force_index(name)

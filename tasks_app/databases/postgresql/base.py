@@ -100,6 +100,8 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
         if self._session_settings is not None:
             self._session_settings = None
             self._send("RESET ALL")
+            if role := self.settings_dict["OPTIONS"].get("assume_role"):  # Only a table's owner may index it.
+                self._send(f"SET ROLE {self.ops.quote_name(role)}")
         yield
         self._configure_session()
 

@@ -10,6 +10,7 @@ from typing import Final
 _ON_REQUEST: Final = {
     "task_to_claim": "dispatch_at IS NOT NULL",
     "task_of_fairness_key": "available_at <> -1",
+    "task_in_state": "abs(lane) <> -1",  # The column is in the index, so counts read no rows.
     "task_in_namespace": "yields <> -1",
     "key_backlog_in_order": "turn_at <> -1",
 }
@@ -17,8 +18,13 @@ _ON_REQUEST: Final = {
 # No condition may test the state alone, or updates by id would read that whole index.
 CONDITIONS: Final = {
     **_ON_REQUEST,
+    # These two are wide, so they leave out finished tasks (docs/internals/decisions/index-size.md).
+    "task_to_claim": (
+        f"{_ON_REQUEST['task_to_claim']} AND state = ANY ('{{READY,RESERVED,RUNNING,SCHEDULED,UNKNOWN}}')"
+    ),
+    "task_of_fairness_key": f"{_ON_REQUEST['task_of_fairness_key']} AND (state = 'READY' OR fairness_key IS NOT NULL)",
     # Without a hint, this serves only a queue's other states, so that it never competes for ready tasks.
-    "task_of_fairness_key": f"{_ON_REQUEST['task_of_fairness_key']} OR (queue_id IS NOT NULL AND state <> 'READY')",
+    "task_in_state": f"{_ON_REQUEST['task_in_state']} OR (queue_id IS NOT NULL AND state <> 'READY')",
     # This holds for every row too. It requires a query to test the index's first column.
     "fairness_key_to_expire": "expires_at IS NULL OR expires_at IS NOT NULL",
     # An update writes to every index that has the row, so these leave out the rows that no query looks for.

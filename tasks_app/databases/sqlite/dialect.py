@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from tasks_app.databases.dialect import Dialect, Query, Rows, assignments, insert_statement
+from tasks_app.databases.dialect import SUBSTITUTE_INDEXES, Dialect, Query, Rows, assignments, insert_statement
 
 _ARMS_MAX = 500  # of one UNION: SQLITE_MAX_COMPOUND_SELECT
 
@@ -31,7 +31,7 @@ class SQLiteDialect(Dialect):
         return f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}"
 
     def force_index(self, name: str) -> str:
-        return f" INDEXED BY {name}"
+        return f" INDEXED BY {SUBSTITUTE_INDEXES.get(name, name)}"
 
     def force_unique_index(self, name: str) -> str:
         return ""  # SQLite names such an index itself, and uses it without a hint.

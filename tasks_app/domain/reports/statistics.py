@@ -79,7 +79,7 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
         if began_at < cached.valid_until:
             return cached
         cached.valid_until = began_at + CACHE_FACTOR * cached.seconds  # others use the old count while this call counts
-    index = tx.dialect.force_index("task_to_claim")
+    index = tx.dialect.force_index("task_in_state")
     others = states - {TaskState.READY}  # READY tasks are counted with the backlog, so that they are read only once.
     sql = (
         f"SELECT state, lane, COUNT(*) FROM orbit_task{index}"

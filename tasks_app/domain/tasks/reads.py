@@ -187,7 +187,7 @@ class _Plan:
     scan_index: str = "task_in_namespace"
     rest: list[Query] = field(default_factory=list)  # all others
     indexed: list[Query] = field(default_factory=list)  # those of `rest` that `index` serves, in another order
-    index: str = "task_to_claim"
+    index: str = "task_in_state"
 
 
 def children_sql(tx: Tx) -> str:

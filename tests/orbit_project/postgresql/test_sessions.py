@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from django.db import DataError, IntegrityError, OperationalError, connection, transaction
+from django.db import DataError, IntegrityError, OperationalError, ProgrammingError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.databases.transactions import Tx, error_code, is_lost, run_transaction, violated
@@ -88,6 +88,13 @@ def test_a_concurrent_index_build_is_free_of_the_time_limits(other_defaults, own
         owner.execute("DROP FUNCTION unlimited CASCADE")
 
     assert Tx().row("SELECT current_setting('statement_timeout')") == ("11s",)
+
+
+def test_a_concurrent_index_build_has_the_assumed_role(use, owner):
+    use(engine.postgres_admin_url(owner.info.dbname), assume_role="pg_read_all_data")
+
+    with pytest.raises(ProgrammingError, match="must be owner"):
+        Tx().execute("CREATE INDEX CONCURRENTLY ON orbit.item (id)")
 
 
 def test_settings_apply_behind_pgbouncer_and_do_not_reach_its_other_clients(url, use, owner, other_defaults):

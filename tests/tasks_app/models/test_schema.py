@@ -87,13 +87,15 @@ def test_every_index_of_a_task_is_named_after_what_it_serves(database: None):
             constraints = connection.introspection.get_constraints(cursor, "orbit_task")
             named = {name for name, kind in constraints.items() if kind["index"] and not kind["primary_key"]}
     served = ("to_claim", "to_wake", "waiting_for_resource", "in_namespace", "needing_attention", "by_reference")
-    assert named == {f"task_{what}" for what in (*served, "of_fairness_key")}
+    of_engine = ["in_state"] if connection.vendor == "postgresql" else []
+    assert named == {f"task_{what}" for what in (*served, "of_fairness_key", *of_engine)}
 
 
 @pytest.mark.postgresql_only("the other engines have the models' indexes and no vacuum")
 def test_the_migrations_adapt_indexes_and_autovacuum(database: None):
     definitions = {index.indexname: index.indexdef for index in rows_of("pg_indexes", "schemaname = 'orbit'")}
-    assert {name for name, sql in definitions.items() if " WHERE " in sql} == {*CONDITIONS, "event_unsequenced"}
+    partial = {*CONDITIONS, "event_unsequenced", "orbit_outbox_urgent", "orbit_outbox_by_key", "orbit_outbox_burst"}
+    assert {name for name, sql in definitions.items() if " WHERE " in sql} == partial
     assert [name for name, column in FIRST_COLUMNS.items() if f"({column}, " not in definitions[name]] == []
     assert [name for name in definitions if name.endswith("_like")] == []
     (table,) = rows_of("pg_class", "oid = 'orbit_task'::regclass")

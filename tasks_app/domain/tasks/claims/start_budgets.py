@@ -48,7 +48,7 @@ def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
 
 
 def _query(tx: Tx, application_id: str, queue_ids: Collection[str]) -> Query:
-    tasks = f"orbit_task t{tx.dialect.force_index('task_to_claim')}"
+    tasks = f"orbit_task t{tx.dialect.force_index('task_in_state')}"
     sql = (
         f"SELECT q.queue_id, (SELECT COUNT(*) FROM {tasks} WHERE t.queue_id = q.queue_id AND t.state = 'RESERVED'),"
         f" (SELECT COUNT(*) FROM orbit_queue o JOIN {tasks} ON t.queue_id = o.queue_id"

@@ -193,7 +193,7 @@ def with_reference(reference: str) -> QuerySet[OutboxEntry]:
         has_prefix = {"key_digest__gte": reference, "key_digest__lt": f"{reference}g"}
     elif connections[alias].vendor == "mysql":  # `startswith` is LIKE BINARY, which cannot use the index
         has_prefix = {"key_digest__istartswith": reference}
-    else:  # On PostgreSQL, Django adds a pattern index to every unique text column.
+    else:  # On PostgreSQL, the unique index is a pattern index.
         has_prefix = {"key_digest__startswith": reference}
     return OutboxEntry.objects.using(alias).filter(**has_prefix)
 

@@ -254,7 +254,8 @@ class OutboxTable(Table[DueEntry]):
     def _in_backlog(self) -> str:
         """The condition for a destination's pending entries. If PostgreSQL expected few, it would sort them all."""
         if connections[self._using].vendor == "postgresql":
-            return "state = (SELECT 'PENDING') AND destination = (SELECT %s::text)"
+            # The last test admits the partial indexes.
+            return "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
         return "state = 'PENDING' AND destination = %s"
 
     def _first(self, limit: int) -> str:

@@ -33,12 +33,16 @@ def rows_read() -> int:
         return cursor.fetchone()[0]
 
 
-@pytest.mark.parametrize("analyzed", ["never", "before the backlog", "with the backlog"])
+@pytest.mark.parametrize("analyzed", ["never", "before the backlog", "between backlogs", "with the backlog"])
 def test_a_batch_does_not_read_the_backlog(analyzed: str) -> None:
     execute = connection.cursor().execute
     execute(f"CREATE TEMPORARY TABLE {TABLE} (LIKE {TABLE} INCLUDING ALL)")  # without the statistics of other tests
     if analyzed == "before the backlog":
         insert("SENT", task_id="t")
+        execute(f"ANALYZE {TABLE}")
+    if analyzed == "between backlogs":  # The partial indexes have many pages and no rows.
+        insert("REFUSED")
+        execute(f"UPDATE {TABLE} SET state = 'SENT', task_id = 't'")
         execute(f"ANALYZE {TABLE}")
     insert("PENDING", keys=3)
     if analyzed == "with the backlog":

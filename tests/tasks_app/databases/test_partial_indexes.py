@@ -1,0 +1,128 @@
+"""PostgreSQL's wide indexes leave out finished work, and their migrations run while the tables are in use."""
+
+from contextlib import closing, suppress
+from importlib import import_module
+from unittest.mock import Mock
+
+import pytest
+from django.apps import apps
+from django.db import IntegrityError, connection
+
+from tasks_app.domain.reports import statistics
+from tasks_app.domain.tasks import reads
+from tasks_app.shared.online_indexes import OnlineIndexes
+from tasks_app.states import TaskState
+from tests.orbit_project.interrupted_migrate import Interrupted, Interruption
+from tests.support.domain.query_costs import BACKLOG, statements, work_of
+from tests.support.domain.table_statistics import analyze_tables, without_statistics
+from tests.support.plans import explain
+from tests.tasks_app import factories as f
+
+pytestmark = pytest.mark.postgresql_only("the other engines have the models' indexes")
+
+OF_TASKS = import_module("tasks_app.migrations.0034_smaller_indexes")
+OF_OUTBOX = import_module("orbit_sdk.contrib.django.migrations.0013_smaller_indexes")
+
+
+@pytest.fixture
+def used_tables(tenant):
+    f.submit_many(tenant, 2)
+    f.execute(
+        f"INSERT INTO {OF_OUTBOX.ENTRIES} (key, key_digest, request, state, task_id, attempts, error_code,"
+        " error_message, next_attempt_at, created_at, updated_at)"
+        " VALUES ('k', 'd', '', 'SENT', 't', 0, '', '', now(), now(), now())"
+    )
+    yield
+    f.execute(f"DELETE FROM {OF_OUTBOX.ENTRIES}")
+
+
+def run(step):
+    step(apps, connection.schema_editor(atomic=False))
+
+
+def definitions():
+    return {index.indexname: index.indexdef for index in f.rows_of("pg_indexes", "schemaname = 'orbit'")}
+
+
+def rows_in(index):
+    (found,) = f.rows_of(
+        "(SELECT indexrelid, indrelid::regclass::text AS name, pg_get_expr(indpred, indrelid) AS test FROM pg_index) i",
+        f"indexrelid = '{index}'::regclass",
+    )
+    return len(f.rows_of(found.name, found.test))
+
+
+def test_finished_work_leaves_the_wide_indexes(tenant, used_tables):
+    f.finish(*f.run_all(tenant, 1))
+
+    assert [rows_in(index) for index in ("task_to_claim", "task_of_fairness_key", "task_in_state")] == [1, 1, 2]
+    assert [rows_in(index) for index in OF_OUTBOX.PARTIAL] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("is_analyzed", [False, True])
+def test_lists_and_counts_of_a_queue_do_not_read_other_queues(tenant, is_analyzed):
+    def read():
+        statistics.of_queue(tenant.principal, tenant.queue_id)
+        for states in ((), (TaskState.SUCCEEDED,), (TaskState.READY, TaskState.SUCCEEDED)):
+            wanted = reads.TaskFilter(queue_id=tenant.queue_id, states=states)
+            assert len(reads.page(tenant.principal, wanted, limit=10, before=None)[0]) == 1
+
+    with without_statistics():
+        f.finish(f.running(tenant))
+        f.backlog(f.submit(f.make_tenant()), BACKLOG)
+        if is_analyzed:
+            analyze_tables()
+
+        assert work_of(read) < BACKLOG / 10
+
+
+@pytest.mark.parametrize("test", ["= 'ab'", "LIKE 'ab%'"])
+def test_one_index_finds_digests_and_their_prefixes(used_tables, test):
+    (step,) = explain(f"SELECT * FROM {OF_OUTBOX.ENTRIES} WHERE key_digest {test}", None)
+
+    assert step["ref"]
+    assert [name for name, sql in definitions().items() if "(key_digest" in sql] == [step["key"]]
+
+
+@pytest.mark.parametrize("migration", [OF_TASKS, OF_OUTBOX], ids=["tasks", "outbox"])
+def test_a_migration_is_concurrent_and_resumes_in_both_directions(used_tables, migration):
+    migrated, results = definitions(), []
+
+    with statements() as seen:
+        for step in (migration.restore, migration.shrink):
+            for changes in range(1, 20):
+                with suppress(Interrupted), connection.execute_wrapper(Interruption(changes)):
+                    run(step)
+                    break
+            run(step)
+            results.append(definitions())
+
+    assert results[0] != migrated == results[1]
+    changes = [sql for sql, _ in seen if sql.startswith("CREATE") and "_like" not in sql]
+    assert changes and all("CONCURRENTLY" in sql for sql in changes)
+
+
+def test_the_invalid_index_of_a_failed_build_is_built_again(used_tables):
+    tasks = OnlineIndexes(connection, "orbit_task")
+    try:
+        with pytest.raises(IntegrityError):
+            tasks.create("example", "(queue_id)", unique=True)
+
+        tasks.create("example", "(queue_id)")
+
+        assert f.rows_of("pg_index", "indexrelid = 'example'::regclass")[0].indisvalid
+    finally:
+        tasks.drop("example")
+
+
+def test_dropping_the_constraint_gives_way_to_a_transaction_and_tries_again(used_tables, monkeypatch):
+    with closing(connection.copy()) as other:
+        other.set_autocommit(False)
+        other.cursor().execute(f"SELECT FROM {OF_OUTBOX.ENTRIES}")
+        clock = Mock(monotonic=lambda: 0, sleep=Mock(side_effect=lambda _: other.rollback()))
+        monkeypatch.setattr(OF_OUTBOX, "time", clock)
+        monkeypatch.setattr(OF_OUTBOX, "LOCK_TIMEOUT_MS", 10)
+
+        OF_OUTBOX.alter_entries(connection, f"DROP CONSTRAINT IF EXISTS {OF_OUTBOX.DIGEST_CONSTRAINT}")
+
+    assert clock.sleep.called

@@ -35,7 +35,7 @@ _ENTRY_IS_DECIDED_OR_DUE = (
 )
 # An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
 _IS_BEING_CANCELED = (
-    "state = 'REFUSED' AND error_code = 'CANCELING' AND EXISTS"
+    "error_code = 'CANCELING' AND EXISTS"
     f" (SELECT 1 FROM orbit_outbox_outboxcommand c WHERE c.state = 'PENDING' AND c.entry_id = {_ENTRIES}.id)"
 )
 
@@ -132,9 +132,9 @@ class OutboxTable(Table[DueEntry]):
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
         source = f"SELECT {', '.join(BurstEntry._fields)} FROM {self._by_index('orbit_outbox_burst')}"
         parts = {
-            "pending": f"state = 'PENDING' ORDER BY id LIMIT {limit:d}",
+            "pending": f"{self._in_state('PENDING')} ORDER BY id LIMIT {limit:d}",
             "sent": "state = 'SENT' ORDER BY id DESC LIMIT 1",
-            "canceling": f"{_IS_BEING_CANCELED} AND attempts > 0 ORDER BY id LIMIT 1",
+            "canceling": f"{self._in_state('REFUSED')} AND {_IS_BEING_CANCELED} AND attempts > 0 ORDER BY id LIMIT 1",
         }
         statement = " UNION ALL ".join(
             f"SELECT * FROM ({source} WHERE burst = %s AND destination = %s AND {rest}) {name}"
@@ -257,6 +257,11 @@ class OutboxTable(Table[DueEntry]):
             # The last test admits the partial indexes.
             return "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
         return "state = 'PENDING' AND destination = %s"
+
+    def _in_state(self, state: str) -> str:
+        """A test of the state. If PostgreSQL expected no such entries, it would read them all to find a few."""
+        is_hidden = connections[self._using].vendor == "postgresql"
+        return f"state = (SELECT '{state}')" if is_hidden else f"state = '{state}'"
 
     def _first(self, limit: int) -> str:
         """A LIMIT clause. PostgreSQL takes an unknown limit for a tenth of the rows, and so avoids sorting them."""

@@ -6,6 +6,7 @@ from django.db import connection
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import encode_request
+from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
 from orbit_sdk.contrib.django.outbox.relay.relay import ORDERS, Relay
 from orbit_sdk.testing import InMemoryOrbit
 
@@ -55,5 +56,8 @@ def test_a_batch_does_not_read_the_backlog(analyzed: str) -> None:
         before = rows_read()
         assert relay.run_once().sent == 32
         rows.append(rows_read() - before)
+    before = rows_read()
+    assert OutboxTable(connection.alias, "").burst_entries("burst", 32) == []
+    rows.append(rows_read() - before)
 
     assert max(rows) <= ROWS_MAX

@@ -133,6 +133,7 @@ WEBHOOK_URL_LENGTH_MAX = 1000
 WEBHOOKS_MAX = 20  # of a namespace
 
 # -- Records
+SUCCEEDED_DAYS = 7  # the default of ORBIT_RETAIN_SUCCEEDED in a new database
 IDEMPOTENCY_DAYS = 90
 
 # The level of a bucket is counted in (start x microsecond); the largest bucket must fit a signed 64-bit column.

@@ -266,6 +266,13 @@ class Configuration:
         100_000,
         "Failed authentications allowed per minute from one IP address. Further failures get a 429 response",
     )
+    retain_succeeded_days: int | None = _setting(
+        values.integer(1, 36_500),
+        None,
+        "How long succeeded tasks are kept, with their events, outbox entries and generated idempotency keys",
+        unit="days",
+        default_note=f"{limits.SUCCEEDED_DAYS}; none if ORBIT_RETAIN_TASKS is set or the database predates 1.6.0",
+    )
     retain_tasks_days: int = _days(30, 1, "How long finished tasks and their attempts are kept")
     retain_dead_letters_days: int = _days(
         90, 1, "How long dead letters (failed tasks that were neither replayed nor dismissed) are kept"
@@ -381,6 +388,12 @@ RELATIONS: Final[tuple[Relation, ...]] = (
         lambda c: f"{c.claim_pool}, and ORBIT_CLAIM_PENDING is {c.claim_pending}",
     ),
     Relation(
+        "ORBIT_RETAIN_SUCCEEDED",
+        "at most ORBIT_RETAIN_TASKS",
+        lambda c: (c.retain_succeeded_days or 0) <= c.retain_tasks_days,
+        lambda c: f"{c.retain_succeeded_days}, and ORBIT_RETAIN_TASKS is {c.retain_tasks_days}",
+    ),
+    Relation(
         "ORBIT_RETAIN_SUBMISSION_AUDIT",
         "at most ORBIT_RETAIN_AUDIT",
         lambda c: c.retain_submission_audit_days <= c.retain_audit_days,
@@ -430,6 +443,8 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
 def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     """Add the defaults, and check that nothing required is missing and that the relations hold."""
     fixed = {one.attribute: one.kind.unset if one.default is None else one.kind.parse(one.default) for one in VARIABLES}
+    for period in ("retain_tasks_days", "retain_events_days", "retain_receipts_days"):  # These cover successes too.
+        fixed[period] = max(fixed[period], given.get("retain_succeeded_days", 0))
     known = {**fixed, **given, **overrides}
     address, debug = known["http_addr"], known["debug"]
     derived = {

@@ -38,7 +38,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("alerts", 5.0, Alerts().step, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
         Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),
-        Loop("retention", 60.0, Retention().step, load=load),
+        Loop("retention", 120.0, Retention().step, load=load),
     ]
     return [*jobs, Loop("idle poll", idle_poll.POLL_SECONDS, lambda: idle_poll.poll(jobs), load=load)]
 

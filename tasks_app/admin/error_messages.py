@@ -15,7 +15,7 @@ from tasks_app.states import TaskState
 # These must match the domain's wording exactly. A placeholder matches any text.
 MESSAGES: Final = (
     gettext_noop("you do not have permission for this action"),
-    gettext_noop("no such task"),
+    gettext_noop("no such task; it may have been deleted after its retention period"),
     gettext_noop("no such queue"),
     gettext_noop("no such plan"),
     gettext_noop("a plan with this name already exists"),

@@ -19,6 +19,7 @@ from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.incidents import Cause
 from tasks_app.domain.tasks.wait_reasons import Reason
 from tasks_app.models import FiringStatus
+from tasks_app.shared.outbox.pruning import KEYS_MAX
 from tasks_app.states import REPLAYABLE, AttemptState, EventType, RetryPriority, TaskState
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -548,6 +549,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
             described(response_object(task_id=ref("Id"), **_WAITING), "Why the first due task has not been claimed.")
         ),
     ),
+    "OutboxKeys": request_object(["keys"], keys={**array_of(STRING), "maxItems": KEYS_MAX}),
     "AlertClaim": request_object(
         kind=one_of(map(str, relaying.KINDS), default="INCIDENTS"),
         latest_at=described(ref("Instant"), "Required with `REFUSALS` only: the latest refusal in your outbox."),

@@ -17,6 +17,7 @@ from tasks_app.models.records import (
     EventHead,
     IdempotencyRecord,
     Operation,
+    ShortHistory,
 )
 from tasks_app.models.tasks import Attempt, Child, Step, Task, Wait
 from tasks_app.models.tenancy import (

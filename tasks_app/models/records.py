@@ -132,3 +132,15 @@ class AuditPosition(models.Model):
     class Meta:
         db_table = "orbit_audit_position"
         default_permissions = ()
+
+
+class ShortHistory(models.Model):
+    """At most one row: the state of `ORBIT_RETAIN_SUCCEEDED`. A new database has none until a task is deleted."""
+
+    history_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
+    needs_setting = models.BooleanField(default=False, db_comment="the database predates the default")
+    deleted_until = IdField(null=True, db_comment="the newest task that was deleted after this period")
+
+    class Meta:
+        db_table = "orbit_short_history"
+        default_permissions = ()

@@ -360,7 +360,7 @@ def test_every_model_of_orbit_has_a_page():
     not_shown = {"PlanSet", "PlanSetWorker"}  # only the bookkeeping of a sync
     not_shown |= {"Burst", "JoinedCall", "KeyBacklog", "UniqueKey"}  # indexes of tasks, for submits and claims
     not_shown |= {"AlertChannel"}  # which alerts were sent
-    not_shown |= {"AuditPosition"}  # the progress of retention
+    not_shown |= {"AuditPosition", "ShortHistory"}  # the progress of retention
     not_shown |= {"DatabaseIdentity"}  # one id, which only `manage.py orbit` uses
     not_shown |= {"Inquiry"}  # on the page of its task
     not_shown |= {"StandingCancel"}  # filters of bulk cancels, whose effects are in the audit log

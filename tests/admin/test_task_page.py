@@ -259,6 +259,10 @@ def test_logs_and_events_are_paged(world: World, operator, viewer, monkeypatch):
     assert "have been deleted" in text(viewer.get(detail(long), {"tab": "events"}))
 
 
+def test_the_address_of_a_deleted_task_says_so(world: World, viewer):
+    assert "Perhaps it was deleted" in text(viewer.get(f"/admin/tasks_app/task/{'0' * 32}/change/", follow=True))
+
+
 def test_no_tab_shows_contents_without_the_permission(world: World, viewer):
     workflow = workflows.awaiting_approval(world)
     for tab in ("timeline", "children", "logs", "events"):

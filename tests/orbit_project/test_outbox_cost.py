@@ -20,6 +20,7 @@ from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.shared.outbox.pruning import KEPT
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import SendBatch, write
 from tests.support.sdk.relays import node as node
@@ -173,7 +174,7 @@ def test_bursts_and_commands_do_not_read_the_sent_entries(send: SendBatch, stale
 @pytest.mark.parametrize("kind", ["sdk", "node"])
 def test_pruning_reads_only_the_expired_entries(node: Outbox, stale_statistics: None, kind: str) -> None:
     write_history()
-    cutoff = timezone.now() - relay.KEPT
+    cutoff = timezone.now() - KEPT
     old, expired = cutoff - timedelta(days=1), [f"k{number}" for number in range(40)]
     OutboxEntry.objects.filter(key__in=expired).update(next_attempt_at=old, updated_at=old)
 

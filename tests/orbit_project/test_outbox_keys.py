@@ -23,6 +23,7 @@ from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay import relay
 from orbit_sdk.errors import api_error
 from orbit_sdk.shared.outbox import bursts
+from orbit_sdk.shared.outbox.pruning import KEPT
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app import errors
 from tasks_app.domain.audit import SYSTEM
@@ -318,7 +319,7 @@ def test_superseded_entries_expire_like_sent_ones(relays: Relays, monkeypatch: p
     debounced("first", "second", "third")
     outbox.add("refused", SubmitTask("work", "h", None, priority=99))
     relays.send()
-    long_ago = timezone.now() - relay.KEPT - timedelta(hours=1)
+    long_ago = timezone.now() - KEPT - timedelta(hours=1)
     OutboxEntry.objects.update(next_attempt_at=long_ago, updated_at=long_ago)
     monkeypatch.setattr(node_relay, "PRUNE_ENTRIES", 1)
     send: Any = relays.new()

@@ -97,7 +97,7 @@ def test_both_have_the_same_batch_size_order_and_periods() -> None:
     assert [order == node_relay.BY_AGE for order in node_relay.ORDERS] == [
         order == relay.BY_AGE for order in relay.ORDERS
     ]
-    for name in ("POLL_SECONDS", "LONGEST_DELAY_SECONDS", "KEPT", "PRUNE_SECONDS", "PRUNE_ENTRIES"):
+    for name in ("POLL_SECONDS", "LONGEST_DELAY_SECONDS", "PRUNE_SECONDS", "PRUNE_ENTRIES"):
         assert getattr(node_relay, name) == getattr(relay, name), name
 
 

@@ -20,7 +20,7 @@ from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.shared.outbox.pruning import KEPT
 from tasks_app.models import Namespace, Task
 from tests.support.sdk.relays import collected_database
 from tests.support.sdk.relays import node as node
@@ -102,7 +102,7 @@ def test_sent_entries_are_deleted_when_the_sdk_would(node: Outbox, monkeypatch: 
     monkeypatch.setattr(node_relay, "PRUNE_ENTRIES", 1)
     for key, state, hours in (("a", "SENT", 1), ("b", "SENT", 1), ("recent", "SENT", -1), ("refused", "REFUSED", 1)):
         write(key)
-        moment = timezone.now() - relay.KEPT - timedelta(hours=hours)
+        moment = timezone.now() - KEPT - timedelta(hours=hours)
         task_id = "1" * 32 if state == "SENT" else ""
         OutboxEntry.objects.filter(key=key).update(
             state=state, task_id=task_id, next_attempt_at=moment, updated_at=moment

@@ -42,6 +42,11 @@ def database_setting(url: str) -> str:
     return json.dumps({"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login})
 
 
+def assert_periods_are_kept(report: str) -> None:
+    for kind, days in {"tasks": 30, "succeeded": 30, "events": 30, "receipts": 90, "generated keys": 90}.items():
+        assert f"{kind}: 0 would be deleted (kept for {days} days)" in report
+
+
 @pytest.mark.parametrize("release", RELEASED_SERVERS)
 @pytest.mark.each_engine
 def test_work_stored_by_a_release_is_finished_after_an_upgrade(
@@ -72,6 +77,7 @@ def test_work_stored_by_a_release_is_finished_after_an_upgrade(
                 programs.run("-m", "django", "check", "--fail-level", "WARNING")
                 programs.run("-m", "shop.phases", "check_results")
         manage(deployment.database_url, "orbit_check")
+        assert_periods_are_kept(manage(deployment.database_url, "orbit_prune", "--dry-run").stdout)
 
 
 @pytest.mark.parametrize("release", WITH_POSTGRESQL)
@@ -102,3 +108,4 @@ def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
     with programs.running(*ORBIT):
         programs.run("-m", "bank.phases", "check_tasks")
     programs.run("-m", "django", "orbit_server", "orbit_check")
+    assert_periods_are_kept(programs.run("-m", "django", "orbit_server", "orbit_prune", "--dry-run"))

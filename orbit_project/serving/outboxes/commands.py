@@ -29,6 +29,7 @@ from tasks_app.errors import (
     RevisionConflict,
 )
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
+from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.wire.strict_json import parse_document
 
 _log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
@@ -172,7 +173,7 @@ def _placeholder(request: str) -> str:
 def _find_task(principal: Principal, reference: str) -> str:
     task_id = reference if reads.find(principal, reference) else references.resolve(principal.namespace_id, reference)
     if task_id is None:
-        raise NotFound("no such task")
+        raise NotFound(NO_SUCH_TASK)
     return task_id
 
 

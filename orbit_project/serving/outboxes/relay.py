@@ -10,7 +10,7 @@ Only the entries of the project's main `TASKS` alias are sent. The project may u
 import enum
 import itertools
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -34,6 +34,7 @@ from tasks_app.domain.tasks.submission.outbox_requests import submission_of
 from tasks_app.domain.tasks.submission.submission import Outcome, accept_some
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
+from tasks_app.domain.upkeep import short_history
 from tasks_app.errors import (
     FailedPrecondition,
     IdempotencyConflict,
@@ -52,15 +53,15 @@ from tasks_app.shared.outbox.bursts import Bursts, NewerTask
 from tasks_app.shared.outbox.cancels import not_behind_cancels
 from tasks_app.shared.outbox.exports import ExportedEntry
 from tasks_app.shared.outbox.key_rotation import KeyRotation
+from tasks_app.shared.outbox.pruning import Pruner, SentEntry, sent_query
 from tasks_app.states import NOT_STARTED
 from tasks_app.wire.trace_context import read_traceparent
 
 ENTRIES: Final = 32
 POLL_SECONDS: Final = 0.2
-KEPT: Final = timedelta(days=30)
 ATTEMPTS_BEFORE_WARNING: Final = 3  # a queue that is full for a moment is not worth a warning
 WARNING_SECONDS: Final = 60.0  # between two warnings about postponed entries
-PRUNE_SECONDS: Final = 60.0
+PRUNE_SECONDS: Final = 600.0
 PRUNE_ENTRIES: Final = 500
 EXPORT_ENTRIES: Final = 500
 DUE_INDEX: Final = "orbit_outbox_due"  # from migration 0001
@@ -126,6 +127,7 @@ class Outbox:
         self._table = EntryTable(self)
         self._rotation = KeyRotation(self._table)
         self._bursts = Bursts(self._table, self._read_newer_task)
+        self._pruner = Pruner(self, lambda keys: short_history.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
         """Send some of what is due and delete some of what has expired. Return whether there may be more.
@@ -157,16 +159,15 @@ class Outbox:
 
     def _send(self, *, was_woken: bool) -> bool:
         self._detect_migrations()
-        destination_filter = "AND destination = ''" if self._schema >= Schema.DESTINATION_COLUMNS else ""
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
-        entries = self._due(destination_filter, order)
+        entries = self._due(self._destination_filter, order)
         sendable = not_behind_cancels(self._table, entries) if self._schema is Schema.KEYS else entries
         choice = self._bursts.choose(sendable)
         unsent = self._submit(choice.entries)
         self._rotation.put_back(unsent)
         self._submit(self._bursts.followers(choice))
         had_commands = self._schema >= Schema.COMMANDS and self._commands.deliver_due()
-        has_more_to_prune = self._prune_if_due(destination_filter)
+        has_more_to_prune = self._prune_if_due()
         sent_all = len(choice.entries) == len(entries) < ENTRIES and not unsent and not choice.waiting
         return has_more_to_prune or had_commands or (bool(entries) and not (was_woken and sent_all))
 
@@ -220,29 +221,46 @@ class Outbox:
             cursor.execute(f"SELECT * FROM {TABLE} LIMIT 0")
             return {"priority", "destination"} <= {column[0] for column in cursor.description}
 
-    def _prune_if_due(self, destination_filter: str) -> bool:
-        """Delete some entries that were sent or superseded more than KEPT ago. Return whether there may be more."""
+    def _prune_if_due(self) -> bool:
+        """Delete some entries that are no longer needed. Return whether there may be more."""
         if time.monotonic() < self._prune_at:
             return False
-        cutoff = self.timestamp(seconds=-KEPT.total_seconds())
+        if self._pruner.step():
+            return True
+        self._prune_at = time.monotonic() + PRUNE_SECONDS
+        return False
+
+    def _expire(self, age: timedelta) -> bool:
+        """Delete some entries that were sent or superseded more than `age` ago. Return whether there may be more."""
+        cutoff, destination_filter = self.timestamp(seconds=-age.total_seconds()), self._destination_filter
         # `next_attempt_at` is in the index, and a sent entry's is not later than its `updated_at`.
         old = (
             f"{destination_filter} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
         )
         table = self.by_index(DUE_INDEX)
         expired = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
-        if expired and self._schema is Schema.KEYS:
-            # These go first, because they are looked for only while a sent entry has expired.
+        if self._schema is Schema.KEYS:
+            # These go first, because they are looked for only while there are old sent entries.
             superseded = f"SELECT id FROM {table} WHERE state = 'REFUSED' AND superseded_by IS NOT NULL {old}"
             expired = [*self.execute(superseded, cutoff, cutoff), *expired][:PRUNE_ENTRIES]
         if expired:
-            delete(self._databases["default"], [entry_id for (entry_id,) in expired])
-            if self._schema >= Schema.COMMANDS:
-                self._commands.prune_refused(cutoff)
-        if len(expired) == PRUNE_ENTRIES:
-            return True
-        self._prune_at = time.monotonic() + PRUNE_SECONDS
-        return False
+            self.delete([entry_id for (entry_id,) in expired])
+        if self._schema >= Schema.COMMANDS:
+            self._commands.prune_refused(cutoff)
+        return len(expired) == PRUNE_ENTRIES
+
+    def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
+        rest, values = sent_query(self.timestamp(seconds=-age.total_seconds()), after, limit)
+        source = f"SELECT {', '.join(map(self.quoted, SentEntry._fields))} FROM {self.by_index(DUE_INDEX)}"
+        rows = self.execute(f"{source} WHERE TRUE {self._destination_filter} AND {rest}", *values)
+        return [SentEntry._make(row) for row in rows]
+
+    def delete(self, ids: Sequence[int]) -> None:
+        delete(self._databases["default"], ids)
+
+    @property
+    def _destination_filter(self) -> str:
+        return "AND destination = ''" if self._schema >= Schema.DESTINATION_COLUMNS else ""
 
     def _submit(self, entries: list[Entry]) -> list[int]:
         """Submit the entries and record their outcomes. Return the IDs of those that got none, which stay due."""

@@ -4,7 +4,6 @@
 # mypy: disable-error-code="overload-overlap"
 
 import os
-import secrets
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable
@@ -25,6 +24,7 @@ from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import AlreadyExists, ConfigError, NotFound
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.tasks.schedules import ScheduleSync
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
@@ -220,7 +220,7 @@ class App:
         return await sending.in_thread(self, lambda: self.get_result(result_id))
 
     def _submit(self, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
-        key = f"app:{secrets.token_hex(16)}" if key is None else key
+        key = new_direct_key() if key is None else key
         client, seconds = self.client, self.config.submit_seconds
         look_up_queue(client, task.queue, seconds=seconds)
         return TaskHandle(self, client.submit_task_until_known(key, task, deadline=seconds))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
@@ -13,6 +12,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import submit_many
 from orbit_sdk.tasks.schedules import task_name_in_errors
@@ -87,7 +87,7 @@ def send_many(app: App, submissions: Sequence[Submission], *, legacy_form: Legac
     def submit_one(item: BatchItem) -> Accepted:
         return send(app, item.key, item.task, legacy_form=lambda: legacy_form(item.task)).accepted
 
-    items = [BatchItem(key or f"app:{secrets.token_hex(16)}", task) for key, task in submissions]
+    items = [BatchItem(key or new_direct_key(), task) for key, task in submissions]
     receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)
     return [TaskHandle(app, accepted) for accepted in receipts]
 

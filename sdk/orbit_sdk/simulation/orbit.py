@@ -278,6 +278,8 @@ class _MemoryTransport:
                 return _task(store.dismiss(task_id, document))
             case "POST /v1/tasks/{id}:replay":
                 return self._accepted(key, store.replay(key, task_id, document))
+            case "POST /v1/outbox:release":
+                return {"days": None, "keys": []}
             case "GET /v1/events":
                 after = query.get("after", "")
                 events = [event for event in store.events if event["cursor"] > after][: int(query.get("limit", 50))]

@@ -17,9 +17,11 @@ from tasks_app.observability import telemetry
 
 _RETAINED: Final = {
     "tasks": _("Finished tasks"),
+    "succeeded": _("Tasks that succeeded"),
     "events": _("Events"),
     "task logs": _("Task logs"),
     "receipts": _("Idempotency keys"),
+    "generated keys": _("Generated idempotency keys"),
     "firings": _("Plan runs"),
     "bursts": _("Debounce keys"),
     "unique keys": _("Unique keys"),

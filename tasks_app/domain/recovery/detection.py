@@ -3,6 +3,7 @@
 from django.conf import settings
 
 from tasks_app import ids
+from tasks_app.domain.upkeep import short_history
 from tasks_app.domain.upkeep.retention import cutoff_of
 from tasks_app.models import Task
 from tasks_app.models.nodes import DatabaseIdentity, Node
@@ -17,6 +18,7 @@ def has_lost(task_id: str) -> bool:
     return not (
         Task.objects.filter(pk=task_id).exists()
         or accepted_at <= cutoff_of(settings.ORBIT.retain_tasks_days)
+        or task_id <= short_history.deleted_until()
         or Node.objects.filter(heartbeat_at__gte=accepted_at).exists()
         or DatabaseIdentity.objects.filter(recovered_at__gte=accepted_at).exists()
     )

@@ -23,10 +23,12 @@ from tasks_app.domain.tasks.submission.submission import IfHeld, Submission, acc
 from tasks_app.domain.tasks.submission.unique_keys import MARK_DIGITS, mark_of, new_task_id
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
+from tasks_app.domain.upkeep import short_history
 from tasks_app.domain.upkeep.retention import cutoff_of
 from tasks_app.errors import OrbitError, Unavailable
 from tasks_app.models import IdempotencyRecord, Operation, Task
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times
+from tasks_app.shared.generated_keys import is_outbox_key
 
 BATCH_ENTRIES: Final = 100
 
@@ -60,9 +62,12 @@ def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
         if unknown := [entry for entry in batch if entry.key not in keys]:
             tasks = with_ids(Task, [entry.task_id for entry in unknown]).values_list("pk", "namespace_id", "unique_key")
             can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
+            deleted_until = short_history.deleted_until()
             for entry in unknown:
                 if entry.task_id not in can_be_joined:
-                    yield entry
+                    was_released = entry.task_id and entry.task_id <= deleted_until and is_outbox_key(entry.key)
+                    if not was_released:
+                        yield entry
                 elif can_be_joined[entry.task_id] and not entry.created_unique_task:
                     yield entry._replace(has_task=True)
 

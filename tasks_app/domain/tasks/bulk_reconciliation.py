@@ -10,6 +10,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_found
 from tasks_app.models import Attempt, AuditEntry, Task
 from tasks_app.rules.endings import Report
+from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.states import Steps
 
 REQUEST_TASKS_MAX: Final = 200
@@ -28,7 +29,7 @@ def resolve(
     Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
     """
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
-    task = first_or_not_found(own.defer("payload", "result", "error"), "no such task")
+    task = first_or_not_found(own.defer("payload", "result", "error"), NO_SUCH_TASK)
     principal.require_queue(task.queue_id)
     if task.revision == revision:
         check = partial(_require_suitable, task, decision)  # It needs the lock: a late report keeps the revision.

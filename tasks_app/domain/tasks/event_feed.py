@@ -62,7 +62,7 @@ def _page(principal: Principal, after: int, limit: int) -> FeedPage:
 def start_after(principal: Principal, event_id: str) -> int:
     """Returns a position from which all events after the given one are read. Some events may be repeated.
 
-    An event without a position will get one after the head. All retained events come after a pruned one.
+    An event without a position will get one after the head. After a pruned one, the feed starts again.
     """
     head = head_position(principal.namespace_id)
     found = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()

@@ -20,6 +20,7 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SCAN_ROWS, LIST_SECONDS_MAX
 from tasks_app.models import Handler, ResourceKey
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.states import TaskState
 
 
@@ -88,7 +89,7 @@ def get(principal: Principal, task_id: str) -> TaskView:
     """Raises NotFound; PermissionDenied for a task of a queue outside the credential's scope."""
     task = find(principal, task_id)
     if task is None:
-        raise NotFound("no such task")
+        raise NotFound(NO_SUCH_TASK)
     principal.require_queue(task.queue_id)
     return task
 

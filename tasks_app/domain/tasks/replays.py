@@ -52,6 +52,7 @@ from tasks_app.models import Child, Handler, IdempotencyRecord, Operation, Task,
 from tasks_app.observability import telemetry
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import SubmitRequest, priority_range, unique_key_after_edit
+from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 
 _REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
@@ -99,7 +100,7 @@ def replay(
     own = Task.objects.filter(task_id=source_id, namespace_id=principal.namespace_id)
     source = own.select_related("handler", "resource").first()
     if source is None:
-        return earlier_receipt(otherwise=errors.NotFound("no such task"))  # it may have been pruned since
+        return earlier_receipt(otherwise=errors.NotFound(NO_SUCH_TASK))  # it may have been pruned since
     request = _replay_request(source, priority, delay_ms, edits.payload)
     steps_status = replay_steps_status(source_id, edits) if steps else Steps.NONE
     handler_ref = None
@@ -190,7 +191,7 @@ def _mark_replayed(
     family = _lock_with_parent(tx, source.task_id)
     row = family.get(source.task_id)
     if row is None:
-        raise errors.NotFound("no such task")
+        raise errors.NotFound(NO_SUCH_TASK)
     if row.replayed_as is not None:
         message = "the task was already replayed"
         raise errors.AlreadyExists.about("task_id", "was already replayed", message, task_id=row.replayed_as)

@@ -14,6 +14,7 @@ from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
 from tasks_app.rules.endings import Running
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.states import Lane, Steps, TaskState
 
 
@@ -189,7 +190,7 @@ def lock_own(tx: Tx, principal: Principal, task_id: str) -> TaskRow:
     """Locks a task of the principal's namespace. Raises NotFound; PermissionDenied if its queue is out of scope."""
     row = lock(tx, [task_id]).get(task_id)
     if row is None or row.namespace_id != principal.namespace_id:
-        raise NotFound("no such task")
+        raise NotFound(NO_SUCH_TASK)
     principal.require_queue(row.queue_id)
     return row
 
@@ -197,7 +198,7 @@ def lock_own(tx: Tx, principal: Principal, task_id: str) -> TaskRow:
 def require_own(principal: Principal, task_id: str) -> None:
     """The checks of `lock_own` without the lock, for reading a task's events, steps or logs."""
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
-    principal.require_queue(first_or_not_found(own.values_list("queue_id", flat=True), "no such task"))
+    principal.require_queue(first_or_not_found(own.values_list("queue_id", flat=True), NO_SUCH_TASK))
 
 
 def require_revision(row: TaskRow, revision: int) -> None:

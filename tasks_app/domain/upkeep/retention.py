@@ -3,9 +3,11 @@
     kind       kept for                     from                  never before
     tasks      ORBIT_RETAIN_TASKS           the end of the task   the deletion of its replay (attempts go with it)
       dead     ORBIT_RETAIN_DEAD_LETTERS    the end of the task   (if that is longer; an audit entry records the count)
+      succeeded  ORBIT_RETAIN_SUCCEEDED     the end of the task   (see `short_history`)
     events     ORBIT_RETAIN_EVENTS          the event             the end of the task
     task logs  ORBIT_RETAIN_TASK_LOGS       the start of the attempt
     receipts   ORBIT_RETAIN_RECEIPTS        acceptance            the end of the task
+      generated  ORBIT_RETAIN_SUCCEEDED     acceptance            the deletion of the task
     firings    ORBIT_RETAIN_TASKS           the firing            the end of the task
     bursts     no time                      the end of the newest task of a debounced burst
     unique keys   no time                   the end of the task that held the key
@@ -17,7 +19,7 @@
 
 Ids are time-ordered, so the rows that may be old enough are one range of the primary key. It is walked from its start:
 no index on time is needed. Only the audit entries of submissions need a stored position, because they lie among entries
-that stay much longer.
+that stay much longer. A node remembers where its last round ended, and returns to the start only twice a day.
 
 A batch is one transaction that deletes by primary key, a few rows a statement at first and at most 500. It commits once
 it has held its locks for `BATCH_SECONDS_MAX`, however many rows are left. The time is checked inside the transaction
@@ -28,7 +30,7 @@ smaller, and between two batches retention pauses several times as long as it wo
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -42,15 +44,14 @@ from tasks_app.databases.transactions import Tx, database_now_us, reading, run_t
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
+from tasks_app.domain.upkeep import short_history
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
 from tasks_app.models import (
-    ActorKind,
     AuditPosition,
     Burst,
     Child,
-    Operation,
     PlanFiring,
     RunTally,
     Task,
@@ -58,7 +59,8 @@ from tasks_app.models import (
     UniqueKey,
 )
 from tasks_app.observability import telemetry
-from tasks_app.states import UNFINISHED
+from tasks_app.shared.generated_keys import is_direct_key
+from tasks_app.states import UNFINISHED, TaskState
 
 ROWS_MAX: Final = 500  # of one statement
 ROWS_MIN: Final = 20  # of one batch
@@ -69,9 +71,8 @@ BATCH_SECONDS_MAX: Final = 0.025  # no statement of a batch starts after this ti
 PAUSE_RATIO: Final = 4  # ratio of pause time to working time
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.01, 2.0
 US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
-# What users of the admin site and commands submit is kept like their other actions.
-_SUBMISSION_ACTORS: Final = (ActorKind.CREDENTIAL, ActorKind.SYSTEM)
-_SUBMISSION_ACTIONS: Final = (Operation.TASK_SUBMIT, Operation.PLAN_FIRE, "task.superseded")
+REVISIT_US: Final = US_PER_DAY // 2  # how often the rows that had to stay are read again
+OVERLAP_US: Final = 600 * US_PER_SECOND  # of two rounds, because a task ends later than its id says
 
 Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to continue after (None at the end)
 
@@ -86,6 +87,7 @@ class Kind:
     delete: Callable[[Tx, Sequence[Any], int], int]
     start: Any = ""  # below every key
     save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
+    resumes: bool = False  # Its keys are time-ordered ids, and many rows may outlast the period.
 
 
 _kinds: dict[str, Kind] = {}
@@ -121,7 +123,7 @@ def with_task(name: str, table: str, key: str, days: Callable[[], int]) -> Kind:
         rows, last = _oldest(tx, table, key, "task_id", after, cutoff, size)
         return _of_ended_tasks(rows, as_of=cutoff + days() * US_PER_DAY), last
 
-    return Kind(name, days, find, lambda tx, keys, cutoff: _delete(tx, table, key, keys))
+    return Kind(name, days, find, lambda tx, keys, cutoff: _delete(tx, table, key, keys), resumes=True)
 
 
 def _oldest(tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int, size: int) -> tuple[list[Row], Any]:
@@ -188,11 +190,53 @@ def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     for owner, count in Counter(namespace_id for _, namespace_id, attention in rows if attention is not None).items():
         data = {"tasks": count, "days": dead_letters_days()}
         audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", owner, namespace_id=owner, data=data)
-    locked = [task_id for task_id, *_ in rows]
+    return _delete_locked_tasks(tx, [task_id for task_id, *_ in rows])
+
+
+def _delete_locked_tasks(tx: Tx, locked: Sequence[str]) -> int:
     for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry"):
         _delete(tx, table, "task_id", locked)
     _delete(tx, "orbit_child", "child_id", locked)
     return _delete(tx, "orbit_task", "task_id", locked)
+
+
+def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+    """Leaves out those that are old enough for `_find_tasks`."""
+    if (days := short_history.days()) is None:
+        return [], None
+    tasks_cutoff = cutoff - (settings.ORBIT.retain_tasks_days - days) * US_PER_DAY
+    rows, last = _oldest(tx, "orbit_task", "task_id", "state, finished_at, parent_task_id", after, cutoff, size)
+    parents = {
+        task_id: parent_id
+        for task_id, state, finished_at, parent_id in rows
+        if state == TaskState.SUCCEEDED and tasks_cutoff <= finished_at < cutoff
+    }
+    return sorted(parents.keys() - short_history.still_needed(tx, parents, cutoff)), last
+
+
+def _delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
+    locked = list(with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list("pk", flat=True))
+    if not locked:
+        return 0
+    short_history.note_deleted(max(locked))
+    for table, key, keys in (
+        ("orbit_event", "event_id", short_history.event_ids(locked)),
+        ("orbit_audit_entry", "audit_id", short_history.audit_ids(locked)),
+    ):
+        for first in range(0, len(keys), ROWS_MAX):
+            _delete(tx, table, key, keys[first : first + ROWS_MAX])
+    return _delete_locked_tasks(tx, locked)
+
+
+def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+    """Those of outbox entries stay until their relay calls `short_history.release`."""
+    if (days := short_history.key_days()) is None:
+        return [], None
+    first, columns = short_history.successes_from(days), "idempotency_key, task_id"
+    rows, last = _oldest(tx, "orbit_idempotency_record", "record_id", columns, max(after, first), cutoff, size)
+    generated = {record_id: task_id for record_id, key, task_id in rows if task_id and is_direct_key(key)}
+    deleted = short_history.deleted_tasks(generated.values(), above=first)
+    return [record_id for record_id, task_id in generated.items() if task_id in deleted], last
 
 
 def _find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Expired:
@@ -251,7 +295,7 @@ def _find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     submissions = [
         (audit_id, task_id)
         for audit_id, task_id, actor_kind, action in rows
-        if actor_kind in _SUBMISSION_ACTORS and action in _SUBMISSION_ACTIONS
+        if actor_kind in short_history.SUBMISSION_ACTORS and action in short_history.SUBMISSION_ACTIONS
     ]
     return _of_ended_tasks(submissions), rows[-1][0] if rows else None
 
@@ -294,10 +338,28 @@ def _delete_spans(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
     return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)
 
 
-register(Kind("tasks", lambda: settings.ORBIT.retain_tasks_days, _find_tasks, _delete_tasks))
+register(Kind("tasks", lambda: settings.ORBIT.retain_tasks_days, _find_tasks, _delete_tasks, resumes=True))
+register(
+    Kind(
+        "succeeded",
+        lambda: short_history.days() or settings.ORBIT.retain_tasks_days,
+        _find_succeeded,
+        _delete_succeeded,
+        resumes=True,
+    )
+)
 register(with_task("events", "orbit_event", "event_id", lambda: settings.ORBIT.retain_events_days))
 register(aged("task logs", "orbit_task_log", "attempt_id", lambda: settings.ORBIT.retain_task_logs_days))
 register(with_task("receipts", "orbit_idempotency_record", "record_id", lambda: settings.ORBIT.retain_receipts_days))
+register(
+    Kind(
+        short_history.GENERATED_KEYS,
+        lambda: short_history.key_days() or settings.ORBIT.retain_receipts_days,
+        _find_generated_keys,
+        lambda tx, keys, cutoff: _delete(tx, "orbit_idempotency_record", "record_id", keys),
+        resumes=True,
+    )
+)
 register(Kind("firings", lambda: settings.ORBIT.retain_tasks_days, _find_firings, _delete_firings, start=0))
 register(_keys_of_tasks("bursts", Burst, "orbit_burst", "burst_id"))
 register(_keys_of_tasks("unique keys", UniqueKey, "orbit_unique_key", "key_id"))
@@ -401,10 +463,12 @@ class Retention:
     def __init__(self, sleep: Callable[[float], object] = time.sleep) -> None:
         self._sleep = sleep
         self._batches: Iterator[Batch] | None = None
+        self._starts: dict[str, str] = {}  # by kind, the id at which the next round starts
+        self._revisit_at = 0
 
     def step(self) -> bool:
         """Runs one batch and its pause. Returns False at the end of a round. A failure also ends the round."""
-        batches = self._batches or (batch for kind in kinds() for batch in run(kind))
+        batches = self._batches or self._round()
         self._batches = None
         batch = next(batches, None)
         if batch is None:
@@ -412,3 +476,12 @@ class Retention:
         self._batches = batches
         self._sleep(pause_seconds(batch.seconds))
         return True
+
+    def _round(self) -> Iterator[Batch]:
+        now_us = database_now_us()
+        if now_us >= self._revisit_at:
+            self._starts, self._revisit_at = {}, now_us + REVISIT_US
+        for kind in kinds():
+            yield from run(replace(kind, start=self._starts.get(kind.name, kind.start)))
+            if kind.resumes:
+                self._starts[kind.name] = ids.id_floor(max(0, now_us - kind.days() * US_PER_DAY - OVERLAP_US))

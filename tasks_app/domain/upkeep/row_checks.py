@@ -144,15 +144,16 @@ def receipts() -> Iterator[Finding]:
         "SELECT r.idempotency_key, r.created_at, r.task_id, t.task_id,"
         " CASE WHEN t.namespace_id = r.namespace_id AND t.queue_id = r.queue_id THEN 1 ELSE 0 END,"
         f" EXISTS (SELECT 1 FROM orbit_event e WHERE e.task_id = r.task_id AND e.type = '{EventType.ACCEPTED.value}'),"
-        " EXISTS (SELECT 1 FROM orbit_audit_entry a WHERE a.object_id = r.task_id)"
+        " EXISTS (SELECT 1 FROM orbit_audit_entry a WHERE a.object_id = r.task_id),"
+        " (SELECT MAX(deleted_until) FROM orbit_short_history)"
         " FROM orbit_idempotency_record r LEFT JOIN orbit_task t ON t.task_id = r.task_id"
         " WHERE r.record_id > %s AND r.record_id <= %s AND r.task_id IS NOT NULL",
         table="orbit_idempotency_record",
         key="record_id",
     )
-    for key, created_at, task_id, found, fits, has_event, has_entry in rows:
+    for key, created_at, task_id, found, fits, has_event, has_entry, deleted_until in rows:
         if found is None:
-            missing = ["its task"] if created_at > tasks_from else []
+            missing = ["its task"] if created_at > tasks_from and task_id > (deleted_until or "") else []
         else:
             missing = [] if fits else ["a task of its namespace and queue"]
             missing += [] if has_event or created_at <= events_from else ["the event ACCEPTED"]

@@ -80,6 +80,7 @@ CASES = [
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),
     Case("POST", "/v1/tasks/{task}:dismiss", Action.TASKS_REPLAY, 409, LOOKED),
     Case("GET", "/v1/events", Action.TASKS_READ, 200),
+    Case("POST", "/v1/outbox:release", Action.TASKS_SUBMIT, 200, {"keys": ["k", "键"]}),
     Case("POST", "/v1/alerts:claim", Action.TASKS_READ, 200, further_actions=(Action.WORKERS_CONSUME,)),
     Case("POST", f"/v1/alerts/{ABSENT}:confirm", Action.TASKS_READ, 200, further_actions=(Action.WORKERS_CONSUME,)),
     Case("POST", "/v1/queues", Action.QUEUES_MANAGE, 201, {"name": "another"}),

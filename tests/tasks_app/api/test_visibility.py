@@ -97,6 +97,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("POST", f"/v1/tasks/{f.id_of(unknown)}:signal", {"name": "go"}, f"{queue}-signal"),
         Request("POST", f"/v1/tasks/{f.id_of(running)}:signal", {"name": "go"}, f"{queue}-signal-2"),
         Request("GET", "/v1/unknown-tasks"),
+        Request("POST", "/v1/outbox:release", {"keys": ["k"]}),
         # The open step makes this skip the task, which is left for the next request.
         Request("POST", "/v1/tasks:reconcile", {"tasks": [listed], "decision": "SUCCEEDED", "reason": "checked"}),
         change(unknown, "reconcile", decision="RETRY"),
@@ -224,7 +225,7 @@ def test_no_operation_on_another_queue_changes_or_names_anything(tenant: Tenant,
             assert {one for one in foreign if one in text_of(answer)} == {request.body["tasks"][0]["task_id"]}
             continue
         assert answer.status == 403 or request.method == "GET" or request.path.endswith(":batch") or (
-            answer.data["items"] == []
+            answer.data["keys" if request.path.endswith(":release") else "items"] == []
         ), request  # fmt: skip
         echoed = {outside} if request.path.endswith(":batch") else set()  # as part of the item's key
         assert not [one for one in foreign - echoed if one in text_of(answer)], (request, answer.body)

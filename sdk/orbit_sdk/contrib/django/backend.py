@@ -23,7 +23,6 @@ SUCCESSFUL or FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). `r
 Orbit's own state.
 """
 
-import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -60,6 +59,8 @@ from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.shared.generated_keys import new_direct_key
+from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.tasks.options import HORIZON, TaskOptions
@@ -281,7 +282,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         building.read_refusal(result, entry)
 
     def _submit(self, result: OrbitTaskResult, given_key: str | None, options: TaskOptions) -> None:
-        key = given_key or f"{building.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
+        key = given_key or new_direct_key()
         call = Call(result.args, result.kwargs, result.task.priority)
         request = self._submission(result.task, call, options)
         client, deadline = self.client, self.submit_seconds()
@@ -319,7 +320,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             if not self.uses_outbox:
                 raise
             # A web process without credentials knows only the results in the outbox.
-            raise compat.TaskResultDoesNotExist(result_id) from error
+            raise compat.TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}") from error
 
     def get_unrefreshed_result(self, result_id: str) -> OrbitTaskResult:
         """Like `get_result`, but without a request to Orbit if the outbox has the task."""

@@ -1,6 +1,5 @@
 """Enqueues many calls of one Django task."""
 
-import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -18,6 +17,7 @@ from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.shared.generated_keys import new_direct_key, new_outbox_key
 from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
 from orbit_sdk.tasks.submission_rules import check_submission
 
@@ -103,7 +103,7 @@ class _ManyCalls:
         result = building.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
         submissions.check_arguments(self._task, self._backend, result.args, result.kwargs)
         given_key = self._options.key_for(result.args, result.kwargs, submissions.task_parameters(self._task))
-        key = given_key or f"{building.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
+        key = given_key or (new_outbox_key() if has_reference else new_direct_key())
         reference = reference_of(key) if has_reference else None
         update_result(result, id=reference or "")
         self._results.append(result)

@@ -25,60 +25,26 @@ from tasks_app.domain.upkeep.retention import Retention, next_batch_size
 from tasks_app.models import ActorKind, AuditEntry, Operation
 from tasks_app.rules.endings import Report
 from tests.support.domain.plans import definition
-from tests.tasks_app import books, factories
+from tests.support.domain.retention import DAY, count, finished, prune, upgrade
+from tests.support.domain.retention import in_days as in_days
+from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks
+from tests.tasks_app import factories
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import Tenant, accept, cancel, finish, lose, now, row, rows_of, run_one, submit
 
-DAY = 86_400_000_000
 TASKS = retention.kinds()[0]
 row_checks.register_checks()
-
-
-@pytest.fixture(autouse=True)
-def receipts_may_outlive_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The books know no retention; orbit_check is asked instead."""
-    monkeypatch.setattr(books, "assert_balanced", lambda: None)
-
-
-@pytest.fixture
-def in_days(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-    """`in_days(31)` moves the clock that Orbit reads; `in_days(31, prune)` prunes then."""
-    start = now()
-
-    def move(days: float, then: Callable[[], Any] = lambda: None) -> None:
-        monkeypatch.setattr(Tx, "now_us", property(lambda self: start + round(days * DAY)))
-        monkeypatch.setattr(Tx, "now_sql", property(lambda self: str(self.now_us)))
-        then()
-
-    return move
-
-
-def prune(*names: str, dry_run: bool = False) -> dict[str, int]:
-    """Rows deleted by kind, without the rests."""
-    return {
-        kind.name: sum(batch.rows for batch in retention.run(kind, dry_run=dry_run))
-        for kind in retention.kinds()
-        if not names or kind.name in names
-    }
-
-
-def count(table: str) -> int:
-    return len(rows_of(table))
-
-
-def finished(tenant: Tenant, report: Report = Report.SUCCEEDED, **fields: Any) -> str:
-    task_id = submit(tenant, **fields)
-    finish(run_one(tenant), report, retryable=False)
-    return task_id
 
 
 # -- periods
 
 
-def test_periods_are_those_of_the_settings(settings: Any) -> None:
+def test_periods_are_those_of_the_settings(database: None, settings: Any) -> None:
     days = {kind.name: kind.days() for kind in retention.kinds()}
     assert days == {
         **dict.fromkeys(("tasks", "events", "firings", "reports", "notifications"), 30),
+        "succeeded": 7,
+        "generated keys": 7,
         "receipts": 90,
         "audit": 400,
         "submission audit": 30,
@@ -104,6 +70,7 @@ def test_a_unique_key_stays_until_its_task_ends_and_a_joined_call_until_it_is_de
 
 
 def test_each_sort_of_row_has_its_own_period(tenant: Tenant, in_days) -> None:
+    upgrade()
     finished(tenant)
     entries = count("orbit_audit_entry")
     tables = ("orbit_task", "orbit_attempt", "orbit_event", "orbit_idempotency_record", "orbit_audit_entry")
@@ -183,6 +150,7 @@ def test_steps_waits_and_family_ties_go_with_their_task(tenant: Tenant, in_days)
 
 
 def test_a_tasks_period_counts_from_its_end(tenant: Tenant, in_days) -> None:
+    upgrade()
     task_id = submit(tenant)
     in_days(40)
     finish(run_one(tenant))

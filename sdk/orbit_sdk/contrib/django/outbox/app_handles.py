@@ -20,6 +20,7 @@ from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, NotFound, OrbitError, OutcomeUnknown, Unavailable
 from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.shared.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.batches import prefix_call_index
 from orbit_sdk.tasks.controls import Control, DirectControl
@@ -43,6 +44,8 @@ class OutboxHandle(TaskHandle[Any]):
         self._deduplicated = deduplicated
         self._app = app
         self.reference = reference
+        # Until then, a missing entry cannot have been pruned: another transaction has yet to commit it.
+        self._prunable_at = datetime.now(UTC) + SHORTEST_PERIOD
 
     @classmethod
     def write(cls, app: App, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
@@ -70,10 +73,12 @@ class OutboxHandle(TaskHandle[Any]):
 
     @classmethod
     def find(cls, app: App, result_id: str) -> Found:
-        """Look up a task in the outbox, or else in Orbit, which keeps it for longer. Raises NotFound."""
+        """Look up a task in the outbox, or else in Orbit, which may keep it for longer. Raises NotFound."""
         handle = cls(app, result_id)
         entry = outbox.find(result_id)
         task = handle._reader().task(result_id) if entry is None else outbox.decode_request(entry.request)
+        if entry is None or entry.task_id:
+            handle._prunable_at = datetime.now(UTC)
         return Found(handle, task.handler, task.handler_version)
 
     @staticmethod
@@ -128,8 +133,11 @@ class OutboxHandle(TaskHandle[Any]):
 
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
         if outbox.find(self.reference) is None:
-            with suppress(NotFound):  # The entry was not pruned: another transaction has yet to commit it.
+            try:
                 return self._reader().task(self.reference).task_id, timeout
+            except NotFound:
+                if datetime.now(UTC) >= self._prunable_at:
+                    raise
         return outbox.wait_until_sent(self.reference, timeout=timeout)
 
     @property

@@ -1,7 +1,6 @@
 """Writes, finds and retries outbox entries."""
 
 import hashlib
-import secrets
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -24,6 +23,7 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.shared.generated_keys import new_outbox_key
 from orbit_sdk.tasks.submission_rules import check_request
 
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
@@ -64,7 +64,7 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
 
 
 def new_key() -> str:
-    return f"django:{secrets.token_hex(16)}"
+    return new_outbox_key()
 
 
 def add(

@@ -29,6 +29,7 @@ from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import NotFound, OrbitError
 from orbit_sdk.models.tasks import Attempt, Task, TaskError
+from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import EventType, RetryMode, TaskState
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
@@ -240,7 +241,7 @@ def _get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
     try:
         return reader.task(task_id)
     except NotFound:
-        raise TaskResultDoesNotExist(result_id) from None
+        raise TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}") from None
 
 
 def _stored_result(

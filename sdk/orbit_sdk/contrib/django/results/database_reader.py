@@ -25,6 +25,7 @@ from orbit_sdk.contrib.django.server.options import NodeOptions
 from orbit_sdk.encoding.wire import check_id, get
 from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound, OrbitError, WaitTimeout, whole_wait_timeout
 from orbit_sdk.models.tasks import Attempt, Task
+from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
@@ -91,7 +92,7 @@ class DatabaseReader(TaskReader):
             database_id, problem = None, str(error)
         # Until its first node has created the tables, a project has no database on record, and no task in Orbit.
         if self._recorded_database_id() in (None, database_id):
-            raise NotFound(code="NOT_FOUND", status=404, message="no such task")
+            raise NotFound(code="NOT_FOUND", status=404, message=NO_SUCH_TASK)
         _log.info("Asking a node for task %s, because Orbit's tables cannot be read: %s", task_id, problem)
         try:
             return from_node(task_id)

@@ -279,6 +279,15 @@ def test_a_record_stays_while_orbit_has_an_older_task(orbit):
     assert CompletionRecord.objects.get().key == "recent"
 
 
+def test_a_record_outlives_its_task_as_long_as_a_key_can(orbit):
+    task(atomic=True)(write).enqueue()
+    orbit.run_pending()
+    orbit.store.tasks.clear()
+    CompletionRecord.objects.update(used_at=timezone.now() - timedelta(days=89))
+
+    assert (sum(RecordPruner(orbit).delete_batches()), CompletionRecord.objects.count()) == (0, 1)
+
+
 def test_a_record_of_another_namespace_stays(orbit_server):
     old = {"origin_time": 0, "handler": "gone", "used_at": timezone.now() - timedelta(days=100)}
     with (

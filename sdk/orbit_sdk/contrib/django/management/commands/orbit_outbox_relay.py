@@ -17,7 +17,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
-from orbit_sdk.contrib.django.outbox.relay.relay import KEPT, POLL_SECONDS, Relay, RoundResult
+from orbit_sdk.contrib.django.outbox.relay.relay import POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.contrib.django.server.guards import guard_for
@@ -54,7 +54,7 @@ class Command(BaseCommand):
             "--prune-after",
             type=float,
             metavar="DAYS",
-            help=f"delete sent entries after this time (default: {KEPT.days}; with --once, never)",
+            help="delete sent entries after this time (default: as the server says; with --once, never)",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -83,10 +83,16 @@ class Command(BaseCommand):
                     self._send_due(relay, kept, signals)
             else:
                 watch = DatabaseWatch(options["database"])
-                self._keep_sending(relay, watch, options["interval"], KEPT if kept is None else kept, health, signals)
+                self._keep_sending(relay, watch, options["interval"], kept, health, signals)
 
     def _keep_sending(
-        self, relay: Relay, watch: DatabaseWatch, interval: float, kept: timedelta, health: Health, signals: list[int]
+        self,
+        relay: Relay,
+        watch: DatabaseWatch,
+        interval: float,
+        kept: timedelta | None,
+        health: Health,
+        signals: list[int],
     ) -> None:
         def report(outcome: RoundResult | Exception) -> None:
             health.record_round(outcome, interval=interval)

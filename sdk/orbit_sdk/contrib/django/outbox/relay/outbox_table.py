@@ -16,6 +16,7 @@ from django.utils import timezone
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.shared.outbox.cancels import behind_cancels_statement
 from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
+from orbit_sdk.shared.outbox.pruning import SentEntry, sent_query
 from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
 
 _ENTRIES = "orbit_outbox_outboxentry"
@@ -185,6 +186,12 @@ class OutboxTable(Table[DueEntry]):
         )
         moment = self._moment(before)
         return [entry_id for (entry_id,) in self._rows(statement, [self._destination, moment, moment])]
+
+    def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
+        rest, values = sent_query(self.timestamp(seconds=-age.total_seconds()), after, limit)
+        columns = ", ".join(map(connections[self._using].ops.quote_name, SentEntry._fields))
+        statement = f"SELECT {columns} FROM {self._by_index('orbit_outbox_due')} WHERE destination = %s AND {rest}"
+        return [SentEntry._make(row) for row in self._rows(statement, [self._destination, *values])]
 
     def delete(self, ids: Sequence[int]) -> int:
         """Delete the entries, and return how many rows were deleted."""

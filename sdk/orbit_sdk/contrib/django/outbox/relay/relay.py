@@ -35,6 +35,7 @@ from orbit_sdk.contrib.django.outbox.relay.outbox_table import BY_AGE, BY_PRIORI
 from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
 from orbit_sdk.contrib.django.outbox.wakeups import WakeUps
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.encoding.wire import Answer, post
 from orbit_sdk.errors import (
     ApiError,
     BatchItemError,
@@ -50,6 +51,7 @@ from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
 from orbit_sdk.shared.outbox.cancels import not_behind_cancels
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation
+from orbit_sdk.shared.outbox.pruning import Pruner, Release
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.outbox")
@@ -58,10 +60,9 @@ FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit reject
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
 WARNING_SECONDS = 60.0  # between two warnings about postponed entries
-PRUNE_SECONDS = 60.0
+PRUNE_SECONDS = 600.0
 PRUNE_ENTRIES = 500
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
-KEPT = timedelta(days=30)  # how long results stay readable; the same as Orbit's default retention
 _ENTRY_BYTES = 512  # the overhead of one entry in a batch: its key, member names and queue id
 _SENT, _REFUSED = OutboxState.SENT.value, OutboxState.REFUSED.value
 # Errors that a retry would not fix. An item that is UNKNOWN or NOT_ATTEMPTED never has one of these codes.
@@ -110,6 +111,7 @@ class Relay:
         self._rotation = KeyRotation(self._table)
         self._outage = Outage(client)
         self._bursts = Bursts(self._table, self._read_newer_task)
+        self._pruner = Pruner(self._table, self._release, self._expire)
         self._batch = batch
         self._before_round = before_round
         self._orders = itertools.cycle(ORDERS)
@@ -122,12 +124,13 @@ class Relay:
         stopping: threading.Event,
         *,
         interval: float = POLL_SECONDS,
-        kept: timedelta = KEPT,
+        kept: timedelta | None = None,
         report: Callable[[RoundResult | OrbitError], None] = lambda outcome: None,
         is_saturated: Callable[[], bool] = lambda: False,
     ) -> None:
         """Send what is due until `stopping` is set, and delete sent entries that are older than `kept`.
 
+        Without `kept`, entries are deleted according to the server's retention.
         An empty outbox is polled every `interval` seconds, and when a process on this machine commits an entry.
         Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
         It receives nothing for a round in which Orbit could not be reached.
@@ -167,14 +170,30 @@ class Relay:
                 else:
                     pacer.wait_for_work()
 
-    def _prune_if_due(self, kept: timedelta) -> bool:
+    def _prune_if_due(self, kept: timedelta | None) -> bool:
         """Delete one batch of expired entries, and return whether there may be more."""
         if time.monotonic() < self._prune_at:
             return False
-        if self.prune_sent(timezone.now() - kept) == PRUNE_ENTRIES:
-            return True
-        self._prune_at = time.monotonic() + min(PRUNE_SECONDS, kept.total_seconds())
-        return False
+        try:
+            has_more = self._pruner.step() if kept is None else self.prune_sent(timezone.now() - kept) == PRUNE_ENTRIES
+        except OrbitError as error:
+            _log.warning("Old outbox entries will be deleted later, because Orbit cannot be asked: %s", error)
+            has_more = False
+        if not has_more:
+            pause = PRUNE_SECONDS if kept is None else min(PRUNE_SECONDS, kept.total_seconds())
+            self._prune_at = time.monotonic() + pause
+        return has_more
+
+    def _release(self, keys: Sequence[str]) -> Release:
+        release_pooled_connections()
+        try:
+            return self._client.call(post("/v1/outbox:release", {"keys": keys}, _read_release))
+        except NotFound:  # A server of an earlier release has no period for succeeded tasks.
+            return Release(None, [])
+
+    def _expire(self, age: timedelta) -> bool:
+        before = timezone.now() - age
+        return self._delete_expired(self._table.expired(before, PRUNE_ENTRIES), before, PRUNE_ENTRIES) >= PRUNE_ENTRIES
 
     def retry_refused(self) -> int:
         """Make every refused entry pending again, and return how many there were."""
@@ -310,11 +329,16 @@ class Relay:
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
         """Delete up to `limit` entries that were sent or superseded before a moment, and return how many."""
         ids = self._table.expired(before, limit)
-        if ids:
-            self._commands.prune_refused(before)
-            # Superseded entries are deleted first, because this query runs only while there are expired sent entries.
-            ids = [*self._table.expired(before, limit, superseded=True), *ids][:limit]
-        return self._table.delete(ids)
+        return self._delete_expired(ids, before, limit) if ids else 0
+
+    def _delete_expired(self, sent_ids: Sequence[int], before: datetime, limit: int) -> int:
+        self._commands.prune_refused(before)
+        # Superseded entries are deleted first, because this query runs only while there are old sent entries.
+        return self._table.delete([*self._table.expired(before, limit, superseded=True), *sent_ids][:limit])
+
+
+def _read_release(answer: Answer) -> Release:
+    return Release(answer.member("days", int | None), answer.member("keys", list[str]))
 
 
 def _first_that_fit(entries: Sequence[DueEntry]) -> list[DueEntry]:

@@ -1,0 +1,27 @@
+"""The idempotency keys of calls that name none. Their form tells the server that no caller will repeat them.
+
+Only a relay can, as long as the key's outbox entry is pending, so those keys have a form of their own.
+"""
+
+import re
+import secrets
+
+_DIRECT = "orbit-direct:"
+_OUTBOX = "django:orbit-outbox:"  # SDKs of every release take a key that begins with "django:" for a generated one.
+_RANDOM = "[A-Za-z0-9_-]{22}"
+
+
+def new_direct_key() -> str:
+    return _DIRECT + secrets.token_urlsafe(16)
+
+
+def new_outbox_key() -> str:
+    return _OUTBOX + secrets.token_urlsafe(16)
+
+
+def is_direct_key(key: str) -> bool:
+    return re.fullmatch(_DIRECT + _RANDOM, key) is not None
+
+
+def is_outbox_key(key: str) -> bool:
+    return re.fullmatch(_OUTBOX + _RANDOM, key) is not None

@@ -1,0 +1,85 @@
+"""Decides when a relay deletes sent entries: once Orbit has deleted their succeeded tasks, or else after `KEPT`.
+
+An outbox does not know how its tasks ended, so the relay asks Orbit about the entries that are old enough. That also
+tells Orbit that they will not be sent again (docs/internals/decisions/retention.md).
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import NamedTuple, Protocol
+
+from .table import Timestamp
+
+KEPT = timedelta(days=30)
+SHORTEST_PERIOD = timedelta(days=1)  # of ORBIT_RETAIN_SUCCEEDED
+LAG = timedelta(hours=1)  # A task's period starts at its end, which is later than the sending of its entry.
+REVISIT_SECONDS = 12 * 3600  # how often Orbit is asked again about the entries that had to stay
+KEYS_MAX = 200  # of one request
+
+
+class SentEntry(NamedTuple):
+    id: int
+    key: str
+    next_attempt_at: Timestamp
+
+
+class Release(NamedTuple):
+    """Orbit's period for succeeded tasks, if they have their own, and the keys whose entries can be deleted."""
+
+    days: int | None
+    keys: Sequence[str]
+
+
+class SentEntries(Protocol):
+    """The entries of one database and destination."""
+
+    def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
+        """The result of `sent_query` for the entries that are older than `age`."""
+
+    def delete(self, ids: Sequence[int]) -> object: ...
+
+
+class Pruner:
+    """`expire` deletes a batch of all that is older than an age, and returns whether there may be more."""
+
+    def __init__(
+        self, table: SentEntries, release: Callable[[Sequence[str]], Release], expire: Callable[[timedelta], bool]
+    ) -> None:
+        self._table = table
+        self._release = release
+        self._expire = expire
+        self._after: SentEntry | None = None
+        self._revisit_at = 0.0
+
+    def step(self) -> bool:
+        """Delete one batch, and return whether there may be more."""
+        if not self._table.sent(SHORTEST_PERIOD, None, 1):
+            return False
+        days = self._release([]).days
+        if days is None:
+            return self._expire(KEPT)
+        period = timedelta(days=days)
+        # With a long period, the extra day lets an entry release its key before it expires.
+        return self._delete_released(period + LAG) or self._expire(max(KEPT, period + timedelta(days=1)))
+
+    def _delete_released(self, age: timedelta) -> bool:
+        if time.monotonic() >= self._revisit_at:
+            self._after, self._revisit_at = None, time.monotonic() + REVISIT_SECONDS
+        entries = self._table.sent(age, self._after, KEYS_MAX)
+        if not entries:
+            return False
+        if released := set(self._release([entry.key for entry in entries]).keys):
+            self._table.delete([entry.id for entry in entries if entry.key in released])
+        self._after = entries[-1]
+        return len(entries) == KEYS_MAX
+
+
+def sent_query(before: Timestamp, after: SentEntry | None, limit: int) -> tuple[str, list[object]]:
+    """The end of a WHERE clause that reads sent entries in the order of `orbit_outbox_due`, and its parameters."""
+    condition = "state = 'SENT' AND next_attempt_at < %s"
+    values: list[object] = [before]
+    if after is not None:
+        condition += " AND next_attempt_at >= %s AND (next_attempt_at > %s OR id > %s)"
+        values += [after.next_attempt_at, after.next_attempt_at, after.id]
+    return f"{condition} ORDER BY next_attempt_at, id LIMIT {limit:d}", values

@@ -21,7 +21,7 @@ _RETAINED: Final = {
     "events": _("Events"),
     "task logs": _("Task logs"),
     "receipts": _("Idempotency keys"),
-    "generated keys": _("Generated idempotency keys"),
+    "generated keys": _("Generated keys"),
     "firings": _("Plan runs"),
     "bursts": _("Debounce keys"),
     "unique keys": _("Unique keys"),

@@ -98,6 +98,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
 
 
 def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
+    """Allows deleted queues, so that a worker that reconnects keeps serving its other queues."""
     principal.require(Action.WORKERS_CONSUME)
     queues = Queue.objects.filter(pk__in=queue_ids, namespace_id=principal.namespace_id)
     known = set(queues.values_list("pk", flat=True))

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from django.apps import apps
 from django.contrib import admin
+from django.db.models.functions import Coalesce
 from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.text import capfirst
@@ -14,13 +15,13 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.columns import clipped
 
 # For each object type that has a page: its model, and the lookup that gives an object's name.
-_TYPES: Final = {
+_TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
     "application": ("tasks_app.Application", "name"),
     "bulk": ("tasks_app.BulkOperation", "bulk_id"),
     "credential": ("tasks_app.Credential", "name"),
     "handler": ("tasks_app.Handler", "handler"),
     "namespace": ("tasks_app.Namespace", "name"),
-    "plan": ("tasks_app.Plan", "name"),
+    "plan": ("tasks_app.Plan", Coalesce("deleted_name", "name")),
     "queue": ("tasks_app.Queue", "name"),
     "task": ("tasks_app.Task", "handler__handler"),
     "webhook": ("tasks_app.Webhook", "name"),

@@ -2,11 +2,11 @@
 
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from django import forms
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
@@ -119,8 +119,10 @@ def reason(*, rows: int) -> forms.CharField:
     )
 
 
-def queues_of(namespace_id: str) -> Checkboxes:
-    queues = Queue.objects.filter(namespace_id=namespace_id).order_by("name").values_list("queue_id", "name")
+def queues_of(namespace_id: str, *, selected: Collection[str] = ()) -> Checkboxes:
+    """A deleted queue is offered only if it is `selected`. Dropping it could leave none, which means all queues."""
+    offered = Queue.objects.filter(Q(deleted_at=None) | Q(pk__in=selected), namespace_id=namespace_id)
+    queues = offered.order_by("name").values_list("queue_id", "name")
     help_text = _("Select none to include all current and future queues of the namespace.")
     return Checkboxes(label=_("Queues"), choices=list(queues), required=False, help_text=help_text)
 
@@ -139,7 +141,7 @@ def namespace(request: HttpRequest) -> "RowChoice":
 
 def queue(request: HttpRequest) -> "RowChoice":
     """A choice among the operator's queues, cleaned to the row."""
-    rows = Queue.objects.select_related("namespace__application")
+    rows = Queue.objects.filter(deleted_at=None).select_related("namespace__application")
     rows = rows.order_by("namespace__application__name", "namespace__name", "name")
     return _one_of(_("Queue"), filter_by_tenant(request, rows, "application_id"))
 

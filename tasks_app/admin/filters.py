@@ -157,6 +157,24 @@ class OnlyFilter(admin.SimpleListFilter):
         return queryset.filter(self.condition)
 
 
+class DeletedFilter(admin.SimpleListFilter):
+    """Hides deleted rows, or shows only those."""
+
+    title = _("Deleted")
+    parameter_name = "deleted"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+        return [("1", _("Yes"))]
+
+    def choices(self, changelist: Any) -> Iterator[Any]:
+        default, *others = super().choices(changelist)
+        yield {**default, "display": _("No")}  # Django calls it "All".
+        yield from others
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        return queryset.filter(deleted_at__isnull=self.value() != "1")
+
+
 class UnresponsiveFilter(OnlyFilter):
     """Finds nodes or workers whose heartbeat is overdue. `condition` selects the rows that should send one."""
 

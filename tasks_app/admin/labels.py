@@ -37,6 +37,7 @@ FIELDS: Final = {
     "attention": gettext_noop("needs attention"),
     "created_at": gettext_noop("created"),
     "deadline_at": gettext_noop("deadline"),
+    "deleted_name": gettext_noop("name before deletion"),
     "dispatch_at": gettext_noop("dispatch order time"),
     "fire_time": gettext_noop("scheduled time"),
     "form_key": gettext_noop("idempotency key"),

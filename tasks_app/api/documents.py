@@ -156,6 +156,7 @@ def queue_document(queue: Queue) -> Document:
         "revision": str(queue.revision),
         "created_at": format_rfc3339(queue.created_at),
         "updated_at": format_rfc3339(queue.updated_at),
+        **_without_none({"deleted_at": _instant(queue.deleted_at)}),
     }
 
 
@@ -177,7 +178,7 @@ def plan_document(view: PlanView) -> Document:
     plan = view.plan
     document = {
         "plan_id": plan.plan_id,
-        "name": plan.name,
+        "name": plan.shown_name,
         "active_version": plan.active_version,
         "versions": plan.versions,
         "definition": RawJson(view.definition or "{}"),
@@ -188,6 +189,7 @@ def plan_document(view: PlanView) -> Document:
         "last_fired_at": _instant(plan.last_fired_at),
         "missed": plan.missed,
         "created_at": format_rfc3339(plan.created_at),
+        **_without_none({"deleted_at": _instant(plan.deleted_at)}),
     }
     if plan.source is not None:
         document |= {"source": plan.source, "removed": plan.removed}

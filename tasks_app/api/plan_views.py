@@ -11,6 +11,7 @@ from tasks_app.api.documents import firing_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
 from tasks_app.api.task_views import ACCEPTED_RESPONSES, TaskEndpoint
+from tasks_app.domain import deletion
 from tasks_app.domain.plans import firing, plans, sources, syncing
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.states import Action
@@ -103,6 +104,21 @@ class Plan(Endpoint):
         responses={200: Returns(_PLAN, "The current plan.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
+        return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan_id))})
+
+    @operation(
+        "delete_plan",
+        action=Action.PLANS_MANAGE,
+        summary="Delete a plan",
+        description=(
+            "The plan never fires again, and its name becomes free. The plan, its versions and its firings can still "
+            "be read by ID. Refused while a running worker declares the plan. This request is idempotent."
+        ),
+        responses={200: Returns(_PLAN, "Deleted.")},
+        error_statuses=[409],
+    )
+    def delete(self, request: Request, plan_id: str) -> HttpResponse:
+        deletion.delete_plan(self.principal, plan_id, actor=self.actor)
         return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan_id))})
 
 

@@ -9,6 +9,7 @@ from tasks_app.api import visibility
 from tasks_app.api.documents import key_document, queue_document, statistics_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, LIMIT, Parameter, Returns, operation
+from tasks_app.domain import deletion
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.reports import keys, statistics
 from tasks_app.domain.tasks import wait_reasons
@@ -82,6 +83,22 @@ class Queue(Endpoint):
         fields = self.fields()
         changes, revision = _settings(fields), revision_of(fields)
         queue = queues.change(self.principal, queue_id, changes, revision=revision, actor=self.actor)
+        return self.respond({"queue": queue_document(queue)})
+
+    @operation(
+        "delete_queue",
+        action=Action.QUEUES_MANAGE,
+        summary="Delete an empty queue",
+        description=(
+            "Refused while the queue has unfinished tasks, dead letters, a plan or a connected worker. The queue and "
+            "its tasks can still be read by ID. A new queue with the same name gets the same ID. This request is "
+            "idempotent."
+        ),
+        responses={200: Returns(_QUEUE, "Deleted.")},
+        error_statuses=[409],
+    )
+    def delete(self, request: Request, queue_id: str) -> HttpResponse:
+        queue = deletion.delete_queue(self.principal, queue_id, actor=self.actor)
         return self.respond({"queue": queue_document(queue)})
 
 

@@ -426,6 +426,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "QueueChange": request_object(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),
     "PauseRequest": request_object(reason=_REASON),
     "Queue": response_object(
+        ["deleted_at"],
         queue_id=ref("Id"),
         name=ref("Name"),
         paused=BOOLEAN,
@@ -434,6 +435,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         revision=ref("Revision"),
         created_at=ref("Instant"),
         updated_at=ref("Instant"),
+        deleted_at=described(ref("Instant"), "Present if the queue was deleted."),
     ),
     "QueueKeyRequest": request_object(["key"], key=ref("Name"), **_KEY_SETTINGS),
     "QueueKey": response_object(
@@ -483,7 +485,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "PlanActivation": request_object(["version", "revision"], version=_POSITIVE, revision=ref("Revision")),
     "PlanNote": request_object(note=_REASON),
     "Plan": response_object(
-        ["blocked", "contents_hidden", "source", "removed"],
+        ["blocked", "contents_hidden", "source", "removed", "deleted_at"],
         plan_id=ref("Id"),
         source=described(ref("Name"), "The program that declares the plan in code, if any."),
         removed=described(BOOLEAN, "Present with `source`. A plan that its source has removed does not fire."),
@@ -505,6 +507,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         last_fired_at=nullable(ref("Instant")),
         missed=_COUNT,
         created_at=ref("Instant"),
+        deleted_at=described(ref("Instant"), "Present if the plan was deleted."),
         blocked={
             **response_object(
                 reason=one_of(reason.value for reason in BlockReason),

@@ -33,6 +33,8 @@ class Plan(models.Model):
     created_by = IdField(null=True, db_comment="credential whose rights the plan was made with")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
+    deleted_at = InstantField(null=True, db_comment="when it was deleted; the row stays for its history")
+    deleted_name = ExactTextField(max_length=128, null=True, db_comment="its name before it was deleted")
 
     class Meta:
         db_table = "orbit_plan"
@@ -43,11 +45,21 @@ class Plan(models.Model):
             check("plan_active_version_exists", Q(active_version__gte=1, active_version__lte=F("versions"))),
             check("plan_paused_fires_nothing", Q(paused=False) | Q(next_fire_at__isnull=True)),
             check("plan_removed_fires_nothing", Q(removed=False) | Q(next_fire_at__isnull=True, source__isnull=False)),
+            check(
+                "plan_deleted_fires_nothing",
+                Q(deleted_at__isnull=True)
+                | (Q(paused=True) & (Q(last_fired_at__isnull=True) | Q(last_fired_at__lte=F("deleted_at")))),
+            ),
         ]
         indexes = [models.Index(fields=["next_fire_at"], name="plan_to_fire")]
 
     def __str__(self) -> str:
-        return f"{self.namespace} / {self.name}"
+        return f"{self.namespace} / {self.shown_name}"
+
+    @property
+    def shown_name(self) -> str:
+        """The `name` of a deleted plan is a placeholder, so that another plan can have the original."""
+        return self.deleted_name or self.name
 
 
 class PlanVersion(models.Model):

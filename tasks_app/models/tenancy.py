@@ -138,6 +138,7 @@ class Queue(StartRated, models.Model):
     )
     key_clock = models.BigIntegerField(db_default=0, db_comment="the latest turn that a fairness key has taken")
     keyless_turn = models.BigIntegerField(db_default=0, db_comment="the next turn of the tasks without a fairness key")
+    deleted_at = InstantField(null=True, db_comment="when it was deleted; the row stays for its history")
 
     class Meta:
         db_table = "orbit_queue"
@@ -164,6 +165,10 @@ class Queue(StartRated, models.Model):
             ),
             is_member("queue_retry_priority_known", "retry_priority", RetryPriority.values),
             check("queue_pause_reason_only_when_paused", Q(paused=True) | Q(pause_reason__isnull=True)),
+            check(
+                "queue_deleted_accepts_nothing",
+                Q(deleted_at__isnull=True) | Q(unfinished=0, max_unfinished=0, max_unfinished__isnull=False),
+            ),
         ]
 
     def __str__(self) -> str:

@@ -115,6 +115,9 @@ class World:
     def queue(self) -> Queue:
         return Queue.objects.select_related("namespace").get(queue_id=self.tenant.queue_id)
 
+    def unused_queue(self) -> Queue:
+        return Queue.objects.get(queue_id=self.tenant.queue())
+
     def paused_queue(self) -> Queue:
         pause(self.tenant)
         return self.queue()
@@ -219,6 +222,7 @@ CASES: dict[str, Case] = {
     "task.dismiss": Case(World.failed, "task.dismiss", OPERATORS, WHY),
     "queue.pause": Case(World.queue, "queue.pause", OPERATORS, WHY),
     "queue.resume": Case(World.paused_queue, "queue.resume", OPERATORS, {}),
+    "queue.delete": Case(World.unused_queue, "queue.delete", ADMINS, WHY),
     "queue.limits": Case(World.queue, "queue.change", ADMINS, {"max_running": "7", "weight": "1"}),
     "fairnesskey.pause": Case(World.fairness_key, "queue.change_key", OPERATORS, WHY),
     "fairnesskey.resume": Case(lambda world: world.fairness_key(paused=True), "queue.change_key", OPERATORS, {}),
@@ -246,6 +250,7 @@ CASES: dict[str, Case] = {
     "webhook.rotate": Case(World.webhook, "webhook.rotate", ADMINS, {}),
     "webhook.remove": Case(World.webhook, "webhook.remove", ADMINS, WHY),
     "plan.edit": Case(World.plan, "plan.edit", ADMINS, {"cron": "0 4 * * *", "timezone": "UTC"}),
+    "plan.delete": Case(World.plan, "plan.delete", ADMINS, WHY),
     "plan.pause": Case(World.plan, "plan.pause", OPERATORS, WHY),
     "plan.resume": Case(lambda world: world.plan(paused=True), "plan.resume", OPERATORS, WHY),
     "plan.trigger": Case(World.plan, "plan.trigger", OPERATORS, {}),

@@ -26,10 +26,11 @@ from orbit_sdk.shared.outbox import bursts
 from orbit_sdk.shared.outbox.pruning import KEPT
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app import errors
+from tasks_app.domain import deletion
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import cancellation
 from tasks_app.domain.tenants.credentials import operator_of
-from tasks_app.models import Namespace, Task
+from tasks_app.models import Namespace, Queue, Task
 from tasks_app.shared.outbox import bursts as outbox_bursts
 from tests.support.sdk.relays import Crash, collected_database, outbox_statements
 from tests.tasks_app.factories import make_tenant
@@ -452,3 +453,17 @@ def test_a_node_polls_an_earlier_schema_at_no_extra_cost_and_notices_the_migrati
 
     assert len(idle) <= 2
     assert (entry("old").error_code, relays.waiting()) == ("CANCELED", ["earlier", "new"])
+
+
+def test_a_queue_that_is_deleted_during_a_round_is_created_again(transactional_db, monkeypatch) -> None:
+    def delete() -> None:
+        queue = Queue.objects.get(name="late")
+        deletion.delete_queue(operator_of(queue.namespace_id), queue.pk, actor=SYSTEM)
+
+    relays = node_relays(monkeypatch)
+    outbox.add("a", SubmitTask("late", "h", "a"))
+    relays.before.append(delete)
+
+    relays.send(2)
+
+    assert relays.waiting() == ["a"]

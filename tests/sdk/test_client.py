@@ -492,6 +492,8 @@ INTENT = {"gid": 7, "name": "n", "requester": "r"}
         (lambda c: c.update_queue("reports", "1", max_unfinished=None, weight=3), 200, f"PATCH {Q}", LIFTED),
         (lambda c: c.pause_queue("reports", reason="why"), 200, f"POST {Q}:pause", {"reason": "why"}),
         (lambda c: c.resume_queue("reports"), 200, f"POST {Q}:resume", {}),
+        (lambda c: c.delete_queue("reports"), 200, f"DELETE {Q}", None),
+        (lambda c: c.delete_plan(OTHER), 200, f"DELETE {P}", None),
         (lambda c: c.create_plan("nightly", {}), 201, "POST /v1/plans", {"name": "nightly", "definition": {}}),
         (lambda c: c.get_plan(OTHER), 200, f"GET {P}", None),
         (lambda c: c.create_plan_version(OTHER, {"a": 2}), 201, f"POST {P}/versions", {"definition": {"a": 2}}),

@@ -282,6 +282,9 @@ class Outbox:
         if valid:
             outcomes = accept_some(principal, [submission for *_, submission in valid])
             for (entry_id, attempts, request, submission), outcome in zip(valid, outcomes, strict=False):
+                is_deleted = isinstance(outcome, NotFound) and any("deleted" in one for one in outcome.details)
+                if is_deleted and submission.request.queue_id in known.values():
+                    continue  # The queue was deleted during this round. The next round creates it again.
                 is_conflict = isinstance(outcome, IdempotencyConflict)
                 same_call = self._same_call(principal, known, submission.key, request) if is_conflict else None
                 changes[entry_id] = self._changes(entry_id, attempts, outcome if same_call is None else same_call)

@@ -63,16 +63,27 @@ class Session:
     def queue_name(self, queue_id: str) -> str:
         """The name of a queue for display, or its id if the credential cannot find it out."""
         name = self.credentials.queue_name(queue_id)
-        return name if name != queue_id or self.json else self._names_in_orbit.get(queue_id, queue_id)
+        if name != queue_id or self.json or (names := self._names_in_orbit) is None:
+            return name
+        if queue_id not in names:
+            names[queue_id] = self._name_of_deleted_queue(queue_id)
+        return names[queue_id]
+
+    def _name_of_deleted_queue(self, queue_id: str) -> str:
+        with OrbitClient.from_credentials(self.credentials, timeout=self.timeout) as client:
+            try:
+                return client.get_queue(queue_id).name
+            except OrbitError:  # The id identifies the queue just as well.
+                return queue_id
 
     @cached_property
-    def _names_in_orbit(self) -> dict[str, str]:
+    def _names_in_orbit(self) -> dict[str, str] | None:
         # Not `self.client`, whose last response the command may still print.
         with OrbitClient.from_credentials(self.credentials, timeout=self.timeout) as client:
             try:
                 return {queue.queue_id: queue.name for queue in client.list_queues(page_size=200)}
             except OrbitError:  # The ids identify the queues just as well.
-                return {}
+                return None
 
     @cached_property
     def _transport(self) -> _RecordingTransport:

@@ -127,6 +127,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     update_queue = _awaitable(OrbitClient.update_queue)
     pause_queue = _awaitable(OrbitClient.pause_queue)
     resume_queue = _awaitable(OrbitClient.resume_queue)
+    delete_queue = _awaitable(OrbitClient.delete_queue)
     queue_stats = _awaitable(OrbitClient.queue_stats)
     set_queue_key = _awaitable(OrbitClient.set_queue_key)
     list_queue_keys = _iterable(OrbitClient.list_queue_keys)
@@ -141,6 +142,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     activate_plan = _awaitable(OrbitClient.activate_plan)
     pause_plan = _awaitable(OrbitClient.pause_plan)
     resume_plan = _awaitable(OrbitClient.resume_plan)
+    delete_plan = _awaitable(OrbitClient.delete_plan)
     trigger_plan = _awaitable(OrbitClient.trigger_plan)
 
     create_operation = _awaitable(OrbitClient.create_operation)

@@ -446,6 +446,12 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(_queue_action(self.credentials.queue_id(queue), ":resume", {}))
 
     @looks_up_queues
+    def delete_queue(self, queue: str) -> Queue:
+        """Delete a queue that has no unfinished tasks, dead letters, plans or connected workers. Safe to retry."""
+        queue_id = self.credentials.queue_id(queue)
+        return self.call(Call(Request("DELETE", f"/v1/queues/{queue_id}"), one(Queue, "queue", queue_id=queue_id)))
+
+    @looks_up_queues
     def queue_stats(self, queue: str) -> QueueStats:
         return self.call(get(f"/v1/queues/{self.credentials.queue_id(queue)}/stats", one(QueueStats, "stats")))
 
@@ -542,6 +548,10 @@ class OrbitClient(BaseClient[Transport]):
 
     def resume_plan(self, plan_id: str, *, note: str | None = None) -> Plan:
         return self.call(_plan_action(plan_id, ":resume", note=note))
+
+    def delete_plan(self, plan_id: str) -> Plan:
+        """Delete a plan that no running worker declares. Its tasks and firings stay. Safe to retry."""
+        return self.call(Call(Request("DELETE", _plan_path(plan_id)), one(Plan, "plan", plan_id=plan_id)))
 
     def trigger_plan(self, key: str, plan_id: str) -> Accepted:
         """Fire a plan once, now, with your idempotency key."""

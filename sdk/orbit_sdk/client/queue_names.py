@@ -59,6 +59,17 @@ def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
             time.sleep(backoff.delay_after(error))
 
 
+def look_up_again(client: OrbitClient, name: str) -> bool:
+    """Return whether a deleted queue exists after a new lookup, which creates it if the client makes missing queues."""
+    known = client.credentials.queues
+    if not isinstance(known, QueueNames) or name not in known:
+        return False
+    try:
+        return known.lookup(name).get(name) == known[name]
+    except LookupDenied:
+        return False
+
+
 def _visible_queues(client: OrbitClient) -> dict[str, str] | None:
     """None if the credential lacks `queues:read`."""
     try:

@@ -27,6 +27,7 @@ class Plan(RawModel):
     missed: int = 0
     source: str | None = None
     removed: bool = False
+    deleted_at: datetime | None = None
 
 
 @dataclass(frozen=True)

@@ -42,6 +42,7 @@ class Queue(RawModel):
     retry_priority: RetryPriority = RetryPriority.KEEP
     key_max_running: int | None = None
     key_start_rate: StartRate | None = None
+    deleted_at: datetime | None = None
 
 
 @dataclass(frozen=True)

@@ -288,9 +288,14 @@ class _MemoryTransport:
 
     def _serve_queues(self, route: str, queue_id: str, request: Request) -> Json | None:
         store, document = self._store, decode(request.body or b"{}")
+        if request.method in ("POST", "PATCH"):
+            store.require_not_deleted(queue_id)
         match route:
             case "GET /v1/queues":
-                return _page([as_json(queue, Queue) for queue in store.queues.values()], dict(request.query))
+                existing = [queue for queue in store.queues.values() if queue.deleted_at is None]
+                return _page([as_json(queue, Queue) for queue in existing], dict(request.query))
+            case "DELETE /v1/queues/{id}":
+                return _queue(store.delete_queue(queue_id))
             case "GET /v1/queues/{id}":
                 return _queue(store.queue(queue_id))
             case "GET /v1/queues/{id}/stats":

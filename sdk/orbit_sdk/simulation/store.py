@@ -56,6 +56,7 @@ class QueueRow:
     key_max_running: int | None = None
     key_start_rate: dict[str, int] | None = None
     keys: QueueKeys = field(default_factory=QueueKeys)
+    deleted_at: datetime | None = None
 
     @property
     def key_defaults(self) -> KeySettings:
@@ -175,6 +176,10 @@ class Store:
 
     def add_queue(self, name: str, **settings: Any) -> QueueRow:
         for queue in self.queues.values():
+            if queue.name == name and queue.deleted_at is not None:
+                again = QueueRow(queue.queue_id, name, queue.created_at, self.now(), queue.revision + 1, **settings)
+                self.queues[queue.queue_id] = again
+                return again
             if queue.name == name:
                 raise Refused("ALREADY_EXISTS", "the object already exists", field="name", queue_id=queue.queue_id)
         queue = QueueRow(secrets.token_hex(16), name, self.now(), self.now(), **settings)
@@ -185,6 +190,24 @@ class Store:
         if queue_id not in self.queues:
             raise Refused("NOT_FOUND", "no such object", field="queue_id")
         return self.queues[queue_id]
+
+    def require_not_deleted(self, queue_id: str) -> None:
+        if self.queue(queue_id).deleted_at is not None:
+            message = "the queue was deleted; create it again to use it"
+            raise Refused("NOT_FOUND", message, field="queue_id", reason="was deleted", deleted=True)
+
+    def delete_queue(self, queue_id: str) -> QueueRow:
+        queue = self.queue(queue_id)
+        self.run_maintenance()
+        tasks = [task for task in self.tasks.values() if task.queue_id == queue_id]
+        if any(task.state not in ENDS for task in tasks):
+            raise Refused("FAILED_PRECONDITION", "the queue has unfinished tasks", field="queue_id")
+        if any(map(self.is_dead, tasks)):
+            raise Refused("FAILED_PRECONDITION", "the queue has dead letters", field="queue_id")
+        if queue.deleted_at is None:
+            queue.deleted_at = queue.updated_at = self.now()
+            queue.revision += 1
+        return queue
 
     # -- Accepting
 
@@ -199,6 +222,7 @@ class Store:
             if digest != digest_of(submission):
                 raise Refused("IDEMPOTENCY_CONFLICT", _KEY_REUSED, field="Idempotency-Key", task_id=receipt["task_id"])
             return {**receipt, "deduplicated": True}
+        self.require_not_deleted(queue.queue_id)
         holder = self._holder(document)
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
         replaced = self._replaced_by(submission)

@@ -157,7 +157,7 @@ def is_new(operator: Operator) -> bool:
 
 
 def _queues_of(operator: Operator) -> QuerySet[Queue]:
-    return filter_by_tenants(Queue.objects.all(), "application_id", operator.application_ids)
+    return filter_by_tenants(Queue.objects.filter(deleted_at=None), "application_id", operator.application_ids)
 
 
 def _worker_credentials(queue: Queue | None) -> QuerySet[Credential]:

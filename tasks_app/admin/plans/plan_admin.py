@@ -1,4 +1,4 @@
-"""Admin pages of plans: add, edit, pause, resume and trigger them, and see their next and past runs."""
+"""Admin pages of plans: add, edit, pause, resume, trigger and delete them, and see their next and past runs."""
 
 import json
 from typing import Any, Final
@@ -13,7 +13,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import columns, error_messages
+from tasks_app.admin import columns, error_messages, filters
 from tasks_app.admin.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
 from tasks_app.admin.base import Route
 from tasks_app.admin.creation import CreatingAdmin
@@ -25,6 +25,7 @@ from tasks_app.admin.plans.plan_schedule import Upcoming, describe, preview
 from tasks_app.admin.task_actions.task_forms import new_handler_warning, sentences
 from tasks_app.admin.tasks.reasons import suspended_ids
 from tasks_app.admin.tasks.task_summary import state_badge
+from tasks_app.domain import deletion
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.plans import editing, plans
 from tasks_app.domain.plans.definitions import PlanDefinition
@@ -36,7 +37,7 @@ from tasks_app.instants import to_datetime
 from tasks_app.models import Plan, PlanFiring, PlanVersion, Task
 
 FIRINGS_SHOWN_MAX: Final = 10
-ACTIONS = AdminActions(right=Right.OPERATE_PLAN)
+ACTIONS = AdminActions(right=Right.OPERATE_PLAN, applies_to=lambda plan: plan.deleted_at is None)
 CREATE_ACTIONS = AdminActions(right=Right.EDIT_PLAN)
 
 
@@ -70,7 +71,7 @@ def _add(operator: Operator, target: None, data: FormData) -> Outcome:
     _("Your changes apply to future runs. Tasks that were already submitted do not change."),
     right=Right.EDIT_PLAN,
     form=plan_forms.EditPlanForm,
-    applies_to=lambda plan: plan.source is None,
+    applies_to=lambda plan: plan.source is None and plan.deleted_at is None,
     seen=_revision,
     template="plan_form.html",
 )
@@ -119,7 +120,7 @@ def _pause(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     "resume",
     _("Resume"),
     _("The plan continues at its next scheduled time."),
-    applies_to=lambda plan: plan.paused,
+    applies_to=lambda plan: plan.paused and plan.deleted_at is None,
     seen=_pause_state,
 )
 def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:
@@ -127,11 +128,25 @@ def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     return Outcome(_("The plan was resumed."))
 
 
+@ACTIONS.add(
+    "delete",
+    _("Delete"),
+    _("The plan never runs again, and its name becomes free. Its history and the tasks that it submitted stay."),
+    right=Right.DELETE_PLAN,
+    seen=_revision,
+    is_dangerous=True,
+)
+def _delete(operator: Operator, plan: Plan, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.DELETE_PLAN, plan)
+    deletion.delete_plan(principal, plan.plan_id, actor=operator.actor, reason=data["reason"])
+    return Outcome(_("The plan was deleted."), is_deleted=True)
+
+
 @admin.register(Plan)
 class PlanAdmin(CreatingAdmin):
-    list_display = ("name", "status", "namespace", "schedule", "next_run", "last_run", "missed_runs")
-    list_filter = ("paused",)
-    search_fields = ("=name", "=plan_id")
+    list_display = ("shown_name", "status", "namespace", "schedule", "next_run", "last_run", "missed_runs")
+    list_filter = ("paused", filters.DeletedFilter)
+    search_fields = ("=name", "=deleted_name", "=plan_id")
     search_help_text = _("Exact name or ID")
     panel_template = "orbit/plan.html"
     object_actions = ACTIONS
@@ -161,10 +176,16 @@ class PlanAdmin(CreatingAdmin):
         for plan in rows:
             plan.active_schedule = _schedule_of(plans.read_stored(texts[plan.pk]))
 
+    @admin.display(description=_("Name"))
+    def shown_name(self, plan: Plan) -> str:
+        return plan.shown_name
+
     @admin.display(description=_("Status"))
     def status(self, plan: Plan) -> str:
         tone, label = ("warning", _("Paused")) if plan.paused else ("success", _("Active"))
-        if plan.removed:
+        if plan.deleted_at is not None:
+            tone, label = "neutral", _("Deleted")
+        elif plan.removed:
             tone, label = "neutral", _("Removed")
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
 
@@ -193,7 +214,7 @@ class PlanAdmin(CreatingAdmin):
             upcoming = Upcoming.of(schedule, view.next_fire_times)
         firings = list(target.firings.order_by("-fire_time")[: FIRINGS_SHOWN_MAX + 1])
         return {
-            "heading": target.name,
+            "heading": target.shown_name,
             "status": self.status(target),
             "definition": definition,
             "is_schedule_valid": schedule is not None,

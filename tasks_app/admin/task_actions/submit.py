@@ -116,7 +116,8 @@ class SubmitForm(CreateForm):
         self.fields["queue"] = fields.queue(self.request)
         self.fields["max_attempts"].widget.attrs["placeholder"] = limits.RETRY_ATTEMPTS_DEFAULT
         self.fields["payload_version"].widget.attrs["placeholder"] = DEFAULT_VERSION
-        self.has_queues = filter_by_tenant(self.request, Queue.objects.all(), "application_id").exists()
+        queues = Queue.objects.filter(deleted_at=None)
+        self.has_queues = filter_by_tenant(self.request, queues, "application_id").exists()
         known = filter_by_tenant(self.request, Handler.objects.all(), "namespace_id")
         self.suggestions = suggest_handlers(self.fields["handler"], known)
 

@@ -71,7 +71,7 @@ def _set_quotas(operator: Operator, application: Application, data: FormData) ->
 
 
 def _queues_of(application: Application, *, paused: bool) -> QuerySet[Queue]:
-    return Queue.objects.filter(application=application, paused=paused).order_by("queue_id")
+    return Queue.objects.filter(application=application, paused=paused, deleted_at=None).order_by("queue_id")
 
 
 @ACTIONS.add(

@@ -151,7 +151,7 @@ class NamespaceAdmin(CreatingAdmin):
                     usage_text(queue.running, queue.max_running),
                     usage_text(queue.unfinished, queue.max_unfinished),
                 )
-                for queue in target.queues.order_by("name")[:QUEUES_SHOWN]
+                for queue in target.queues.filter(deleted_at=None).order_by("name")[:QUEUES_SHOWN]
             ],
-            "queue_count": target.queues.count(),
+            "queue_count": target.queues.filter(deleted_at=None).count(),
         }

@@ -1,4 +1,4 @@
-"""The admin pages of queues: add a queue, edit its settings, pause and resume it."""
+"""The admin pages of queues: add a queue, edit its settings, pause, resume and delete it."""
 
 from functools import partial
 from typing import Any, ClassVar, Final
@@ -19,6 +19,7 @@ from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import key_summary, limit_forms
 from tasks_app.admin.tenants.backlog import BacklogPage
 from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_text
+from tasks_app.domain import deletion
 from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.reports import attention, statistics, throughput
@@ -30,7 +31,7 @@ from tasks_app.instants import US_PER_MS, duration_text
 from tasks_app.models import Namespace, Queue
 from tasks_app.states import UNFINISHED, Policy, RetryPriority
 
-QUEUE_ACTIONS = AdminActions(seen=lambda queue: str(queue.revision))
+QUEUE_ACTIONS = AdminActions(seen=lambda queue: str(queue.revision), applies_to=lambda queue: queue.deleted_at is None)
 CREATE_ACTIONS = AdminActions()
 
 # The settings that only a STRICT namespace allows, with the values that they have everywhere else.
@@ -156,7 +157,7 @@ def _edit(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     _("Pause"),
     _("Workers stop starting tasks from this queue. Running tasks continue, and the queue still accepts new tasks."),
     right=Right.PAUSE_QUEUE,
-    applies_to=lambda queue: not queue.paused,
+    applies_to=lambda queue: not queue.paused and queue.deleted_at is None,
     is_dangerous=True,
 )
 def pause(operator: Operator, queue: Queue, data: FormData) -> Outcome:
@@ -177,6 +178,19 @@ def resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     return Outcome(_("The queue was resumed."))
 
 
+@QUEUE_ACTIONS.add(
+    "delete",
+    _("Delete"),
+    _("The queue stops accepting tasks and loses its settings. Its history stays, and you can add it again."),
+    right=Right.DELETE_QUEUE,
+    is_dangerous=True,
+)
+def _delete(operator: Operator, queue: Queue, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.DELETE_QUEUE, queue)
+    deletion.delete_queue(principal, queue.pk, actor=operator.actor, reason=data["reason"])
+    return Outcome(_("The queue was deleted."), is_deleted=True)
+
+
 class FullFilter(filters.OnlyFilter):
     title = _("concurrency or unfinished task limit reached")
     parameter_name = "full"
@@ -186,7 +200,7 @@ class FullFilter(filters.OnlyFilter):
 @admin.register(Queue)
 class QueueAdmin(CreatingAdmin, BacklogPage):
     list_display = ("name", "namespace", "status", "running_tasks", "unfinished_tasks", "rate")
-    list_filter = ("paused", FullFilter)
+    list_filter = ("paused", FullFilter, filters.DeletedFilter)
     search_fields = ("=name", "=queue_id")
     search_help_text = _("Exact name or ID")
     panel_template = "orbit/queue.html"
@@ -197,6 +211,8 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     @admin.display(description=_("Status"))
     def status(self, queue: Queue) -> str:
         tone, text = ("warning", _("Paused")) if queue.paused else ("success", _("Active"))
+        if queue.deleted_at is not None:
+            tone, text = "neutral", _("Deleted")
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, text)
 
     @admin.display(description=_("Running / limit"))

@@ -52,9 +52,10 @@ class WebhookForm(ActionForm):
     )
 
     def prepare(self) -> None:
-        self.fields["queues"] = fields.queues_of(self.target.namespace_id)
+        selected = self.target.queue_ids.split() if isinstance(self.target, Webhook) else []
+        self.fields["queues"] = fields.queues_of(self.target.namespace_id, selected=selected)
         if isinstance(hook := self.target, Webhook):
-            chosen = {"states": hook.states.split(), "queues": hook.queue_ids.split()}
+            chosen = {"states": hook.states.split(), "queues": selected}
             self.initial = {"name": hook.name, "url": hook.url, **chosen, **self.initial}
         else:
             self.initial.setdefault("states", ["FAILED", "UNKNOWN"])

@@ -20,6 +20,7 @@ def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revi
     def run(tx: Tx) -> Plan:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         check_definition(definition, caller.policy)
+        plans.lock_namespace(caller.namespace_id)
         plan, before = plans.find(caller, plan_id, lock=True)
         plans.require_queue(caller, definition)
         if plan.source is not None:

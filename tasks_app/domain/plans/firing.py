@@ -23,7 +23,7 @@ from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx, reading, run_transaction, violated
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
-from tasks_app.domain.plans.plans import find_active, unfinished_task
+from tasks_app.domain.plans.plans import find_active, require_not_deleted, unfinished_task
 from tasks_app.domain.plans.schedule import BadSchedule, Due, Misfire, Overlap, due
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.submission.submission import Accepted, IfHeld, Submission, accept
@@ -325,11 +325,12 @@ def trigger(
 
 
 def _record_triggered(plan: Plan, tx: Tx, task: TaskView) -> None:
-    version, _ = _lock(tx, plan.plan_id)
-    if version is None or version != plan.active_version:
+    current = Plan.objects.select_for_update().get(pk=plan.plan_id)
+    require_not_deleted(current)
+    if current.active_version != plan.active_version:
         raise _Superseded
     at = task.created_at
     # A plan has one firing per instant: if this microsecond is taken, use the next.
     while PlanFiring.objects.filter(plan=plan, fire_time=to_datetime(at)).exists():
         at += 1
-    _insert_fired(tx, plan.plan_id, version, at, task)
+    _insert_fired(tx, plan.plan_id, plan.active_version, at, task)

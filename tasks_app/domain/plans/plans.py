@@ -21,6 +21,7 @@ from tasks_app.domain.plans.definitions import PlanDefinition, check_definition,
 from tasks_app.domain.plans.schedule import BadSchedule, Overlap, next_fire_times
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.domain.tenants.queues import queue_deleted
 from tasks_app.errors import FailedPrecondition, PermissionDenied, first_or_not_found, limit_reached
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
@@ -69,8 +70,8 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         require_name("name", name)
         check_definition(definition, caller.policy)
-        require_queue(caller, definition)
         max_plans = lock_max_plans(caller.namespace_id)
+        require_queue(caller, definition)
         if taken := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
             message = "a plan with this name already exists"
             is_visible = _in_scope(caller, _definition(taken.plan_id, taken.active_version))
@@ -147,6 +148,7 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
 
     def run(tx: Tx) -> PlanView:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
+        lock_namespace(caller.namespace_id)
         plan, definition = find(caller, plan_id, lock=True)
         if not 1 <= version <= plan.versions:
             raise errors.NotFound.about("version", "no such version", "no such version")
@@ -156,7 +158,7 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
             )
         if version != plan.active_version:
             definition = _readable(_definition(plan_id, version))
-            caller.require_queue(definition.task.queue_id)
+            require_queue(caller, definition)
             is_stopped = plan.paused or plan.removed
             changes = {
                 "active_version": version,
@@ -230,15 +232,22 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
 
 
 def require_queue(principal: Principal, definition: PlanDefinition) -> None:
-    queue_id = definition.task.queue_id
+    """Lock the namespace first if the definition becomes active, so that its queue cannot be deleted meanwhile."""
+    queue_id, field = definition.task.queue_id, f"{definition.task.path}.queue_id"
     own = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
-    first_or_not_found(own, "no such queue", field=f"{definition.task.path}.queue_id")
+    queue = first_or_not_found(own, "no such queue", field=field)
     principal.require_queue(queue_id)
+    if queue.deleted_at is not None:
+        raise queue_deleted(field)
+
+
+def lock_namespace(namespace_id: str) -> Namespace:
+    return Namespace.objects.select_for_update().get(namespace_id=namespace_id)
 
 
 def lock_max_plans(namespace_id: str) -> int | None:
     """Locks the namespace and returns its `max_plans`. The lock stops concurrent requests from exceeding the limit."""
-    return Namespace.objects.select_for_update().get(namespace_id=namespace_id).max_plans
+    return lock_namespace(namespace_id).max_plans
 
 
 def require_below_plan_limit(namespace_id: str, max_plans: int | None) -> None:
@@ -256,7 +265,7 @@ def _require_below_paused_limit(namespace_id: str, max_plans: int | None) -> Non
     if max_plans is None:
         return
     maximum = max(limits.PAUSED_PLANS_MAX, limits.PAUSED_PLANS_PER_PLAN * max_plans)
-    count = Plan.objects.filter(Q(paused=True) | Q(removed=True), namespace_id=namespace_id).count()
+    count = Plan.objects.filter(Q(paused=True) | Q(removed=True), namespace_id=namespace_id, deleted_at=None).count()
     if count >= maximum:
         message = (
             f"the namespace has {count} paused plans and the limit is {maximum}; reuse one by adding a version, or have"
@@ -291,7 +300,10 @@ def _audit(tx: Tx, actor: Actor, action: str, plan: Plan, **entry: Any) -> None:
 
 
 def find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Plan, PlanDefinition | None]:
-    """A plan and its active definition. Raises NotFound; PermissionDenied if its queue is outside the scope."""
+    """A plan and its active definition. Raises NotFound; PermissionDenied if its queue is outside the scope.
+
+    A deleted plan can be read, but not locked for a change.
+    """
     rows = Plan.objects.filter(plan_id=plan_id, namespace_id=principal.namespace_id)
     plan = first_or_not_found(rows.select_for_update() if lock else rows, "no such plan")
     definition = _definition(plan_id, plan.active_version)
@@ -301,7 +313,14 @@ def find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Pla
         raise PermissionDenied(
             "the plan's queue cannot be determined, and the credential is restricted to specific queues"
         )
+    if lock:
+        require_not_deleted(plan)
     return plan, definition
+
+
+def require_not_deleted(plan: Plan) -> None:
+    if plan.deleted_at is not None:
+        raise errors.NotFound.about("plan_id", "was deleted", "the plan was deleted")
 
 
 def active_definition(plan: Plan) -> PlanDefinition | None:
@@ -368,7 +387,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
         definition = read_stored(plan.definition)
         return _view(plan, definition) if _in_scope(principal, definition) else None
 
-    rows = own.annotate(definition=F("version_set__definition"))
+    rows = own.filter(deleted_at=None).annotate(definition=F("version_set__definition"))
     return _page(rows, "plan_id", read, limit=limit, after=after or "")
 
 

@@ -47,6 +47,11 @@ def withdraw(tx: Tx, namespace_id: str, worker_id: str) -> None:
     )
 
 
+def is_running(tx: Tx, namespace_id: str, source: str) -> bool:
+    workers = PlanSetWorker.objects.filter(namespace_id=namespace_id, plan_set__source=source)
+    return workers.filter(expires_at__gt=to_datetime(tx.now_us)).exists()
+
+
 def _make_room(tx: Tx, namespace_id: str) -> None:
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
     workers.filter(expires_at__lte=to_datetime(tx.now_us)).delete()

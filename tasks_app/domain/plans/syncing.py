@@ -63,6 +63,8 @@ def sync(
         wanted = _checked(caller, declared)
         _check_aliases(wanted, aliases)
         max_plans = plans.lock_max_plans(caller.namespace_id)
+        for definition in {definition.task.queue_id: definition for definition in wanted.values()}.values():
+            plans.require_queue(caller, definition)
         if not sources.declare(tx, caller.namespace_id, source, worker_id, _digest(wanted)):
             return Synced(in_effect=False)
         synced = _apply(tx, caller, actor, source, wanted, aliases, max_plans=max_plans, fire_first=fire_first)
@@ -96,8 +98,6 @@ def _checked(caller: Principal, declared: Sequence[tuple[str, PlanDefinition]]) 
             raise InvalidArgument.field(f"plans[{index}].name", "is listed twice")
         check_definition(definition, caller.policy)
         wanted[name] = definition
-    for definition in {definition.task.queue_id: definition for definition in wanted.values()}.values():
-        plans.require_queue(caller, definition)
     return wanted
 
 

@@ -124,7 +124,7 @@ def _begin(period: LostPeriod) -> None:
 
 
 def _pause_queues() -> None:
-    for queue in Queue.objects.filter(paused=False):
+    for queue in Queue.objects.filter(paused=False, deleted_at=None):
         queues.pause(operator_of(queue.namespace_id), queue.queue_id, reason=PAUSE_REASON, actor=ACTOR)
 
 

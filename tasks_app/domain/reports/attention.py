@@ -110,7 +110,7 @@ dead_letters = partial(tasks_needing_attention, "DEAD")
 
 def full_queues(tenants: Tenants = None) -> AttentionSummary:
     """Returns the queues that are at their limit of unfinished or running tasks. The start time is not recorded."""
-    full = filter_by_tenants(Queue.objects.filter(QUEUE_IS_FULL), "application_id", tenants)
+    full = filter_by_tenants(Queue.objects.filter(QUEUE_IS_FULL, deleted_at=None), "application_id", tenants)
     return replace(_summarize(full, "updated_at"), oldest_at=None)
 
 

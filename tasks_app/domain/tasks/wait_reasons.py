@@ -77,6 +77,11 @@ def register_worker_lookup(lookup: Callable[[str], Sequence[Worker]]) -> None:
     _workers_of = lookup
 
 
+def has_worker(namespace_id: str, queue_id: str) -> bool:
+    """Whether a connected worker takes tasks from the queue."""
+    return _workers_of is not None and any(queue_id in worker.queue_ids for worker in _workers_of(namespace_id))
+
+
 def explain(task_id: str) -> Waiting | None:
     """Returns why the task is waiting, or None if it is not. The caller must have checked permissions."""
     related = ("handler", "queue", "namespace", "application", "resource", "wait")

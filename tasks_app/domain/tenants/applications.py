@@ -34,7 +34,8 @@ def find_namespace(application: str, namespace: str) -> Namespace:
 
 def queues_by_name(namespace_id: str, names: Iterable[str] | None = None) -> dict[str, str]:
     """Name -> id of the named queues; of all of the namespace for None. Raises NotFound."""
-    found = dict(Queue.objects.filter(namespace_id=namespace_id).order_by("queue_id").values_list("name", "queue_id"))
+    queues = Queue.objects.filter(namespace_id=namespace_id, deleted_at=None)
+    found = dict(queues.order_by("queue_id").values_list("name", "queue_id"))
     if names is None:
         return found
     for name in names:

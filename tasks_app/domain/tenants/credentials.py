@@ -404,5 +404,6 @@ def scope_of(credential_id: str) -> tuple[Namespace, Mapping[str, str]]:
     """The namespace of a credential, and the queues (name -> id) in its scope. Raises NotFound."""
     rows = Credential.objects.select_related("namespace").filter(credential_id=credential_id)
     credential = first_or_not_found(rows, f"no such credential: {credential_id}")
-    names = None if credential.all_queues else credential.queue_scope.values_list("queue__name", flat=True)
+    scope = credential.queue_scope.filter(queue__deleted_at=None)
+    names = None if credential.all_queues else scope.values_list("queue__name", flat=True)
     return credential.namespace, queues_by_name(credential.namespace_id, names)

@@ -16,6 +16,7 @@ from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import (
     AlreadyExists,
+    NotFound,
     PermissionDenied,
     RevisionConflict,
     first_or_not_found,
@@ -23,7 +24,7 @@ from tasks_app.errors import (
     require_length,
 )
 from tasks_app.instants import to_datetime
-from tasks_app.models import Namespace, Queue
+from tasks_app.models import FairnessKey, Namespace, Queue
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, Policy, RetryPriority
 from tasks_app.wire.json_fields import Faults
@@ -53,7 +54,7 @@ class QueueSettings:
 
 
 def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """A new queue of the credential's namespace.
+    """A new queue of the credential's namespace. The name of a deleted queue gets that queue's id again.
 
     Raises InvalidArgument, AlreadyExists (with the `queue_id` that has the name), PermissionDenied for a credential
     that is confined to a list of queues: it could not see the new one. FailedPrecondition at the limit of queues.
@@ -64,7 +65,7 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
             raise PermissionDenied("a credential that is restricted to specific queues cannot create a queue")
         # The lock keeps concurrent calls from passing the limit together.
         namespace = Namespace.objects.select_for_update().get(namespace_id=principal.namespace_id)
-        count, maximum = Queue.objects.filter(namespace=namespace).count(), limits.NAMESPACE_QUEUES_MAX
+        count, maximum = namespace.queues.filter(deleted_at=None).count(), limits.NAMESPACE_QUEUES_MAX
         # A name that is taken is reported before the limit: clients find their queues that way.
         queue = create_in(tx, principal.namespace_id, settings, actor=actor)
         if count >= maximum:
@@ -84,7 +85,12 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
         faults.found.insert(0, {"field": "name", "reason": name_fault})
     if refusal := faults.refusal():
         raise refusal
-    if taken := Queue.objects.filter(namespace=namespace, name=settings.name).first():
+    data = {"name": settings.name, **values}
+    named = Queue.objects.filter(namespace=namespace, name=settings.name)
+    if taken := named.first():
+        if taken.deleted_at is not None and (deleted := named.exclude(deleted_at=None).select_for_update().first()):
+            changes = {**values, "paused": False, "pause_reason": None, "deleted_at": None}
+            return _write(tx, deleted, changes, "queue.create", actor=actor, data=data)
         raise AlreadyExists.about("name", "is taken", "a queue with this name already exists", queue_id=taken.queue_id)
     queue = Queue.objects.create(
         queue_id=ids.new_id(tx.now_us),
@@ -95,7 +101,6 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
         updated_at=to_datetime(tx.now_us),
         **_columns(values, None, tx.now_us),
     )
-    data = {"name": settings.name, **values}
     audit.write(tx, actor, "queue.create", "queue", queue.pk, namespace_id=namespace_id, revision_after=1, data=data)
     return queue
 
@@ -145,13 +150,36 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
     return run_transaction(run)
 
 
+def mark_deleted(tx: Tx, queue: Queue, *, actor: Actor, reason: str | None) -> Queue:
+    """Deletes a locked, empty queue, and the settings of its fairness keys."""
+    FairnessKey.objects.filter(queue_id=queue.queue_id, expires_at=None).delete()
+    changes = {
+        "deleted_at": to_datetime(tx.now_us),
+        "max_unfinished": 0,  # This refuses a submission that has already read the queue.
+        "start_rate": None,
+        "paused": False,
+        "pause_reason": None,
+        "has_restricted_keys": False,
+    }
+    data = {name: getattr(queue, name) for name in ("name", *QUEUE_SETTINGS)}
+    return _write(tx, queue, changes, "queue.delete", actor=actor, reason=reason, data=data)
+
+
 def _locked(tx: Tx, principal: Principal, queue_id: str) -> Queue:
     return get(authorize(tx, principal, Action.QUEUES_MANAGE), queue_id, lock=True)
 
 
 def _write(
-    tx: Tx, queue: Queue, changes: Mapping[str, Any], action: str, *, actor: Actor, reason: str | None = None
+    tx: Tx,
+    queue: Queue,
+    changes: Mapping[str, Any],
+    action: str,
+    *,
+    actor: Actor,
+    reason: str | None = None,
+    data: dict[str, Any] | None = None,
 ) -> Queue:
+    """Changes a locked queue. The audit entry has `data`, or else the values before and after."""
     if not changes:
         return queue
     before = {name: getattr(queue, name) for name in changes}
@@ -162,7 +190,7 @@ def _write(
     audit.write(
         tx, actor, action, "queue", queue.queue_id, namespace_id=queue.namespace_id, reason=reason,
         revision_before=queue.revision, revision_after=queue.revision + 1,
-        data={"before": before, "after": dict(changes)},
+        data=data or {"before": before, "after": dict(changes)},
     )  # fmt: skip
     if not changes.keys().isdisjoint(KEY_LIMITS):
         key_settings.reopen_all(tx, queue.queue_id)
@@ -210,17 +238,24 @@ def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
 
 
 def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
-    """Raises NotFound, PermissionDenied."""
+    """Raises NotFound, PermissionDenied. A deleted queue can be read, but not locked for a change."""
     rows = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(rows.select_for_update() if lock else rows, "no such queue", field="queue_id")
     principal.require_queue(queue_id)
+    if lock and queue.deleted_at is not None:
+        raise queue_deleted()
     return queue
+
+
+def queue_deleted(field: str = "queue_id") -> NotFound:
+    """Relays recognize this error by the detail `deleted`."""
+    return NotFound.about(field, "was deleted", "the queue was deleted; create it again to use it", deleted=True)
 
 
 def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Queue], str | None]:
     """Up to `limit` queues in the credential's scope, oldest first, and the id to continue after (None at the end)."""
-    queues = Queue.objects.filter(namespace_id=principal.namespace_id, queue_id__gt=after or "").order_by("queue_id")
+    queues = Queue.objects.filter(namespace_id=principal.namespace_id, deleted_at=None, queue_id__gt=after or "")
     if principal.queue_scope is not None:
         queues = queues.filter(queue_id__in=principal.queue_scope)
-    found = list(queues[: limit + 1])
+    found = list(queues.order_by("queue_id")[: limit + 1])
     return found[:limit], found[limit - 1].queue_id if len(found) > limit else None

@@ -214,9 +214,10 @@ def _observe(before: Observation) -> Observation:
 
 def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
     """The queues to inspect, longest first, and the ids of those that get series of their own."""
-    named = attention.loads_of(_round_robin(Queue.objects.all())[: min(QUEUES_NAMED, QUEUES_MAX)])
+    existing = Queue.objects.filter(deleted_at=None)
+    named = attention.loads_of(_round_robin(existing)[: min(QUEUES_NAMED, QUEUES_MAX)])
     named_ids = {one.queue_id for one in named}
-    others = Queue.objects.exclude(queue_id__in=named_ids)
+    others = existing.exclude(queue_id__in=named_ids)
     chosen = {one.queue_id: one for one in named}
     for queues in (others.filter(unfinished__gt=0), others.filter(unfinished=0)):
         chosen |= {one.queue_id: one for one in attention.loads_of(_round_robin(queues)[: QUEUES_MAX - len(chosen)])}

@@ -144,6 +144,12 @@ def test_a_queue_from_the_command_line(orbit: Orbit) -> None:
     assert (queue["weight"], queue["default_priority"]) == (5, -2)
     assert orbit("queue", "pause", queue["queue_id"], "--reason", "stop") == "队列 is paused\n"
     assert orbit("queue", "resume", queue["queue_id"]) == "队列 is running\n"
+    file = orbit.write("task.json", json.dumps({"queue": "队列", "handler": "h", "payload": 1}))
+    task_id = accepted(orbit("submit", "-f", file, "--key", "in-a-deleted-queue"))
+    assert "unfinished tasks" in orbit("queue", "delete", "队列", code=1)
+    orbit("task", "cancel", task_id)
+    assert orbit("queue", "delete", "队列") == f"队列 ({queue['queue_id']}) is deleted\n"
+    assert "队列" in orbit("task", "show", task_id)
 
 
 def test_a_plan_from_the_command_line(orbit: Orbit) -> None:
@@ -164,6 +170,8 @@ def test_a_plan_from_the_command_line(orbit: Orbit) -> None:
     assert column(orbit("plan", "firings", plan_id), 3) == [task_id]
     assert "name:       nightly\n" in orbit("plan", "show", plan_id)
     assert column(orbit("plan", "list", "--limit", "200"), 0) == [plan_id]
+    assert orbit("plan", "delete", "nightly") == f"nightly ({plan_id}) is deleted\n"
+    assert "deleted:" in orbit("plan", "show", plan_id)
 
 
 @in_turn("command", ["task show", "queue pause"])

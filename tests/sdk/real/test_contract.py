@@ -37,6 +37,27 @@ def test_an_accepted_task_can_be_read(orbit: OrbitClient, queue: str) -> None:
     assert before - clock_skew <= task.created_at <= datetime.now(UTC) + clock_skew
 
 
+def test_an_empty_queue_is_deleted_and_created_again(orbit: OrbitClient, queue: str) -> None:
+    task_id = orbit.submit_task(key := a_key(), a_task(queue)).task_id
+    with pytest.raises(errors.FailedPrecondition, match="unfinished tasks"):
+        orbit.delete_queue(queue)
+    orbit.cancel_task(task_id, revision="1")
+
+    deleted = orbit.delete_queue(queue)
+
+    assert deleted.deleted_at and deleted == orbit.delete_queue(queue) == orbit.get_queue(queue)
+    assert queue not in [one.name for one in orbit.list_queues()]
+    assert [task.task_id for task in orbit.list_tasks(queue=queue)] == [task_id]
+    assert orbit.submit_task(key, a_task(queue)).deduplicated
+    (item,) = orbit.submit_tasks([BatchItem(a_key(), a_task(queue))]).items
+    assert (item.error.code, item.error.details[0]["deleted"]) == ("NOT_FOUND", True)
+    for change in (lambda: orbit.replay_task(a_key(), task_id), lambda: orbit.pause_queue(queue)):
+        with pytest.raises(errors.NotFound, match="was deleted"):
+            change()
+    assert orbit.create_queue(queue).queue_id == deleted.queue_id
+    assert not orbit.replay_task(a_key(), task_id).deduplicated
+
+
 SAFE_DEFAULTS = RetryPolicy.safe(3, initial_backoff_ms=1000, max_backoff_ms=60_000, multiplier=2)
 
 

@@ -31,6 +31,7 @@ CALLS = {
     "queue_stats": lambda client, queue: client.queue_stats(queue),
     "set_queue_key": lambda client, queue: client.set_queue_key(queue, "customer", weight=2),
     "list_queue_keys": lambda client, queue: client.list_queue_keys(queue),
+    "delete_queue": lambda client, queue: client.delete_queue(queue),
 }
 
 
@@ -57,7 +58,8 @@ def test_every_method_that_takes_a_queue_is_covered():
 
 @pytest.mark.parametrize("run", [call_blocking, call_async])
 def test_a_client_finds_a_later_queue(node, orbit, queue, run):
-    results = {name: run(node, call, queue) for name, call in CALLS.items()}
+    empty = orbit.create_queue(f"{queue}-empty").name
+    results = {name: run(node, call, empty if name == "delete_queue" else queue) for name, call in CALLS.items()}
 
     assert len(results["list_tasks"]) == 3
     assert [key.key for key in results["list_queue_keys"]] == ["customer"]

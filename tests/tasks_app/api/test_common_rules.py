@@ -91,6 +91,7 @@ CASES = [
     Case("PATCH", "/v1/queues/{queue}", Action.QUEUES_MANAGE, 200, {"revision": "1", "max_running": 3}),
     Case("POST", "/v1/queues/{queue}:pause", Action.QUEUES_MANAGE, 200),
     Case("POST", "/v1/queues/{queue}:resume", Action.QUEUES_MANAGE, 200),
+    Case("DELETE", "/v1/queues/{queue}", Action.QUEUES_MANAGE, 409),
     Case("POST", "/v1/plans", Action.PLANS_MANAGE, 201, lambda c: {"name": "new", "definition": c.plan_definition()}),
     Case("POST", "/v1/plans:sync", Action.PLANS_MANAGE, 200, {"source": "shop", "worker_id": "a" * 32, "plans": []}),
     Case("GET", "/v1/plans", Action.PLANS_READ, 200),
@@ -100,6 +101,7 @@ CASES = [
     Case("POST", "/v1/plans/{plan}:pause", Action.PLANS_MANAGE, 200),
     Case("POST", "/v1/plans/{plan}:resume", Action.PLANS_MANAGE, 200),
     Case("POST", "/v1/plans/{plan}:trigger", Action.PLANS_MANAGE, 201, key="k"),
+    Case("DELETE", "/v1/plans/{plan}", Action.PLANS_MANAGE, 200),
 ]
 WITH_A_BODY = [case for case in CASES if case.method in ("POST", "PATCH")]
 # What is refused changes nothing, so that all operations can be asked of the same rows.
@@ -285,7 +287,7 @@ def test_of_the_rules_that_a_request_breaks_the_first_is_reported(case: Case, ca
     def send(sender: Caller, length: int, case: Case = case) -> Answer:
         return case.call(sender, malformed, content="{" * length, content_type="text/plain")
 
-    send(stranger(tenant), 1, replace(case, method="DELETE")).expect(405, "METHOD_NOT_ALLOWED")
+    send(stranger(tenant), 1, replace(case, method="PUT")).expect(405, "METHOD_NOT_ALLOWED")
     send(stranger(tenant), limit + 1).expect(413, "PAYLOAD_TOO_LARGE")
     send(stranger(tenant), limit).expect(401, "UNAUTHENTICATED")
     send(all_but(case.action, tenant), 1).expect(403, "PERMISSION_DENIED")

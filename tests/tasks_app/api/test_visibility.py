@@ -119,6 +119,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("POST", f"{plan}/versions", {"definition": definition}),
         *(Request("POST", f"{plan}:{action}") for action in ("pause", "resume")),
         Request("POST", f"{plan}:trigger", key=f"{queue}-trigger"),
+        Request("DELETE", plan),
     ]
 
 
@@ -130,6 +131,7 @@ def requests_of_namespace(site: Site) -> list[Request]:
     seen = {"operation_id": unknown.operation_id, "state": "UNKNOWN", "reason": "checked"}
     return [
         Request("POST", "/v1/queues", {"name": "another"}),
+        Request("DELETE", f"/v1/queues/{site.tenant.queue()}"),
         *ALERT_REQUESTS,
         Request("POST", "/v1/operations", {"gid": 3, "name": secret, "requester": secret}),
         *(Request("GET", path) for path in ("/v1/operations", "/v1/operations/2")),

@@ -62,6 +62,11 @@ BROKEN: dict[str, list[Row]] = {
     "queue_default_priority_in_range": [{"default_priority": 10}, {"default_priority": -10}],
     "queue_retry_priority_known": [{"retry_priority": "RAISE"}],
     "queue_pause_reason_only_when_paused": [{"paused": False, "pause_reason": "tired"}],
+    "queue_deleted_accepts_nothing": [
+        {"deleted_at": AT},
+        {"deleted_at": AT, "max_unfinished": 1},
+        {"deleted_at": AT, "max_unfinished": 0, "unfinished": 1},
+    ],
     "queue_key_max_running_not_negative": [{"key_max_running": -1}],
     "queue_key_start_rate_is_whole": [
         {f"key_{name}": value for name, value in row.items()}
@@ -148,6 +153,7 @@ BROKEN: dict[str, list[Row]] = {
     "plan_active_version_exists": [{"active_version": 2, "versions": 1}, {"active_version": 0}],
     "plan_paused_fires_nothing": [{"paused": True, "next_fire_at": AT}],
     "plan_removed_fires_nothing": [{"removed": True, "source": "shop", "next_fire_at": AT}, {"removed": True}],
+    "plan_deleted_fires_nothing": [{"deleted_at": AT}, {"deleted_at": 1, "paused": True, "last_fired_at": 2}],
     "plan_version_positive": [{"version": 0}],
     "plan_firing_status_known": [{"status": "LATE"}],
     "plan_firing_accepted_has_task": [{"status": "ACCEPTED"}, {"status": "MISSED", "task_id": an_id(5)}],

@@ -46,7 +46,9 @@ def _show(plan: Plan) -> None:
         "missed": plan.missed,
         "next": ", ".join(cell_text(moment) for moment in plan.next_fire_times) or "-",
     }
-    if plan.source is not None:
+    if plan.deleted_at is not None:
+        lines["deleted"] = plan.deleted_at
+    elif plan.source is not None:
         lines["source"] = plan.source + (" (removed from its code)" if plan.removed else "")
     session.show("\n".join(f"{name + ':':<12}{cell_text(value)}" for name, value in lines.items()))
 
@@ -118,6 +120,13 @@ def pause(plan_id: PlanId, note: Note = None) -> None:
 def resume(plan_id: PlanId, note: Note = None) -> None:
     """Resume a paused plan."""
     _show(session.client.resume_plan(plan_id, note=note))
+
+
+@app.command()
+def delete(plan_id: PlanId) -> None:
+    """Delete a plan. Its tasks and firings stay, and its name becomes free."""
+    deleted = session.client.delete_plan(plan_id)
+    session.show(f"{deleted.name} ({deleted.plan_id}) is deleted")
 
 
 @app.command()

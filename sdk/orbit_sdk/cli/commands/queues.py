@@ -180,6 +180,13 @@ def resume(queue: QueueName) -> None:
     session.show(f"{resumed.name} is running")
 
 
+@app.command()
+def delete(queue: QueueName) -> None:
+    """Delete an empty queue. Its finished tasks stay, and you can create it again."""
+    deleted = session.client.delete_queue(queue)
+    session.show(f"{deleted.name} ({deleted.queue_id}) is deleted")
+
+
 app.command()(queue_keys.keys)
 app.command("set-key")(queue_keys.set_key)
 app.command("pause-key")(queue_keys.pause_key)

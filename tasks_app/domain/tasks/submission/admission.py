@@ -32,6 +32,7 @@ from tasks_app.domain.tasks.submission.values import (
 )
 from tasks_app.domain.tasks.workflows.children import is_flow
 from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
+from tasks_app.domain.tenants.queues import queue_deleted
 from tasks_app.errors import OrbitError
 from tasks_app.rules.debounce import OpenBurst
 from tasks_app.rules.restores import may_have_run
@@ -48,6 +49,7 @@ class QueueRow(NamedTuple):
     unfinished: int
     application_max_unfinished: int | None
     application_unfinished: int
+    deleted_at: int | None
     has_standing_cancels: bool  # whether a bulk cancel in its namespace may cover one of the submissions
 
     def quota_error(self, added_to_queue: int = 0, added_to_application: int = 0) -> OrbitError | None:
@@ -198,6 +200,8 @@ def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> QueueRow:
     if queue is None:
         raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
     snapshot.principal.require_queue(request.queue_id)
+    if queue.deleted_at is not None:
+        raise queue_deleted()
     return queue
 
 
@@ -333,7 +337,7 @@ def _queues_query(namespace_id: str, queue_ids: Collection[str], enqueued_at: in
     has_cancels, params = standing_cancels.exists(namespace_id, enqueued_at)
     return (
         "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished,"
-        f" {has_cancels}"
+        f" q.deleted_at, {has_cancels}"
         " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
         f" WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s",
         [*params, *queue_ids, namespace_id],

@@ -24,6 +24,7 @@ from django.db import close_old_connections
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.client.repeating import jittered
 from orbit_sdk.contrib.django.defining.submissions import find_same_call
 from orbit_sdk.contrib.django.destinations import destination_of
@@ -301,6 +302,8 @@ class Relay:
             return _sent(item.receipt.task_id)
         if item.error is not None and item.error.code == "IDEMPOTENCY_CONFLICT":
             return self._resolve_conflict(entry, item.error)
+        if item.error is not None and any("deleted" in detail for detail in item.error.details):
+            return self._resolve_deleted_queue(entry, item.error)
         if item.error is not None and item.error.code in _FINAL_CODES:
             return _refused(entry, item.error.code, item.error.message)
         return self._postponed(entry, item.error)
@@ -312,6 +315,14 @@ class Relay:
         except OrbitError as error:
             return self._postponed(entry, error)
         return _refused(entry, conflict.code, conflict.message) if holder is None else _sent(holder.task_id)
+
+    def _resolve_deleted_queue(self, entry: DueEntry, deleted: BatchItemError) -> Changes:
+        """Create the queue again, like a relay that has not cached its id. Refuse the entry if that is not allowed."""
+        try:
+            exists = look_up_again(self._client, decode_request(entry.request).queue)
+        except OrbitError as error:
+            return self._postponed(entry, error)
+        return self._postponed(entry, deleted) if exists else _refused(entry, deleted.code, deleted.message)
 
     def _postponed(self, entry: DueEntry, error: OrbitError | None) -> Changes:
         attempts, code = entry.attempts + 1, type(error).__name__

@@ -12,6 +12,7 @@ from django.test import Client
 from django.utils import timezone
 
 from orbit_sdk import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -44,6 +45,20 @@ def test_an_urgent_entry_is_sent_first_and_an_old_one_does_not_starve(orbit: InM
         sender.run_once()
 
     assert {key for key, state in states().items() if state == "SENT"} == {"urgent0", "urgent1", "urgent2", "old"}
+
+
+@pytest.mark.parametrize("makes_queues", [True, False])
+def test_a_relay_treats_a_deleted_queue_like_a_missing_one(orbit: InMemoryOrbit, makes_queues: bool) -> None:
+    if makes_queues:
+        make_missing_queues(orbit)
+    orbit.delete_queue(a_task().queue)
+    write("late")
+
+    Relay(orbit).run_once()
+    age_entries(1)
+    Relay(orbit).run_once()
+
+    assert states() == {"late": "SENT" if makes_queues else "REFUSED"}
 
 
 def test_a_busy_relay_deletes_expired_entries(orbit: InMemoryOrbit) -> None:

@@ -1,0 +1,95 @@
+"""Deletes plans and queues. Their rows stay, because history refers to them (docs/internals/decisions/deleting.md).
+
+Both lock the namespace first, as does every change to the queue that a plan submits to.
+"""
+
+from django.db.models import F
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.plans import plans, sources
+from tasks_app.domain.tasks import wait_reasons
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.errors import FailedPrecondition
+from tasks_app.instants import to_datetime
+from tasks_app.models import Plan, PlanVersion, Queue, Task
+from tasks_app.states import Action
+
+
+def delete_plan(principal: Principal, plan_id: str, *, actor: Actor, reason: str | None = None) -> None:
+    """Stops a plan permanently and frees its name. Tasks that it has submitted are not affected. Idempotent.
+
+    Raises NotFound, PermissionDenied, and FailedPrecondition if a running worker would create the plan again.
+    """
+
+    def run(tx: Tx) -> None:
+        caller = authorize(tx, principal, Action.PLANS_MANAGE)
+        plans.lock_namespace(caller.namespace_id)
+        plan, _ = plans.find(caller, plan_id)
+        if plan.deleted_at is not None:
+            return
+        plan, _ = plans.find(caller, plan_id, lock=True)
+        if plan.source is not None and not plan.removed and sources.is_running(tx, plan.namespace_id, plan.source):
+            message = (
+                "a running worker declares the plan; remove it from the code, or stop the workers and wait a minute"
+            )
+            raise FailedPrecondition.about("plan_id", "is declared by a running worker", message, source=plan.source)
+        now = to_datetime(tx.now_us)
+        changes = {
+            "deleted_at": max(now, plan.last_fired_at or now),  # It may have fired while we waited for its lock.
+            "deleted_name": plan.name,
+            "name": f" deleted {plan_id}",  # No valid name begins with a space.
+            "paused": True,
+            "note": None,
+            "next_fire_at": None,
+            "removed": plan.source is not None,  # A sync then ignores it.
+        }
+        plans.write(tx, actor, "plan.delete", plan, changes, reason=reason, data={"name": plan.name})
+
+    run_idempotent_transaction(run)
+
+
+def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: str | None = None) -> Queue:
+    """Deletes a queue that nothing uses. Idempotent. Raises NotFound, PermissionDenied and FailedPrecondition."""
+    # This check needs no lock: a worker that connects later only finds no tasks in the queue.
+    has_worker = wait_reasons.has_worker(principal.namespace_id, queue_id)
+
+    def run(tx: Tx) -> Queue:
+        caller = authorize(tx, principal, Action.QUEUES_MANAGE)
+        plans.lock_namespace(caller.namespace_id)
+        queue = queues.get(caller, queue_id)
+        if queue.deleted_at is not None:
+            return queue
+        _require_no_plan(queue)
+        queue = queues.get(caller, queue_id, lock=True)
+        _require_empty(queue)
+        if has_worker:
+            message = "a connected worker serves the queue; stop it, or restart it without the queue"
+            raise FailedPrecondition.about("queue_id", "has a connected worker", message)
+        return queues.mark_deleted(tx, queue, actor=actor, reason=reason)
+
+    return run_idempotent_transaction(run)
+
+
+def _require_no_plan(queue: Queue) -> None:
+    """A paused plan counts, because it can be resumed. The sync that brings back a removed one checks its queue."""
+    in_use = Plan.objects.filter(namespace_id=queue.namespace_id, deleted_at=None, removed=False)
+    active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
+    for plan_id, name, raw in active.values_list("plan_id", "plan__name", "definition"):
+        definition = plans.read_stored(raw)
+        if definition is not None and definition.task.queue_id == queue.queue_id:
+            message = f"the plan {name} submits to the queue; delete the plan or change its queue"
+            raise FailedPrecondition.about("queue_id", "is used by a plan", message, plan_id=plan_id)
+
+
+def _require_empty(queue: Queue) -> None:
+    """The queue must be locked. A transaction that adds or ends a task updates the queue's counter under that lock."""
+    if queue.unfinished:
+        message = "the queue has unfinished tasks; wait for them, or cancel or resolve them"
+        raise FailedPrecondition.about("queue_id", "has unfinished tasks", message, current=queue.unfinished)
+    dead_letters = Task.objects.filter(namespace_id=queue.namespace_id, attention="DEAD", queue_id=queue.queue_id)
+    if using_index(dead_letters, "task_needing_attention").exists():
+        message = "the queue has dead letters; replay or dismiss them"
+        raise FailedPrecondition.about("queue_id", "has dead letters", message)

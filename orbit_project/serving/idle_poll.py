@@ -42,6 +42,7 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
         ("fairness keys", "SELECT 0 FROM orbit_queue WHERE has_fairness_keys LIMIT 1"),
         ("plans", _earliest("orbit_plan", "next_fire_at")),
         ("webhooks", "SELECT 0 FROM orbit_webhook WHERE paused_at IS NULL LIMIT 1"),
+        ("erasure", _earliest("orbit_erasure", "due_at")),
         ("bulk operations", _earliest("orbit_bulk_operation", "run_at")),
         ("observation", "SELECT COALESCE(MIN(due_at), 0) FROM orbit_observation"),
     ]

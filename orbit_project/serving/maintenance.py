@@ -14,6 +14,7 @@ from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH, recheck_resource_keys
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.upkeep import observation
+from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.retention import Retention
 from tasks_app.domain.webhooks.deliveries import Deliveries
@@ -33,6 +34,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("fairness keys", 2.0, KeyUpkeep().step, load=load),
         Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),
         Loop("webhooks", 1.0, Deliveries().step, load=load),
+        Loop("erasure", 1.0, erase_due, load=load),
         Loop("bulk operations", 2.0, bulk_runner.step, load=load),
         Loop("observation", 5.0, _observe, load=load),
         Loop("alerts", 5.0, Alerts().step, load=load),

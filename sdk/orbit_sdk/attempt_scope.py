@@ -16,6 +16,7 @@ _RAISED_TOKEN_DIGITS = 16  # `orbit_recover` raises fencing tokens to its own ti
 class Scope(NamedTuple):
     restore_token: str | None = None  # for submissions, if the task may have made them before a restore
     write_guard: Callable[[Any, str], None] | None = None  # in atomic work, gets each connection and statement
+    mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
 
 
 _EMPTY = Scope()

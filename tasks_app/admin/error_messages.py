@@ -41,6 +41,7 @@ MESSAGES: Final = (
     gettext_noop("its worker reported success after the lease expired; resolve the task individually"),
     gettext_noop("only a FAILED task can be dismissed; this one is %(state)s"),
     gettext_noop("the task was already replayed"),
+    gettext_noop("the task cannot be replayed, because its sensitive payload was erased"),
     gettext_noop("the task ended during this request: replay it again"),
     gettext_noop("the task is a replay that was undone: replay the original task instead"),
     gettext_noop("an unfinished task has the same unique key"),

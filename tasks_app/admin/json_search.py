@@ -35,6 +35,11 @@ def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
     return as_typed | Q(unspaced, *(_in_any_spelling(f"{field}__{lookup}", phrase) for phrase in phrases))
 
 
+def payload_contains(text: str) -> Q:
+    """Matches tasks. Matching a sensitive payload would reveal it piece by piece."""
+    return json_contains("payload", text) & Q(is_sensitive=None)
+
+
 def json_contains_in_any_case(field: str, text: str) -> Q:
     """`icontains` alone is case-sensitive on MariaDB and MySQL, because Orbit's columns have a binary collation."""
     # Lowering a column leaves its escapes unchanged, and on SQLite all letters outside ASCII.

@@ -117,6 +117,9 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
             "none. Not allowed together with `debounce` or `parent_task_id`."
         ),
     ),
+    "sensitive": described(
+        BOOLEAN, "Hides the payload, and erases it once the task can no longer run or be replayed. Children inherit it."
+    ),
     "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
     "parent_fencing_token": STRING,
     "restore_token": described(
@@ -148,6 +151,8 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "resource_key": ref("Name"),
     "fairness_key": ref("Name"),
     "unique_key": ref("Name"),
+    "sensitive": described(BOOLEAN, "The payload is hidden, so `payload` is null."),
+    "erased_at": described(ref("Instant"), "When the sensitive payload was erased."),
     "created_at": ref("Instant"),
     "updated_at": ref("Instant"),
     "finished_at": ref("Instant"),
@@ -173,6 +178,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
 _OPTIONAL_OF_TASK: Final = (
     "priority losses deadline_at attempt_timeout_ms resource_key fairness_key finished_at result error cancel_requested"
     " replayed_from replayed_as superseded_by plan_id parent_task_id yields waiting progress contents_hidden unique_key"
+    " sensitive erased_at"
 ).split()
 _NOT_IN_SUMMARY: Final = ("payload", "waiting", "progress", "contents_hidden")
 _PAYLOAD_HIDDEN: Final = described(BOOLEAN, "If the credential lacks `plans:read`, `definition.task.payload` is null.")

@@ -227,6 +227,7 @@ class Task(Endpoint):
         parameters=[
             WAIT_MS,
             Parameter("revision", ref("Revision"), "The last revision that the client has seen."),
+            Parameter("reveal", BOOLEAN, "Returns the payload of a sensitive task. Requires `workers:consume`."),
             Parameter("If-None-Match", STRING, "The `ETag` values that the client has cached.", location="header"),
         ],
         responses={
@@ -238,9 +239,12 @@ class Task(Endpoint):
     def get(self, request: Request, task_id: str) -> HttpResponse:
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=limits.WAIT_MS_MAX)
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
+        reveal = bool(self.query.flag("reveal"))
         task = reads.get(self.principal, task_id)
+        if reveal:
+            self.principal.require(Action.WORKERS_CONSUME)
         reason = wait_reasons.explain(task_id) if task.state in WAITING else None
-        document = visibility.task(self.principal, task, wait_reason=reason)
+        document = visibility.task(self.principal, task, wait_reason=reason, reveal=reveal)
         if task.attempts and (progress := history.latest_progress(task_id)):
             percent, message = progress
             document["progress"] = {"percent": percent} | ({} if message is None else {"message": message})

@@ -27,9 +27,11 @@ from tasks_app.wire.strict_json import parse_document
 _LISTS_OF_TASKS = ("holders", "unknown_children")  # members of `Waiting.detail`
 
 
-def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None) -> Document:
+def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None, reveal: bool = False) -> Document:
     """A whole task. Without `tasks:read` its `payload` is null, because the schema requires that member."""
     (view,) = tasks(principal, [view])
+    if view.is_sensitive and not reveal:
+        view = replace(view, payload=None)
     if principal.may(Action.TASKS_READ):
         return documents.task_document(view, principal.policy, waiting=waiting(principal, wait_reason))
     redacted = replace(view, payload=None, result=None, error=None)

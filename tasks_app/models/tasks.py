@@ -90,6 +90,8 @@ class Task(models.Model):
     origin = AsciiField(max_length=64, null=True, db_comment="identifies the work across replays and restores")
     unique_key = ExactTextField(max_length=128, null=True, db_comment="submits with this key join the unfinished task")
     expires_in_ms = models.BigIntegerField(null=True, db_comment="as submitted; a replay gets this period again")
+    is_sensitive = models.BooleanField(null=True, db_comment="true: the payload is hidden and later erased; else NULL")
+    erased_at = InstantField(null=True, db_comment="when the sensitive payload was erased")
 
     class Meta:
         db_table = "orbit_task"

@@ -41,6 +41,7 @@ OPTIONAL: Final = (
     "fairness_key",
     "debounce",
     "unique_key",
+    "sensitive",
 )
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
 _KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
@@ -74,6 +75,7 @@ class SubmitRequest:
     debounce: Debounce | None = None
     unique_key: str | None = None
     restore_token: str | None = None  # not in the digest
+    sensitive: bool = False
     path: str = field(default="", compare=False)
     payload_digest: bytes = field(default=b"", compare=False, repr=False)
 
@@ -101,6 +103,7 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
         fairness_key=fields.string("fairness_key"),
         debounce=read_debounce(fields),
         unique_key=fields.string("unique_key"),
+        sensitive=bool(fields.boolean("sensitive")),
         path=node.path,
         payload_digest=hashlib.sha256(canonical(payload)).digest(),
     )
@@ -244,6 +247,8 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
         normalized["debounce"] = [request.debounce.key, request.debounce.wait_ms, request.debounce.max_wait_ms]
     if request.unique_key is not None:
         normalized["unique_key"] = request.unique_key
+    if request.sensitive:
+        normalized["sensitive"] = True
     return hashlib.sha256(_DIGEST_FORM + json.dumps(normalized, sort_keys=True).encode("ascii")).digest()
 
 

@@ -67,6 +67,7 @@ def bulk_operation(tenant):
         ("fairness keys", lambda tenant: f.submit(tenant, fairness_key="k")),
         ("plans", due_plan),
         ("webhooks", lambda tenant: make_webhook(tenant, "https://shop.example/hook")),  # nothing is sent to it
+        ("erasure", lambda tenant: f.cancel(tenant, f.submit(tenant, sensitive=True))),
         ("bulk operations", bulk_operation),
         ("observation", lambda tenant: Observation.objects.update(due_at=f.now())),
         ("observation", lambda tenant: Observation.objects.all().delete()),

@@ -62,7 +62,7 @@ def clean() -> None: ...
 
 def options() -> None:
     app.task(name="send", version="v2", priority=Priority.HIGH, on_settled=send)
-    send.apply_async(("a",), {"subject": "Bye"}, delay=60, key="bye", unique=True)
+    send.apply_async(("a",), {"subject": "Bye"}, delay=60, key="bye", unique=True, sensitive=True)
     app.task(bind=True)  # mistake
     app.task(queue_name="mail")  # mistake
     app.task(timeout="30")  # mistake

@@ -13,7 +13,7 @@ def confirm(order_id: int, note: str = "") -> str:
     return f"{order_id} {note}"
 
 
-@task(timeout=30, queue_name="links", priority=5, unique=True)
+@task(timeout=30, queue_name="links", priority=5, unique=True, sensitive=True)
 async def check_link(url: str) -> int:
     return len(url)
 
@@ -61,6 +61,7 @@ def options(flag: bool) -> None:
     task(retry_on=ValueError())  # mistake
     task(priority="high")  # mistake
     task(unique=1.5)  # mistake
+    task(sensitive="link")  # mistake
     task(key=find_charge)  # mistake
     task(aliases="old")  # mistake
     task(on_settled=find_charge)  # mistake

@@ -368,6 +368,7 @@ def _task(attempt_description: str) -> Schema:
             "parent_task_id": ref("id"),
             "traceparent": STRING,
             "origin": STRING,
+            "sensitive": described({"const": True}, "Keep the payload out of logs, errors and progress messages."),
         },
     )
 

@@ -127,6 +127,7 @@ def _task(
         parent_task_id=task.parent_task_id if may_see_parent else None,
         traceparent=claimed.traceparent,
         origin=origin_of(task.task_id, task.origin),
+        sensitive=True if task.is_sensitive else None,
     )
     return _splice(members, "payload", claimed.payload)
 

@@ -9,6 +9,7 @@ import json
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from orbit_project.serving.outboxes.updates import COMMAND_TABLE, ENTRY_TABLE
@@ -30,6 +31,8 @@ from tasks_app.errors import (
 )
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.shared.messages import NO_SUCH_TASK
+from tasks_app.shared.outbox.erasures import DUE_ERASURES, erase_due
+from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
 
 _log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
@@ -74,15 +77,22 @@ class Commands:
         canceled = "'CANCELING', 'CANCELED', 'CANCEL_REFUSED'"
         is_unsent = f"e.state <> 'SENT' AND (e.state = 'PENDING' OR e.error_code NOT IN ({canceled}))"
         due = self._project.execute(
-            f"SELECT c.reference FROM {COMMAND_TABLE} c"
+            f"SELECT * FROM (SELECT c.reference FROM {COMMAND_TABLE} c"
             " WHERE c.state = 'PENDING' AND c.destination = '' AND c.next_attempt_at <= %s"
             # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
             f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND {is_unsent}) IS NULL"
-            f" ORDER BY c.next_attempt_at LIMIT {COMMANDS_PER_ROUND}",
+            f" ORDER BY c.next_attempt_at LIMIT {COMMANDS_PER_ROUND}) commands"
+            # A row without a reference says that erasures are due, which saves an idle outbox a statement.
+            f" UNION ALL SELECT NULL FROM (SELECT 1 {DUE_ERASURES} LIMIT 1) erasures",
+            self._project.timestamp(),
+            "",
             self._project.timestamp(),
         )
         for (reference,) in dict.fromkeys(due):
-            self._deliver_in_order(self._principal(), reference)
+            if reference is None:
+                erase_due(self._project, "", partial(_has_ended, self._principal()))
+            else:
+                self._deliver_in_order(self._principal(), reference)
         return bool(due)
 
     def prune_refused(self, before: Any) -> None:
@@ -168,6 +178,12 @@ def _placeholder(request: str) -> str:
     members = {name: node.raw for name, node in nodes.items() if name not in ("available_at", "debounce")}
     members |= {"delay_ms": str(PLACEHOLDER_DELAY_MS), "expires_in_ms": str(PLACEHOLDER_EXPIRES_IN_MS)}
     return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"
+
+
+def _has_ended(principal: Principal, task_id: str) -> bool:
+    """A missing task may have been lost in a restore, and `orbit_recover` then needs its entry."""
+    task = reads.find(principal, task_id)
+    return task is not None and task.state in FINAL_STATES
 
 
 def _find_task(principal: Principal, reference: str) -> str:

@@ -168,6 +168,7 @@ class Flow:
             priority=self._own_priority(priority_of),
             retry=RetryPolicy.safe(),
             fairness_key=_common_fairness_key(whole),
+            sensitive=any(one.options.sensitive for one in self.tasks),
         )
         options = {"expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce}
         task = TaskOptions.of_call(options).apply(with_start_time(task, delay, run_after), (), {})

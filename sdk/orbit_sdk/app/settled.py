@@ -25,10 +25,12 @@ from orbit_sdk.tasks.settled import (
     can_follow,
     follower_key,
     follower_kwargs,
+    is_too_late,
     pause_after,
     read_feed,
     settled_task,
 )
+from orbit_sdk.worker.masking import masking
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
@@ -88,12 +90,13 @@ class SettledAppTasks:
         """If the event settles a task of the App, `submit` its `on_settled` task with a key. Raises OrbitError."""
         settled = settled_task(client, event)
         follower = None if settled is None else self._followers.get((settled.handler, settled.handler_version))
-        if settled is None or follower is None:
+        if settled is None or follower is None or is_too_late(client, event, settled):
             return
         try:
             request = self._request(follower, settled)
         except Exception:  # A key function can raise anything, and must not block later events.
-            _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
+            with masking(settled.payload, when=settled.sensitive):
+                _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
             return
         try:
             submit(follower_key(event), request)
@@ -110,7 +113,7 @@ class SettledAppTasks:
         )
         args, kwargs = original._restored_arguments(settled.payload["args"], settled.payload["kwargs"])
         kwargs = follower_kwargs(follower.function, args, kwargs, settled, takes_context=follower._takes_context)
-        return follower.request(args, kwargs)
+        return follower.request(args, kwargs, sensitive=settled.sensitive or None)
 
     def _saved_cursor(self, client: OrbitClient) -> str | None:
         newest = next(client.list_tasks(handler=self._checkpoint_handler, page_size=1), None)

@@ -67,6 +67,8 @@ class SubmitTask:
     `debounce`, only the last task of a burst runs. It cannot be combined with `available_at` or `delay_ms`.
 
     While a task with the same queue, handler and `unique_key` is unfinished, Orbit returns that task and creates none.
+
+    Orbit hides a `sensitive` payload, and erases it once the task can no longer run or be replayed.
     """
 
     queue: str
@@ -87,10 +89,13 @@ class SubmitTask:
     debounce: Annotated[Debounce, ReadBy(read_debounce)] | None = None
     unique_key: str | None = None
     restore_token: str | None = None  # by default that of the running task, if it may have run before a restore
+    sensitive: bool = False
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """The fields that were given, as JSON. Raises InvalidRequest."""
         self._check_unique_key(place)
+        if type(self.sensitive) is not bool:
+            raise InvalidRequest(f"{place}.sensitive", "must be True or False")
         moment = self.available_at
         available_at = None if moment is None else checked_instant(moment, place=f"{place}.available_at")
         retry: object = self.retry
@@ -101,7 +106,7 @@ class SubmitTask:
         converted = {"available_at": available_at, "retry": policy, "debounce": self._debounce_json(place)}
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
             converted["restore_token"] = attempt_scope.current().restore_token
-        given = without_none({**vars(self), **converted, "payload": None})
+        given = without_none({**vars(self), **converted, "sensitive": self.sensitive or None, "payload": None})
         return {**given, "payload": self.payload}
 
     def _check_unique_key(self, place: str) -> None:
@@ -235,6 +240,8 @@ class TaskSummary(RawModel):
     fairness_key: str | None = field(default=None, kw_only=True)
     superseded_by: Id | None = field(default=None, kw_only=True)  # the debounced task that replaced this one
     unique_key: str | None = field(default=None, kw_only=True)
+    sensitive: bool = field(default=False, kw_only=True)  # The payload is hidden.
+    erased_at: datetime | None = field(default=None, kw_only=True)
 
     @property
     def ended(self) -> bool:

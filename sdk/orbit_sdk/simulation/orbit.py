@@ -253,7 +253,10 @@ class _MemoryTransport:
                 return cancel_matching(store, [store.task(task["task_id"]) for task in reversed(found)], document)
             case "GET /v1/tasks/{id}":
                 task = store.task(task_id)
-                return _task(task, waiting=key_waiting_reason(store, task))
+                shown = _task(task, waiting=key_waiting_reason(store, task))
+                if query.get("reveal") == "true":
+                    shown["task"]["payload"] = task.document["payload"]
+                return shown
             case "GET /v1/tasks/{id}/steps":
                 return _steps(store.task(task_id))
             case "GET /v1/tasks/{id}/attempts":
@@ -391,7 +394,8 @@ def _queue(queue: QueueRow) -> Json:
 
 
 def _steps(task: TaskRow) -> Json:
-    steps = [{"name": name, "state": "DONE", "result": result} for name, result in task.steps.items()]
+    results = dict.fromkeys(task.steps) if task.sensitive else task.steps
+    steps = [{"name": name, "state": "DONE", "result": result} for name, result in results.items()]
     if task.open_step is not None:
         steps.append({"name": task.open_step, "state": "OPEN"})
     return {"items": [{**step, "attempt": task.attempts} for step in steps]}

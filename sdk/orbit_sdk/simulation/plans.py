@@ -37,7 +37,9 @@ class ScheduleClock:
             jumps = self._jumps[self._fired.get(schedule.name, 0) :]
             self._fired[schedule.name] = len(self._jumps)
             for _ in range(sum(_firings(schedule, jump) for jump in jumps)):
-                orbit.submit_task(f"plan:{secrets.token_hex(16)}", replace(schedule.task, debounce=None))
+                orbit.submit_task(
+                    f"plan:{secrets.token_hex(16)}", replace(schedule.task, debounce=None, sensitive=False)
+                )
 
 
 def _firings(schedule: Schedule, jump: _Jump) -> int:

@@ -19,6 +19,7 @@ from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.shared.gathers import unrecorded_parts
 from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
+from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
 from orbit_sdk.simulation.submissions import Refused, digest_of, invalid, read_submission
 from orbit_sdk.states import ENDS, EventType, Policy, TaskState
@@ -34,6 +35,8 @@ def as_json(row: object, model: type[Model]) -> dict[str, Any]:
     """A row as the API shows it. Fields that a task's row lacks are taken from its submission."""
     submitted = getattr(row, "document", {})
     members = {one.name: getattr(row, one.name, submitted.get(one.name)) for one in fields(model)}  # type: ignore[arg-type]
+    if members.get("sensitive"):
+        members["payload"] = None
     shown = without_none({**members, "revision": str(members["revision"])})
     return {name: format_instant(value) if isinstance(value, datetime) else value for name, value in shown.items()}
 
@@ -89,6 +92,9 @@ class TaskRow:
     replayed_as: str | None = None
     superseded_by: str | None = None
     dismissed: bool = False
+    sensitive: bool | None = None
+    erased_at: datetime | None = None
+    reconciled_at: datetime | None = None  # if a reconciliation ended it
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None
     step_reconcile: str | None = None  # what the open step declared, as JSON text
@@ -303,6 +309,7 @@ class Store:
             state=TaskState.SCHEDULED if available_at > now or submission["delay_ms"] else TaskState.READY,
             fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
             burst_started_at=burst_started_at,
+            sensitive=document.get("sensitive") or (None if parent is None else parent.sensitive),
         )
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
@@ -328,6 +335,8 @@ class Store:
         task.revision += 1
         task.updated_at = self.now()
         task.finished_at = task.updated_at if state in ENDS else None
+        if event == "RECONCILED":
+            task.reconciled_at = task.finished_at
         self.add_event(task, event or state.value)
 
     def add_event(self, task: TaskRow, event: str) -> None:
@@ -433,6 +442,7 @@ class Store:
                 task.state, task.wait = TaskState.READY, None
             if task.state in _NOT_STARTED and task.deadline_at is not None and task.deadline_at <= now:
                 self.move(task, TaskState.EXPIRED)
+        erase_unneeded(self.tasks, now)
 
     def check_revision(self, task: TaskRow, revision: str) -> None:
         if revision != str(task.revision):
@@ -510,12 +520,16 @@ class Store:
                 raise Refused("FAILED_PRECONDITION", f"the task is {source.state}")
             if source.replayed_as is not None:
                 raise Refused("ALREADY_EXISTS", "it was replayed already", task_id=source.replayed_as)
+            if source.erased_at is not None:
+                raise Refused("FAILED_PRECONDITION", "the task's sensitive payload was erased", field="task_id")
+        elif source.erased_at is not None and self.records["task.replay", key][1]["task_id"] == source.replayed_as:
+            return {**self.records["task.replay", key][1], "deduplicated": True}  # Its request cannot be rebuilt.
         with_steps = document.pop("steps", True)
         left_out = ("available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token")
         resubmission = {name: value for name, value in source.document.items() if name not in left_out}
         if _is_placeholder(source.document):  # That deadline is not the caller's.
             del resubmission["expires_in_ms"]
-        resubmission |= without_none({"fairness_key": source.fairness_key})
+        resubmission |= without_none({"fairness_key": source.fairness_key, "sensitive": source.sensitive})
         if ("task.replay", key) not in self.records and (holder := self._holder(resubmission)) is not None:
             detail = {"field": "unique_key", "reason": "is held by an unfinished task", "task_id": holder.task_id}
             raise Refused("FAILED_PRECONDITION", "an unfinished task has the same unique key", **detail)

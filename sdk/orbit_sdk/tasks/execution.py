@@ -190,6 +190,7 @@ def register(
             process=is_process,
             steps=has_steps,
             atomic=bool(options.atomic),
+            sensitive=bool(options.sensitive),
             reconcile=reconcile,
             reconcile_after=options.reconcile_after,
         )

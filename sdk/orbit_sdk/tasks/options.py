@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 
 from orbit_sdk import limits
 from orbit_sdk.encoding.names import checked_duration, checked_integer, checked_name, string_or_function
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
@@ -56,6 +57,7 @@ class CallOptions(TypedDict, total=False):
     fairness_key: Key | None
     debounce: Debounce | None
     unique: bool | Key | None
+    sensitive: bool | None
 
 
 class DefinitionOptions(CallOptions, total=False):
@@ -100,6 +102,7 @@ class TaskOptions:
     reconcile: Callable[..., object] | str | None = None
     reconcile_after: timedelta | None = None
     ignore_in_keys: tuple[str, ...] | None = None
+    sensitive: bool | None = None
 
     def __post_init__(self) -> None:
         for name, value in self.given().items():
@@ -223,7 +226,8 @@ class TaskOptions:
             "resource_key": call.key(self.resource_key, "resource_key"),
             "fairness_key": call.key(self.fairness_key, "fairness_key"),
             "debounce": self._debounce_for(call),
-            "unique_key": call.digest() if self.unique is True else call.key(self.unique or None, "unique"),
+            "unique_key": self._unique_key_for(call),
+            "sensitive": self.sensitive or None,
         }
         return replace(submission, **{name: value for name, value in members.items() if value is not None})
 
@@ -236,7 +240,16 @@ class TaskOptions:
     def _debounce_for(self, call: KeyedCall) -> Debounce | None:
         if self.debounce is None or not callable(self.debounce.key):
             return self.debounce
-        return replace(self.debounce, key=call.result_of(self.debounce.key, "debounce.key"))
+        return replace(self.debounce, key=self._unreadable(call.result_of(self.debounce.key, "debounce.key")))
+
+    def _unique_key_for(self, call: KeyedCall) -> str | None:
+        if callable(self.unique):
+            return self._unreadable(call.result_of(self.unique, "unique"))
+        return call.digest() if self.unique is True else self.unique or None
+
+    def _unreadable(self, key: str) -> str:
+        """For keys that only calls of one task share. Other tasks and operators must be able to name the others."""
+        return f"key:{reference_of(key)}" if self.sensitive else key
 
     def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> KeyedCall:
         return KeyedCall(parameters, args, kwargs, self.ignore_in_keys or ())
@@ -416,6 +429,7 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "ignore_in_keys": _keywords,
     "process": _boolean,
     "steps": _boolean,
+    "sensitive": _boolean,
     "atomic": checked_database,
     "reconcile": _function_or_path,
     "reconcile_after": partial(checked_duration, timedelta(0), AFTER_MS_MAX * _MILLISECOND),

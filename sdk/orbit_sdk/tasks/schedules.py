@@ -46,9 +46,9 @@ class Schedule:
         """The definition of its plan.
 
         Runs may overlap, because with SKIP one task with an unknown outcome would stop the schedule indefinitely.
-        Scheduled runs are not debounced.
+        Scheduled runs are not debounced, and have no arguments to hide.
         """
-        task = replace(self.task, debounce=None)
+        task = replace(self.task, debounce=None, sensitive=False)
         if isinstance(self.when, timedelta):
             return client.plan_definition(task, interval_ms=round(self.when.total_seconds() * 1000))
         return client.plan_definition(task, cron=self.when, timezone=self.timezone)

@@ -7,7 +7,9 @@ from typing import Any
 
 from orbit_sdk import signatures
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.errors import InvalidArgument, NotFound
+from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.errors import InvalidArgument, NotFound, PermissionDenied
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.tasks import Task
@@ -50,9 +52,20 @@ def settled_task(client: OrbitClient, event: Event) -> Task | None:
     if event.type is not EventType.RECONCILED or event.state not in ENDS:
         return None
     try:
-        return client.get_task(event.task_id)
+        return task_with_payload(client, event.task_id)
     except NotFound:
         return None
+
+
+def is_too_late(client: OrbitClient, event: Event, settled: Task) -> bool:
+    """Whether the task's arguments were erased. That is logged, unless its `on_settled` task was enqueued in time."""
+    if settled.erased_at is None:
+        return False
+    try:
+        client.get_task(reference_of(follower_key(event)))
+    except (NotFound, PermissionDenied):
+        _log.error("The on_settled task of task %s is skipped: its sensitive arguments were erased.", settled.task_id)
+    return True
 
 
 def follower_key(event: Event) -> str:

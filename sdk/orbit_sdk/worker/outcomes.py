@@ -11,13 +11,14 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from orbit_sdk import limits
+from orbit_sdk import attempt_scope, limits
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
 from orbit_sdk.picklable import PicklableException
+from orbit_sdk.worker.masking import masked, masked_json
 
 _RETRY_REQUESTED = "the handler requested a retry"
 # How deep a result and the details of an error are nested in a `finish` message.
@@ -243,9 +244,9 @@ def _details(details: Any) -> str | None:
     if details is None:
         return None
     try:
-        text = encode_text(details, level=_DETAILS_LEVEL)
+        text = _masked_details(encode_text(details, level=_DETAILS_LEVEL))
     except InvalidJson as error:
-        return encode_text({"left_out": f"the details {error}"})
+        return encode_text({"left_out": masked(f"the details {error}")})
     except Exception as error:  # raised by the value's own methods
         return encode_text({"left_out": clean_message(f"the details cannot be read: {text_of(error)}")})
     if (size := len(text.encode())) > limits.ERROR_DETAILS_BYTES_MAX:
@@ -253,9 +254,19 @@ def _details(details: Any) -> str | None:
     return text
 
 
+def _masked_details(text: str) -> str:
+    if attempt_scope.current().mask is None:
+        return text
+    details = decode(text, numbers=Numbers.LITERAL)
+    hidden = masked_json(details)
+    if isinstance(hidden, dict):  # Programs look these names up.
+        hidden |= {name: details[name] for name in ("exception_class", "step") if name in details}
+    return encode_text(hidden)
+
+
 def clean_message(message: object) -> str:
     """Make `message` valid for Orbit: at most 4096 characters, no U+0000, no lone surrogates."""
-    text = printable(message if isinstance(message, str) else text_of(message))
+    text = printable(masked(message if isinstance(message, str) else text_of(message)))
     return text if len(text) <= limits.ERROR_MESSAGE_LENGTH_MAX else text[: limits.ERROR_MESSAGE_LENGTH_MAX - 1] + "…"
 
 
@@ -264,6 +275,6 @@ def truncated_traceback(error: BaseException) -> str:
     frames = error.__traceback__
     while frames is not None and frames.tb_next is not None and frames.tb_frame.f_code.co_filename.startswith(_PACKAGE):
         frames = frames.tb_next
-    text = printable("".join(traceback.format_exception(type(error), error, frames)))
+    text = printable(masked("".join(traceback.format_exception(type(error), error, frames))))
     end = text.encode()[-_TRACEBACK_BYTES_MAX:].decode("utf-8", "ignore")
     return text if end == text else f"[…]\n{end}"

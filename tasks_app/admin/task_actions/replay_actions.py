@@ -33,7 +33,7 @@ class EditingReplay(AdminAction):
 
 
 def _is_replayable(task: Task) -> bool:
-    return task.replayed_as is None and task.state in REPLAYABLE and not replays.was_undone(task)
+    return not (task.replayed_as or task.erased_at) and task.state in REPLAYABLE and not replays.was_undone(task)
 
 
 @ACTIONS.add(
@@ -122,7 +122,7 @@ ACTIONS += [
         right=Right.SUBMIT_TASK,
         run=_edit_and_replay,
         form=EditAndReplayForm,
-        applies_to=_is_replayable,
+        applies_to=lambda task: _is_replayable(task) and not task.is_sensitive,
         seen=seen_state,
     ),
     EditingReplay(

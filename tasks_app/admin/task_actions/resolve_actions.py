@@ -37,6 +37,7 @@ def example_result(task: Task, name: str) -> str | None:
     latest = Step.objects.order_by("-step_id").values_list("task_id", "name", "state", "decided_by")[:EXAMPLE_STEPS_MAX]
     found = [task_id for task_id, *columns in latest if columns == [name, StepState.DONE, None]]
     same = Task.objects.filter(task_id__in=found, namespace_id=task.namespace_id, handler__handler=task.handler.handler)
+    same = same.filter(is_sensitive=None)
     steps = Step.objects.filter(name=name, task_id=same.order_by("-task_id").values_list("task_id", flat=True).first())
     return steps.values_list("result", flat=True).first()
 

@@ -6,6 +6,7 @@ from typing import Any, ClassVar, Final
 from django import forms
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
+from unfold.widgets import UnfoldBooleanWidget
 
 from tasks_app import limits
 from tasks_app.admin import fields
@@ -65,6 +66,11 @@ class SubmitForm(CreateForm):
         help_text=_('Leave empty for null. A task function needs its arguments as {"args": [], "kwargs": {}}.'),
         bytes_max=limits.PAYLOAD_BYTES_MAX,
         rows=6,
+    )
+    sensitive = forms.BooleanField(
+        label=_("Sensitive: hide the payload, and erase it when it is no longer needed"),
+        required=False,
+        widget=UnfoldBooleanWidget,
     )
     idempotency_key = fields.Text(
         label=_("Idempotency key"),
@@ -188,6 +194,7 @@ def _request(data: FormData) -> SubmitRequest:
         fairness_key=data["fairness_key"],
         debounce=debounce,
         unique_key=data["unique_key"],
+        sensitive=data["sensitive"],
     )
 
 

@@ -29,7 +29,7 @@ def children_address(task_id: str) -> str:
 
 def child_caption(child: Any, *, may_read: bool) -> str:
     """Tell siblings apart: by the start of the payload, or by ID. Their idempotency keys are usually generated."""
-    if not may_read or child.payload_start in ("null", "{}"):
+    if not may_read or child.is_sensitive or child.payload_start in ("null", "{}"):
         return str(child.task_id)
     return shortened(child.payload_start, _CAPTION_MAX)
 

@@ -62,7 +62,7 @@ class TaskExport(OrbitModelAdmin):
         filters = _audited(request, change_list.scan.search_mode)
         record_task_export(operator, file_format=file_format, with_payloads=with_payloads, filters=filters)
         payload_columns = PAYLOAD_COLUMNS if with_payloads else ()
-        read = (*_STORED, "queue_id", "handler_id", "resource_id", *payload_columns, *_LAST_COLUMNS)
+        read = (*_STORED, "queue_id", "handler_id", "resource_id", "is_sensitive", *payload_columns, *_LAST_COLUMNS)
         batches = change_list.batches(request, *read, size=_PAYLOAD_ROWS if with_payloads else None)
         columns = (*COLUMNS, *payload_columns, *_LAST_COLUMNS)
         return export.download(_rows(batches), columns, name="orbit-tasks", file_format=file_format)
@@ -87,6 +87,8 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
         handlers = _by_pk(Handler, tasks, "handler_id", "handler", "handler_version")
         resources = _by_pk(ResourceKey, tasks, "resource_id", "resource_key")
         for task in tasks:
+            if task["is_sensitive"]:
+                task["payload"] = None
             names = (
                 *queues[task["queue_id"]],
                 *handlers[task["handler_id"]],

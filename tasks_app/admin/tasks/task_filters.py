@@ -26,7 +26,7 @@ from tasks_app.admin.filters import (
     sessions_named,
     within_keys,
 )
-from tasks_app.admin.json_search import json_contains
+from tasks_app.admin.json_search import payload_contains
 from tasks_app.admin.labels import state_label
 from tasks_app.admin.paging import Scanned, mark_indexed, scan_of
 from tasks_app.admin.tenant_scope import TenantRelatedFilter, application_ids, namespace_ids
@@ -254,7 +254,7 @@ class PayloadFilter(NameFilter):
         return self.is_allowed
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        return json_contains("payload", name) & payload_search_range(request)
+        return payload_contains(name) & payload_search_range(request)
 
 
 def payload_search_range(request: HttpRequest) -> Q:

@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
@@ -47,7 +48,17 @@ _LAST_PAGE: Final = 0  # Django's paginator returns the last page for a number t
 
 class TaskPage(OrbitModelAdmin):
     payload_fields = ("payload", "result", "error")
-    hidden_fields = (*payload_fields, "traceparent", "lane", "tier", "wake_at", "reference", "expires_in_ms")
+    hidden_fields = (
+        *payload_fields,
+        "traceparent",
+        "lane",
+        "tier",
+        "wake_at",
+        "reference",
+        "expires_in_ms",
+        "is_sensitive",
+        "erased_at",
+    )
     panel_template = "orbit/task.html"
     evidence_template = "orbit/task/evidence.html"
 
@@ -56,6 +67,12 @@ class TaskPage(OrbitModelAdmin):
 
     def routes(self) -> list[Route]:
         return [*super().routes(), ("<str:object_id>/json/<slug:name>/", self.document_view, "tasks_app_task_json")]
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
+        """A lookup such as `?payload__contains=` would reveal a sensitive payload piece by piece."""
+        tasks = super().get_queryset(request)
+        looks_at_payloads = any(name.partition("__")[0] == "payload" for name in request.GET)
+        return tasks.filter(is_sensitive=None) if looks_at_payloads else tasks
 
     def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
         """Return what both the task's page and the pages of its actions show."""
@@ -108,6 +125,8 @@ class TaskPage(OrbitModelAdmin):
         """Return a whole payload, result or error exactly as it is stored. Pages shorten long ones."""
         self.authorize(request, Right.READ_PAYLOAD)
         task, row_id, text = self.get_object(request, object_id), request.GET.get("id", ""), None
+        if task is not None and _is_hidden(task, name):
+            raise Http404
         if task is not None and name in _DOCUMENTS:
             text = getattr(task, name)
         elif task is not None and name in _RELATED_DOCUMENTS and is_id(row_id):
@@ -156,20 +175,25 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
     step = unresolved_step or next(iter(answered_steps(task) if is_dead_letter(task) else ()), None)
     example = example_result(task, step) if step else None
     latest = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
+    form_shows_payload = bool(unresolved_step) and not task.is_sensitive
     documents = {
         name: _Document(title, excerpt(text, SHOWN_CHARACTERS_MAX, document_address(task.task_id, name)))
         for name, title in _DOCUMENTS.items()
-        if (text := getattr(task, name)) is not None
+        if (text := getattr(task, name)) is not None and not _is_hidden(task, name)
     }
     return {
         "error": _error(task.error),
         "documents": documents,
         # The form that resolves a step shows these.
-        "form_shows_whole_payload": bool(unresolved_step) and len(task.payload) <= HINT_CHARACTERS_MAX,
-        "given": highlighted(shortened(task.payload, HINT_CHARACTERS_MAX)) if unresolved_step else None,
+        "form_shows_whole_payload": form_shows_payload and len(task.payload) <= HINT_CHARACTERS_MAX,
+        "given": highlighted(shortened(task.payload, HINT_CHARACTERS_MAX)) if form_shows_payload else None,
         "said": None if latest is None else error_message(latest.error),
         "example": example and highlighted(shortened(example, HINT_CHARACTERS_MAX)),
     }
+
+
+def _is_hidden(task: Task, document: str) -> bool:
+    return bool(task.is_sensitive) and document in ("payload", "step")
 
 
 def _error(text: str | None) -> dict[str, Any]:
@@ -189,7 +213,7 @@ def _object(value: object) -> dict[str, Any]:
 
 
 def _calls(task: Task) -> list[tuple[str, Any, str]]:
-    if len(task.payload) > SHOWN_CHARACTERS_MAX:
+    if task.is_sensitive or len(task.payload) > SHOWN_CHARACTERS_MAX:
         return []
     return [("curl", "curl", as_curl(task)), ("python", "Python", as_python(task))]
 

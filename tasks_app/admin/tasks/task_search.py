@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import filters
 from tasks_app.admin.actions import operator_of_request
-from tasks_app.admin.json_search import json_contains, json_contains_in_any_case
+from tasks_app.admin.json_search import json_contains, json_contains_in_any_case, payload_contains
 from tasks_app.admin.paging import SEARCH_MODE, scan_of
 from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
 from tasks_app.admin.tasks.task_filters import payload_search_range
@@ -101,7 +101,7 @@ def _around(lowest: str | None, highest: str | None) -> Q:
 def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     if request.GET.get(SEARCH_MODE) != JSON_MODE and not _JSON_MEMBER.match(term):
         return None
-    contains = json_contains("payload", term) | json_contains("result", term) | json_contains("error", term)
+    contains = payload_contains(term) | json_contains("result", term) | json_contains("error", term)
     return Match(contains & payload_search_range(request))
 
 

@@ -237,6 +237,7 @@ class Timeline:
             row.notes.append(_("Later attempts get this exception without running the step."))
         if self.may_read:
             row.error = shortened(entry.error, ERROR_SHOWN_MAX)
+        if self.may_read and not self.task.is_sensitive:
             row.error_address = document_address(self.task.task_id, "step", entry.first.step_id)
         return row
 

@@ -17,7 +17,15 @@ from tasks_app.wire.json_fields import Faults, read_object
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
 # The schedule sets the start time. A parent must be a running attempt, which a plan cannot refer to.
-TASK_MEMBERS_UNKNOWN: Final = ("available_at", "debounce", "parent_task_id", "parent_fencing_token", "restore_token")
+# A plan keeps its payload for good, so that cannot be sensitive.
+TASK_MEMBERS_UNKNOWN: Final = (
+    "available_at",
+    "debounce",
+    "parent_task_id",
+    "parent_fencing_token",
+    "restore_token",
+    "sensitive",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,6 +47,7 @@ class TaskView:
     retry: RetryPolicy
     fairness_key: str | None = None
     unique_key: str | None = None
+    is_sensitive: bool | None = None
     # Fields that are empty for a new task:
     revision: int = 1
     attempts: int = 0
@@ -59,6 +60,7 @@ class TaskView:
     result: str | None = None
     error: str | None = None
     superseded_by: str | None = None
+    erased_at: int | None = None
 
 
 _ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an id is random
@@ -68,8 +70,8 @@ _COLUMNS: Final = (
     "t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, {payload}, t.priority, t.state,"
     " t.available_at, t.deadline_at, t.attempt_timeout_ms, k.resource_key, t.plan_id, t.parent_task_id, t.created_at,"
     " t.updated_at, t.retry_mode, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, t.fairness_key,"
-    " t.unique_key, t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
-    " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by"
+    " t.unique_key, t.is_sensitive, t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
+    " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at"
 )
 _RETRY_COLUMNS: Final = slice(16, 21)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
 _ALL_COLUMNS: Final = _COLUMNS.format(payload="t.payload", result="t.result")

@@ -159,6 +159,7 @@ def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payl
         resource_key=None if task.resource is None else task.resource.resource_key,
         fairness_key=task.fairness_key,
         unique_key=unique_key,
+        sensitive=bool(task.is_sensitive),
     )
 
 
@@ -209,6 +210,9 @@ def _mark_replayed(
     if was_undone(source):
         message = "the task is a replay that was undone: replay the original task instead"
         raise errors.FailedPrecondition.about("task_id", "was undone", message, task_id=source.replayed_from)
+    if row.is_sensitive and not Task.objects.filter(task_id=row.task_id, erased_at=None).exists():
+        message = "the task cannot be replayed, because its sensitive payload was erased"
+        raise errors.FailedPrecondition.about("task_id", "was erased", message)
     # The replay becomes a child of an unfinished parent, which then waits for it.
     if any(one.state not in FINAL_STATES and not principal.in_scope(one.queue_id) for one in family.values()):
         message = "the task has an unfinished parent in a queue outside the credential's scope"

@@ -59,6 +59,7 @@ class TaskRow:
     fairness_key: str | None
     replayed_from: str | None
     origin: str | None
+    is_sensitive: bool | None
 
     @property
     def attempt_timeout_at(self) -> int | None:

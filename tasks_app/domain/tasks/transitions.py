@@ -332,6 +332,8 @@ class Ledger:
             )
             self._events.append(row)
             self._hint_about(task, HintKind.TASK_CHANGED, detail=row.state)
+            if task.is_sensitive and row.state in FINAL_STATES:
+                self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [now_us, task.task_id])
         if columns:
             self._add_update(task, columns)
         for name, value in columns.items():

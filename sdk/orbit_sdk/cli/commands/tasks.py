@@ -79,7 +79,9 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "cause details": _details(cause),
         "open step": step,
         "if it happened": step and task_history.continue_command(task, step),
-        "payload": encode_text(as_sent.get("payload")),
+        "payload": ("(erased)" if task.erased_at else "(hidden)")
+        if task.sensitive
+        else encode_text(as_sent.get("payload")),
         "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
     return "\n".join(f"{name + ':':<18}{cell_text(value)}" for name, value in lines.items() if value is not None)

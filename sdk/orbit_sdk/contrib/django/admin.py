@@ -19,6 +19,7 @@ from orbit_sdk.contrib.django.site.access import role_of
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import InvalidRequest, OrbitError
+from orbit_sdk.shared.outbox.erasures import is_sensitive
 from orbit_sdk.states import TaskState
 
 # Translate the model's labels. Migrations run with translations disabled, so they do not detect a change.
@@ -79,7 +80,11 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[OutboxEntry]:
         """Read from the primary, because `send_again` writes to the database that an entry came from."""
-        return super().get_queryset(request).using(outbox.database())
+        entries: QuerySet[OutboxEntry] = super().get_queryset(request).using(outbox.database())
+        # A lookup such as `?request__contains=` would reveal sensitive arguments piece by piece.
+        if any(name.partition("__")[0] == "request" for name in request.GET):
+            return entries.exclude(request__contains='"sensitive":true')
+        return entries
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[OutboxEntry], search_term: str
@@ -132,8 +137,10 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         return dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
 
     def get_fields(self, request: HttpRequest, obj: OutboxEntry | None = None) -> list[Any]:
-        """Leave out empty error fields, which would suggest that a failed task had no error."""
-        hidden = () if obj is None or obj.error_code or obj.error_message else SEND_ERROR_FIELDS
+        """Leave out a sensitive request, and empty error fields, which suggest that a failed task had no error."""
+        hidden = [] if obj is None or obj.error_code or obj.error_message else list(SEND_ERROR_FIELDS)
+        if obj is not None and is_sensitive(obj.request):
+            hidden.append("request")
         return [name for name in super().get_fields(request, obj) if name not in hidden]
 
     def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:

@@ -27,7 +27,7 @@ class OutboxState(models.TextChoices):
 
 
 class OutboxEntry(models.Model):
-    """One submission. Its key and content never change after the commit."""
+    """One submission. Its key and content never change after the commit, but sensitive arguments are erased."""
 
     key: Text = models.CharField(max_length=128, help_text="the idempotency key, given by the business")
     # The digest is unique instead of the key, because the database's collation may ignore case.
@@ -101,7 +101,10 @@ class OutboxEntry(models.Model):
 
 
 class OutboxCommand(models.Model):
-    """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row."""
+    """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row.
+
+    The table also holds the pending erasures of `orbit_sdk.shared.outbox.erasures`, in a state of their own.
+    """
 
     class Action(models.TextChoices):
         CANCEL = "CANCEL", "Cancel"

@@ -35,6 +35,7 @@ class ChildOptions(TypedDict, total=False):
     resource_key: str | None
     fairness_key: str | None
     debounce: Debounce | None
+    sensitive: bool
 
 
 def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:

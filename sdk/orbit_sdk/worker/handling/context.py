@@ -9,6 +9,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
@@ -36,6 +37,7 @@ from orbit_sdk.worker.handling.step_types import After, Reconcile, Refused, step
 from orbit_sdk.worker.handling.steps import Steps, aperform, perform
 from orbit_sdk.worker.handling.waits import NO_DEFAULT
 from orbit_sdk.worker.handling.work import Work
+from orbit_sdk.worker.masking import masking
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
 
 T = TypeVar("T")
@@ -58,6 +60,7 @@ class OfferedTask:
     parent_task_id: str | None = None
     origin: str | None = None  # identifies the work across replays, for the completion record of an atomic task
     traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
+    sensitive: bool = False  # The payload must not appear in logs or errors.
 
     def __init__(self, members: Mapping[str, Any]) -> None:
         self.__dict__.update(members)
@@ -70,6 +73,10 @@ class OfferedTask:
     def deadline_at(self) -> datetime | None:
         text = self.__dict__.get("deadline_at")
         return None if text is None else parse_instant(text)
+
+    def masking(self) -> AbstractContextManager[None]:
+        """The context in which logs and errors hide the payload, if the task is sensitive."""
+        return masking(self.payload, when=True) if self.sensitive else nullcontext()
 
     def __repr__(self) -> str:
         return f"<task {self.task_id} {self.handler}@{self.handler_version} attempt {self.attempt}>"
@@ -186,7 +193,8 @@ class Context:
         if type(percent) is not int or not 0 <= percent <= 100:
             raise InvalidRequest("percent", "must be an integer from 0 to 100")
         if message is not None:
-            message = clean_message(message)
+            with self.task.masking():
+                message = clean_message(message)
             if len(message) > PROGRESS_MESSAGE_LENGTH_MAX:
                 raise InvalidRequest("message", f"must be at most {PROGRESS_MESSAGE_LENGTH_MAX} characters long")
         self._report_progress((percent, message))
@@ -199,7 +207,9 @@ class Context:
         For a Django task from the outbox, both also have `result_id`.
         """
         ids = {"task_id": self.task.task_id, "attempt_id": self.attempt_id, **result_id_field(self.task.payload)}
-        return ContextLog(self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler})
+        return ContextLog(
+            self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler}, self.task.masking
+        )
 
     # -- Steps
 

@@ -62,10 +62,13 @@ class Handler:
     reader: Reader | None  # of the payload
     steps: bool = False  # records steps
     reconciler: Reconciler | None = None
+    sensitive: bool = (
+        False  # applies even to a task that was submitted without the option, or that an older node offers
+    )
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A reader cannot be pickled, so a child process makes its own."""
-        return _handler, (self.name, self.version, self.function, self.run_in, self.steps)
+        return _handler, (self.name, self.version, self.function, self.run_in, self.steps, self.sensitive)
 
     @property
     def label(self) -> str:
@@ -108,6 +111,7 @@ class Handlers:
         reconcile: Callable[[Context, Any], object] | None = None,
         reconcile_after: float | timedelta | None = None,
         atomic: bool = False,
+        sensitive: bool = False,
     ) -> Handler:
         """Raises ConfigError for an invalid name, a wrong signature, or a name and version that are taken."""
         checked_name(name, "a handler's name")
@@ -131,14 +135,16 @@ class Handlers:
             raise ConfigError(f"{name}: reconcile must be a function that takes the context and the payload")
         reconciler = None if reconcile is None else Reconciler(reconcile, checked_after_ms(reconcile_after), atomic)
         run_in = RunIn.PROCESS if process else RunIn.COROUTINE if is_coroutine else RunIn.THREAD
-        handler = replace(_handler(name, version, function, run_in, steps), reconciler=reconciler)
+        handler = replace(_handler(name, version, function, run_in, steps, sensitive), reconciler=reconciler)
         self._handlers[name, version] = handler
         self._announced_bytes += size
         return handler
 
 
-def _handler(name: str, version: str, function: Callable[..., Any], run_in: RunIn, steps: bool) -> Handler:
-    return Handler(name, version, function, run_in, _payload_reader(function, name), steps)
+def _handler(
+    name: str, version: str, function: Callable[..., Any], run_in: RunIn, steps: bool, sensitive: bool = False
+) -> Handler:
+    return Handler(name, version, function, run_in, _payload_reader(function, name), steps, sensitive=sensitive)
 
 
 def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:

@@ -5,12 +5,14 @@ import sys
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, MutableMapping
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
 from orbit_sdk.encoding.safe_text import printable
 from orbit_sdk.limits import LOG_BYTES_MAX
+from orbit_sdk.worker.masking import masked
 from orbit_sdk.worker.observers import errors_printed
 
 _OWN_LOGGER = "orbit_sdk.handler"
@@ -18,30 +20,36 @@ writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", 
 
 
 def _line(level: int, message: str, error: BaseException | None = None) -> str:
-    text = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3] + f"Z {logging.getLevelName(level)} {message}"
     if error is not None:
-        text += "\n" + "".join(traceback.format_exception(error)).rstrip("\n")
+        message += "\n" + "".join(traceback.format_exception(error)).rstrip("\n")
+    text = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3] + f"Z {logging.getLevelName(level)} {masked(message)}"
     return printable(text) + "\n"
 
 
 class ContextLog(logging.LoggerAdapter[logging.Logger]):
     """The logger behind `ctx.log`."""
 
-    def __init__(self, write: Callable[[str], None], extra: Mapping[str, object]) -> None:
+    def __init__(
+        self,
+        write: Callable[[str], None],
+        extra: Mapping[str, object],
+        masking: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
         super().__init__(logging.getLogger(_OWN_LOGGER), extra)
         self._write = write
+        self._masking = masking  # A thread that the task starts does not inherit the attempt's scope.
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         if level >= logging.INFO:
             given = kwargs.get("exc_info")
             error = given if isinstance(given, BaseException) else sys.exc_info()[1] if given else None
-            with errors_printed("writing to the task's log"):
+            with errors_printed("writing to the task's log"), self._masking():
                 try:
                     message = logging.LogRecord(_OWN_LOGGER, level, "", 0, msg, args, None).getMessage()
                 except (TypeError, ValueError, KeyError):  # `logging` itself reports invalid format arguments.
                     message = f"{msg} {args}"
                 self._write(_line(level, message, error))
-        with errors_printed("a log handler"):
+        with errors_printed("a log handler"), self._masking():
             # The caller is one frame further up than usual.
             super().log(level, msg, *args, **{**kwargs, "stacklevel": kwargs.get("stacklevel", 1) + 1})
 
@@ -62,8 +70,9 @@ class TaskLogHandler(logging.Handler):
         write = writer.get()
         if write is not None and record.name != _OWN_LOGGER:  # `ctx.log` has written it itself
             error = record.exc_info[1] if record.exc_info else None
+            masked_error = f"\n{record.exc_text}" if record.exc_text and not record.exc_info else ""
             with errors_printed("writing to the task's log"):
-                write(_line(record.levelno, f"{record.name}: {record.getMessage()}", error))
+                write(_line(record.levelno, f"{record.name}: {record.getMessage()}{masked_error}", error))
 
 
 class LogBuffer:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.client.repeating import RetryBackoff
+from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import (
@@ -137,7 +138,7 @@ class ChildPublisher:
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
         """These tasks with their payloads; None if one has been pruned."""
         try:
-            return _until_known(lambda: [self.client.get_task(task_id) for task_id in task_ids])
+            return _until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
         except NotFound:
             return None
 

@@ -22,6 +22,14 @@ Wait = Callable[[Awaitable[object], OfferedTask], object]  # blocks until an asy
 def find_answer(inquiry: Inquiry, handler: Handler | None, wait: Wait, *, with_traceback: bool) -> Answer:
     """Call the function in this thread. Never raises."""
     task = OfferedTask(inquiry.task)
+    task.sensitive |= handler is not None and handler.sensitive
+    with task.masking():
+        return _find_answer(inquiry, task, handler, wait, with_traceback)
+
+
+def _find_answer(
+    inquiry: Inquiry, task: OfferedTask, handler: Handler | None, wait: Wait, with_traceback: bool
+) -> Answer:
     context = Context(attempt_id=inquiry.attempt_id, fencing_token=inquiry.fencing_token, task=task)
     try:
         function = _bound_function(inquiry, handler, context)

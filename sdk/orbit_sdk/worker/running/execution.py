@@ -35,7 +35,8 @@ def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     _ending.set(ending)
-    with attempt_span(context) as span:
+    context.task.sensitive |= handler.sensitive
+    with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
             result = handler.function(context, payload)
@@ -54,7 +55,8 @@ async def execute_coroutine(
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     ending = _Ending(context, with_traceback, on_outcome)
-    with attempt_span(context) as span:
+    context.task.sensitive |= handler.sensitive
+    with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
             result = await context._await_handler(handler.function(context, payload))

@@ -149,7 +149,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
 
-    task = _build_task(tx, submission, _priority(snapshot, request, parent), _fairness_key(request, parent), burst)
+    task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, burst)
     canceled_by = _covering_cancel(snapshot, submission, task)
     receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
     if receipt is not None:
@@ -263,7 +263,7 @@ def _fairness_key(request: SubmitRequest, parent: TaskRow | None) -> str | None:
 
 
 def _build_task(
-    tx: Tx, submission: Submission, priority: int, fairness_key: str | None, burst: OpenBurst | None
+    tx: Tx, submission: Submission, priority: int, parent: TaskRow | None, burst: OpenBurst | None
 ) -> TaskView:
     request = submission.request
     available_at, deadline_at = resolve_times(request, tx.now_us, burst, enqueued_at=submission.enqueued_at)
@@ -285,8 +285,9 @@ def _build_task(
         created_at=tx.now_us,
         updated_at=tx.now_us,
         retry=request.retry,
-        fairness_key=fairness_key,
+        fairness_key=_fairness_key(request, parent),
         unique_key=request.unique_key,
+        is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
     )
 
 

@@ -22,12 +22,14 @@ from tasks_app.domain.tasks.submission.registry import References, require_refer
 from tasks_app.domain.tasks.submission.values import NewTask
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Operation
 from tasks_app.observability import tallies
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, Steps, TaskState
 
 _Row = Sequence[Any]
+_TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive")
 
 
 class _Rows(NamedTuple):
@@ -122,15 +124,15 @@ def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
     by_key = sorted(rows, key=attrgetter("key"))
     # The ids rise in the same order, because rows that arrive out of order leave the primary key's pages half empty.
     records = [(ids.new_id(tx.now_us), *row.record) for row in by_key]
-    tasks = [[row.task[name] for name in TASK_INSERT_COLUMNS] for row in rows]
+    tasks = [[row.task[name] for name in _TASK_COLUMNS] for row in rows]
     return [
         insert_statement("orbit_idempotency_record", RECORD_COLUMNS, records),
-        insert_statement("orbit_task", TASK_INSERT_COLUMNS, tasks),
+        insert_statement("orbit_task", _TASK_COLUMNS, tasks),
     ]
 
 
 def _related_inserts(rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Query]:
-    """Returns the statements that insert the events, the audit entries and the links to parent tasks."""
+    """Returns the statements that insert the events, the audit entries, the links to parents and the erasures."""
     events = [row.event for row in rows]
     entries = [row.audit_entry for row in rows]
     statements: list[Query] = [
@@ -140,6 +142,8 @@ def _related_inserts(rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Q
     children = [(task.task_id, task.parent_task_id) for task in tasks if task.parent_task_id is not None]
     if children:
         statements.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
+    if erasures := [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]:
+        statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
     return statements
 
 
@@ -234,6 +238,7 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "parent_task_id": task.parent_task_id,
         "fairness_key": task.fairness_key,
         "unique_key": task.unique_key,
+        "is_sensitive": True if task.is_sensitive else None,
         "expires_in_ms": submission.request.expires_in_ms,
         "reference": reference_of(submission.key) if submission.operation is Operation.TASK_SUBMIT else None,
     }

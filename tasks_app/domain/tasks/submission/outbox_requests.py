@@ -13,6 +13,7 @@ from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import AlreadyExists, InvalidArgument
 from tasks_app.ids import is_id
 from tasks_app.rules.submission_request import SubmitRequest, check_idempotency_key, digest, read_task
+from tasks_app.shared.outbox.erasures import ERASED
 from tasks_app.wire.strict_json import parse_document
 
 
@@ -26,6 +27,8 @@ def submission_of(principal: Principal, known: dict[str, str], key: str, request
 def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRequest:
     document = parse_document(request)
     members = {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
+    if ERASED in members:
+        raise InvalidArgument("its task had already ended, and its sensitive arguments were erased")
     queue = json.loads(members.pop("queue", "null"))
     if not isinstance(queue, str):
         raise InvalidArgument.about("queue", "must be the name or the id of a queue")

@@ -69,7 +69,19 @@ def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
     if not task.steps:
         return []
     steps = Step.objects.filter(task_id=task.task_id).exclude(state=StepState.UNDONE).order_by("number")
+    if task.is_sensitive:
+        conceal(steps)
     return decode(steps, awaited_signals)
+
+
+def conceal(steps: Iterable[Step]) -> None:
+    """Remove from a task's records, without saving them, the results and exceptions that may quote its payload."""
+    for entry in decode(steps):
+        if entry.kind is Kind.EXCEPTION:
+            exception = {"classes": [entry.error.partition(":")[0]], "message": ""}
+            entry.first.result = json.dumps({"step": entry.name, "exception": exception})
+        elif entry.kind is Kind.STEP and entry.first.result is not None:
+            entry.first.result = "null"
 
 
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:

@@ -22,10 +22,11 @@ from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.tasks import inquiry_rows, restored
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows.step_records import conceal
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339
 from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
-from tasks_app.models import Step
+from tasks_app.models import Step, Task
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
 from tasks_app.rules.restores import may_have_run
@@ -291,7 +292,10 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
 def of_task(principal: Principal, task_id: str) -> list[Step]:
     """All steps of a task in the order in which they were first recorded. Raises NotFound, PermissionDenied."""
     require_own(principal, task_id)
-    return list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
+    found = list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
+    if found and Task.objects.filter(task_id=task_id, is_sensitive=True).exists():
+        conceal(found)
+    return found
 
 
 def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:

@@ -89,6 +89,7 @@ def task(
     - `unique`: while a task is unfinished, a further call creates nothing and follows it. True compares the arguments.
       A string, or a function as for `key`, gives the key to compare.
     - `ignore_in_keys`: keyword arguments, such as a request id, that `unique=True` and key functions do not see.
+    - `sensitive`: hide the arguments, and erase them once the task can no longer run or be replayed.
     - `process`: run the function in a child process.
     - `steps`: the task can use steps, waits and children. It is safe to repeat unless you set `retry`.
     - `atomic`: True or a database alias. The function runs in one transaction, which commits exactly once.

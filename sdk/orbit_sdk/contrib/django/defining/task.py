@@ -84,6 +84,7 @@ class OrbitTask(_DeferrableTask):
     reconcile_after: Any = None
     unique: Any = None
     ignore_in_keys: Any = None
+    sensitive: bool | None = None
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
         # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
@@ -114,8 +115,8 @@ class OrbitTask(_DeferrableTask):
         """Return a copy of the task with other options for its calls.
 
         It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
-        `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce` and `unique`. None keeps the task's value.
-        Raises InvalidTaskError, or TypeError for an unknown option.
+        `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`. None keeps the task's
+        value. Raises InvalidTaskError, or TypeError for an unknown option.
         """
         changes: dict[str, Any] = dict(options)
         for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}

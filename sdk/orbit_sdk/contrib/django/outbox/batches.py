@@ -19,6 +19,7 @@ from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.outbox.bursts import superseded_columns
+from orbit_sdk.shared.outbox.erasures import is_sensitive
 from orbit_sdk.tasks.batches import prefix_call_index
 
 ROWS_PER_STATEMENT = 1000
@@ -80,6 +81,8 @@ def add_many(
         first_with_key = {entry.key: entry for entry in reversed(entries)}
         missing = [first_with_key[key] for key in dict.fromkeys(entry.key for entry in entries) if key not in holders]
         holders |= _insert_unless_taken(missing, alias, destination, now)
+        if sensitive := [entry.key for entry in missing if entry.key not in holders and is_sensitive(entry.request)]:
+            outbox.schedule_erasures(_stored(sensitive, alias).values(), alias)
         earlier: list[OutboxEntry | None] = []
         for index, entry in enumerate(entries):
             holder = holders.get(entry.key)
@@ -95,6 +98,8 @@ def add_many(
 
 def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> datetime:
     """A faster `outbox.add` for a generated key. It returns only the time of the entry. Raises InvalidRequest."""
+    if task.sensitive:
+        return outbox.add(key, task, is_new=True, backend=backend).created_at
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     entry = NewEntry(key, True, outbox.encode_request(task), outbox.sending_priority(task), keys_of(task))
     with transaction.mark_for_rollback_on_error(alias):  # as `Model.save()` does

@@ -5,6 +5,7 @@ from typing import Any
 from orbit_sdk import limits
 from orbit_sdk.contrib.django.destinations import policy_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Literal, Numbers, canonical, decode
+from orbit_sdk.shared.outbox.erasures import ERASED, erased
 from orbit_sdk.states import Policy, RetryMode
 
 _WHOLE_REQUEST = "request"
@@ -23,7 +24,7 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
     if stored == request:
         return []
     try:
-        both = [decode(text, numbers=Numbers.LITERAL) for text in (stored, request)]
+        both = [decode(erased(text), numbers=Numbers.LITERAL) for text in (stored, request)]
         if not all(isinstance(members, dict) for members in both):
             return [_WHOLE_REQUEST]
         policy = policy_of(destination)
@@ -38,6 +39,8 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
 def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
     complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
     complete.pop("restore_token", None)
+    if ERASED in complete:
+        complete["payload"] = complete.pop(ERASED)
     if "available_at" not in members:  # Orbit refuses the two together.
         complete.setdefault("delay_ms", 0)
     # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.

@@ -3,8 +3,8 @@
 import hashlib
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
-from datetime import datetime
+from contextlib import contextmanager, nullcontext
+from datetime import datetime, timedelta
 
 from django.db import IntegrityError, connections, router, transaction
 from django.db.models import QuerySet
@@ -24,6 +24,8 @@ from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error,
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_outbox_key
+from orbit_sdk.shared.outbox import erasures
+from orbit_sdk.shared.sensitive import CHECK_SECONDS_MIN
 from orbit_sdk.tasks.submission_rules import check_request
 
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
@@ -85,15 +87,35 @@ def get_or_add(
     alias = using or database()
     request, destination = encode_request(task), destination_of(backend)
     entry = new_entry(key, request, sending_priority(task), destination, timezone.now(), keys_of(task))
-    if is_new:
-        entry.save(using=alias, force_insert=True)
-        stored = entry
-    else:
-        stored = get_or_insert(entry, alias)
-        require_same(stored, entry)
+    with transaction.atomic(using=alias) if task.sensitive else nullcontext():
+        if is_new:
+            entry.save(using=alias, force_insert=True)
+            stored = entry
+        else:
+            stored = get_or_insert(entry, alias)
+            require_same(stored, entry)
+        if task.sensitive and stored is entry:
+            schedule_erasures([entry], alias)
     if stored is entry:
         wake_relay_on_commit(alias, entry.destination)
     return stored, stored is entry
+
+
+def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
+    """Have a relay erase the arguments of these sensitive entries. Call it in the transaction that writes them."""
+    commands = [
+        OutboxCommand(
+            reference=reference_of(entry.key),
+            entry_id=entry.pk,
+            destination=entry.destination,
+            action=erasures.ACTION,
+            state=erasures.STATE,
+            next_attempt_at=entry.created_at + timedelta(seconds=CHECK_SECONDS_MIN),
+            created_at=entry.created_at,
+        )
+        for entry in entries
+    ]
+    OutboxCommand.objects.using(alias).bulk_create(commands, batch_size=1000)
 
 
 def new_entry(
@@ -278,6 +300,7 @@ def decode_request(text: str) -> SubmitTask:
         members = decode(text)
         if isinstance(members, dict) and "payload" in members:
             members["payload"] = decode(text, numbers=Numbers.LITERAL)["payload"]
+            members.pop(erasures.ERASED, None)
         task: SubmitTask = read(SubmitTask, members, "task")
     except InvalidJson as error:
         raise InvalidRequest("task", str(error)) from None

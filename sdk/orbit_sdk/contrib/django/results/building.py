@@ -54,6 +54,7 @@ STATUS = {
     TaskState.EXPIRED: TaskResultStatus.FAILED,
 }
 _PAGE_SIZE = 200
+_HIDDEN: dict[str, Any] = {"args": [], "kwargs": {}}  # stands for the payload of a sensitive task
 _ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key")  # that an offer does not have
 _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %s"
 
@@ -90,6 +91,8 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     """
     offered = ctx.task
     known = {"priority": call.priority, "backend": alias, "resource_key": offered.resource_key}
+    if offered.sensitive:
+        known["sensitive"] = True
     result_id = call.reference or offered.task_id
     result = new_result(_with_options(task, **known), result_id, args=call.args, kwargs=call.kwargs, alias=alias)
     now = timezone.now()
@@ -162,7 +165,8 @@ def result_of_entry(
     Without `refresh`, it has only what the entry says.
     """
     request = decode(entry.request)
-    result = _stored_result(backend, result_id, request["handler"], request["handler_version"], request["payload"])
+    payload = _HIDDEN if request.get("sensitive") else request["payload"]
+    result = _stored_result(backend, result_id, request["handler"], request["handler_version"], payload)
     _apply_enqueue(result, _enqueue_of_entry(entry))
     result.metadata.update(orbit_state=str(entry.state))
     if not entry.task_id:
@@ -175,7 +179,9 @@ def result_of_entry(
 def result_of_task(backend: "OrbitBackend", result_id: str) -> OrbitTaskResult:
     """The result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
     row = _get_task(backend.reader, result_id, result_id)
-    result = _stored_result(backend, result_id, row.handler, row.handler_version, row.payload)
+    result = _stored_result(
+        backend, result_id, row.handler, row.handler_version, _HIDDEN if row.sensitive else row.payload
+    )
     _apply_enqueue(result, _enqueue_of_submission(result.task, backend.client, row))
     _read_outcome(result, backend.reader, row)
     return result
@@ -251,7 +257,8 @@ def _stored_result(
     task = None if call is None else known_task(handler)
     if call is None or task is None:
         raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
-    task = _with_options(task, priority=call.priority, backend=backend.alias)
+    options = {"sensitive": True} if payload is _HIDDEN else {"priority": call.priority}
+    task = _with_options(task, backend=backend.alias, **options)
     return new_result(task, result_id, args=call.args, kwargs=call.kwargs, alias=backend.alias)
 
 

@@ -27,7 +27,7 @@ _TASK = """
         t.revision, t.attempts, t.max_attempts, t.losses, t.available_at, t.deadline_at, t.attempt_timeout_ms,
         k.resource_key, t.fairness_key, t.unique_key, t.created_at, t.updated_at, t.finished_at, t.result, t.error,
         t.cancel_requested_at, t.replayed_from, t.replayed_as, t.superseded_by, t.plan_id, t.parent_task_id, t.yields,
-        t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy
+        t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy, t.is_sensitive, t.erased_at
     FROM {orbit}orbit_task t
     LEFT JOIN {orbit}orbit_namespace n ON n.namespace_id = t.namespace_id
     LEFT JOIN {orbit}orbit_handler h ON h.handler_ref = t.handler_ref
@@ -108,6 +108,8 @@ def _task_document(row: Row) -> dict[str, Any]:
         "cancel_requested": True if columns.pop("cancel_requested_at") else None,
         "retry": retry,
     }
+    if columns.pop("is_sensitive"):
+        computed |= {"sensitive": True, "payload": "null"}
     return _document(columns | computed)
 
 

@@ -32,7 +32,8 @@ from orbit_sdk.errors import ApplicationFull, IdempotencyConflict, InvalidReques
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import EventType
-from orbit_sdk.tasks.settled import follower_key, follower_kwargs, pause_after, read_feed, settled_task
+from orbit_sdk.tasks.settled import follower_key, follower_kwargs, is_too_late, pause_after, read_feed, settled_task
+from orbit_sdk.worker.masking import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
 WAIT_MS = 1000
@@ -73,7 +74,8 @@ class SettledTasks:
             followers = [follower for event in page.items if (follower := self._follower(event)) is not None]
             with transaction.atomic(using=router.db_for_write(FeedPosition)):
                 for task, args, kwargs in followers:
-                    _enqueue(task, args, kwargs)
+                    with masking([args, kwargs], when=bool(task.sensitive)):
+                        _enqueue(task, args, kwargs)
                 position.cursor = page.next_cursor
                 position.save()
         return len(page.items)
@@ -111,7 +113,7 @@ class SettledTasks:
             return None
         call, task = read_payload(settled.payload), project_task(settled)
         on_settled = None if task is None else options_of(task).on_settled
-        if call is None or on_settled is None:
+        if on_settled is None or is_too_late(self._client, event, settled) or call is None:
             return None
         follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
         if not hasattr(follower, "enqueue"):  # None, or a task of an App
@@ -119,7 +121,7 @@ class SettledTasks:
             return None
         follower = cast(OrbitTask, follower)
         kwargs = follower_kwargs(follower.func, call.args, call.kwargs, settled, takes_context=follower.takes_context)
-        return follower.using(key=follower_key(event)), call.args, kwargs
+        return follower.using(key=follower_key(event), sensitive=settled.sensitive or None), call.args, kwargs
 
 
 def _position_of(destination: str) -> FeedPosition:

@@ -5,6 +5,7 @@ import threading
 
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, project_task
@@ -39,7 +40,7 @@ class UnknownTasks:
                 message = "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it %s"
                 _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
             if attempt not in self._seen and loaded_task(task.handler) is None:
-                project_task(self._client.get_task(task.task_id))  # Load it: it may have `on_settled`.
+                project_task(task_with_payload(self._client, task.task_id))  # Load it: it may have `on_settled`.
         self._seen = set(current)
         if current and self._mail is not None:
             self._mail.send_next()

@@ -13,6 +13,7 @@ from itertools import islice
 from django.db import close_old_connections
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
@@ -72,7 +73,7 @@ class UnservedTasks:
             if len(samples) < SAMPLES_PER_KIND:
                 samples.append(summary.task_id)
                 if summary.task_id not in self._reported:
-                    self._examine(self._client.get_task(summary.task_id), kind)
+                    self._examine(task_with_payload(self._client, summary.task_id), kind)
         return CHECK_SECONDS
 
     def _next_tasks(self) -> list[TaskSummary]:

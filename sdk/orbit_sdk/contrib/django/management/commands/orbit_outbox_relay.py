@@ -109,7 +109,7 @@ class Command(BaseCommand):
         while not signals:
             done = relay.run_once()
             self._report(done)
-            if done.seen == done.later:
+            if done.seen == done.later and not done.has_more_to_erase:
                 break
         while kept is not None and not signals:
             if not relay.prune_sent(timezone.now() - kept):

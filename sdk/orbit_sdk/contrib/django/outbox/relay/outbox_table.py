@@ -15,6 +15,7 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.shared.outbox.cancels import behind_cancels_statement
+from orbit_sdk.shared.outbox.erasures import DUE_ERASURES
 from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.pruning import SentEntry, sent_query
 from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
@@ -68,6 +69,7 @@ class Work(NamedTuple):
     entries: list[DueEntry]
     has_commands: bool
     has_keys: bool
+    has_erasures: bool
 
 
 class OutboxTable(Table[DueEntry]):
@@ -102,19 +104,21 @@ class OutboxTable(Table[DueEntry]):
         """Read the entries from `source`, and one more row, without an ID, that has the other fields of `Work`."""
         connection, now = connections[self._using], self.timestamp()
         columns = ", ".join(map(connection.ops.quote_name, DueEntry._fields))
-        entries = f"(SELECT {columns}, FALSE AS has_commands, FALSE AS has_keys FROM {source})"
+        flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures"
+        entries = f"(SELECT {columns}, {flags} FROM {source})"
         if connection.vendor == "sqlite":  # MariaDB would need a temporary table on disk for this form.
             entries = f"SELECT * FROM {entries}"
         commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
+        erasures = f"(SELECT 1 {DUE_ERASURES} ORDER BY next_attempt_at LIMIT 1) IS NOT NULL"
         rows = self._rows(
-            f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{commands}, {keys_differ}",
-            [self._destination, now, self._destination, now, now, *key_values],
+            f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{commands}, {keys_differ}, {erasures}",
+            [self._destination, now, self._destination, now, now, *key_values, self._destination, now],
         )
-        has_commands, has_keys = next(row[-2:] for row in rows if row[0] is None)
-        due = [DueEntry._make(row[:-2]) for row in rows if row[0] is not None]
+        has_commands, has_keys, has_erasures = next(row[-3:] for row in rows if row[0] is None)
+        due = [DueEntry._make(row[:-3]) for row in rows if row[0] is not None]
         if connection.vendor == "mysql":  # In a union with NULL, MariaDB makes an unsigned integer a decimal.
             due = [entry._replace(attempts=int(entry.attempts)) for entry in due]
-        return Work(due, bool(has_commands), bool(has_keys))
+        return Work(due, bool(has_commands), bool(has_keys), bool(has_erasures))
 
     def still_pending(self, ids: Sequence[int]) -> list[DueEntry]:
         if not ids:
@@ -205,6 +209,9 @@ class OutboxTable(Table[DueEntry]):
         with connection.cursor() as cursor:
             cursor.execute(f"DELETE {_ENTRIES} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id")
             return int(cursor.rowcount)
+
+    def execute(self, statement: str, *values: Any) -> list[Any]:
+        return self._rows(statement, list(values))
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
         return self._moment(timezone.now() + timedelta(seconds=seconds))
@@ -297,7 +304,7 @@ class OutboxTable(Table[DueEntry]):
     def _rows(self, statement: str, values: list[Any]) -> list[Any]:
         with connections[self._using].cursor() as cursor:
             cursor.execute(statement, values)
-            return list(cursor.fetchall())
+            return list(cursor.fetchall()) if cursor.description else []
 
 
 def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:

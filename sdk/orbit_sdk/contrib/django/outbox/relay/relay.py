@@ -51,6 +51,7 @@ from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
 from orbit_sdk.shared.outbox.cancels import not_behind_cancels
+from orbit_sdk.shared.outbox.erasures import erase_due
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation
 from orbit_sdk.shared.outbox.pruning import Pruner, Release
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
@@ -83,6 +84,7 @@ class RoundResult:
     refused: int = 0
     later: int = 0
     may_have_more: bool = field(default=False, compare=False, repr=False)  # that was already due in this round
+    has_more_to_erase: bool = field(default=False, compare=False, repr=False)
 
 
 class Relay:
@@ -164,7 +166,7 @@ class Relay:
                     stopping.wait(OUTAGE_SECONDS)
                     continue
                 made_progress = done.seen > done.later
-                if has_more_to_prune or (made_progress and done.seen >= self._batch):
+                if has_more_to_prune or done.has_more_to_erase or (made_progress and done.seen >= self._batch):
                     continue
                 if made_progress:
                     pacer.wait_after_work(may_have_more=done.may_have_more)
@@ -219,7 +221,26 @@ class Relay:
             done.sent += outcomes[OutboxState.SENT]
             done.refused += outcomes[OutboxState.REFUSED]
             done.later += outcomes[OutboxState.PENDING]
+        if work.has_erasures and not self._outage.is_detected:
+            done.has_more_to_erase = self._erase_due()
         return done
+
+    def _erase_due(self) -> bool:
+        try:
+            return erase_due(self._table, self._destination, self._has_ended)
+        except OrbitError as error:  # The rest stay due, because another relay may reach Orbit.
+            _log.info("Sensitive arguments stay in the outbox, because their task cannot be read: %s", error)
+            self._outage.explains(error, attempts=0)
+            return False
+
+    def _has_ended(self, task_id: str) -> bool:
+        release_pooled_connections()
+        try:
+            return self._client.get_task(task_id).ended
+        except NotFound:  # A restore may have lost the task, and `orbit_recover` then needs the entry.
+            return False
+        except PermissionDenied:  # This relay will never find out, and Orbit has its own copy of the arguments.
+            return True
 
     def _find_work(self) -> Work:
         """Takes one statement, or two when a backlog begins. Until then, a batch holds everything that is due."""

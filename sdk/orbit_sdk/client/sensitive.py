@@ -1,0 +1,14 @@
+"""Reads the payload of a sensitive task, for the parts of a worker that need it outside an attempt."""
+
+from orbit_sdk.client.answers import one
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.wire import get, query_of
+from orbit_sdk.models.tasks import Task
+
+
+def task_with_payload(client: OrbitClient, task_id: str) -> Task:
+    """Like `get_task`. The first request has no `reveal`, because older servers refuse that parameter."""
+    task = client.get_task(task_id)
+    if not task.sensitive or task.erased_at is not None:
+        return task
+    return client.call(get(f"/v1/tasks/{task.task_id}", one(Task, "task", task_id=task.task_id), query_of(reveal=True)))

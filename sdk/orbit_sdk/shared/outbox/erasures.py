@@ -1,0 +1,87 @@
+"""Erases the arguments of a sensitive task from its outbox entry, once the task has ended.
+
+Until then, `orbit_recover` may need them. Each such entry has a row in the table of commands, whose state DEFERRED
+hides it from the relays of earlier releases. A relay checks it at growing intervals.
+"""
+
+import hashlib
+import json
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any, NamedTuple, Protocol
+
+from ..sensitive import seconds_to_next_check
+from .table import Timestamp
+
+ERASED = "erased"  # the member of an erased request that has the payload's digest; every server refuses it
+ACTION, STATE = "ERASE", "DEFERRED"
+ERASURES_PER_ROUND = 32
+_ENTRIES, _COMMANDS = "orbit_outbox_outboxentry", "orbit_outbox_outboxcommand"
+DUE_ERASURES = f"FROM {_COMMANDS} WHERE state = '{STATE}' AND destination = %s AND next_attempt_at <= %s"
+
+
+class Database(Protocol):
+    """The project's database."""
+
+    def execute(self, statement: str, *values: Any) -> list[Any]: ...
+
+    def timestamp(self, *, seconds: float = 0.0) -> Timestamp: ...
+
+
+class _Erasure(NamedTuple):
+    id: int
+    entry_id: int
+    created_at: datetime
+    next_attempt_at: datetime
+
+
+def erase_due(database: Database, destination: str, has_ended: Callable[[str], bool]) -> bool:
+    """Check some of the due erasures, and return whether there may be more. `has_ended` takes a task's ID."""
+    due = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
+    rows = database.execute(due, destination, database.timestamp())
+    for erasure in map(_Erasure._make, rows):
+        if _erase_entry(database, erasure.entry_id, has_ended):
+            database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure.id)
+        else:
+            later = database.timestamp(seconds=seconds_to_next_check(erasure.next_attempt_at - erasure.created_at))
+            database.execute(f"UPDATE {_COMMANDS} SET next_attempt_at = %s WHERE id = %s", later, erasure.id)
+    return len(rows) == ERASURES_PER_ROUND
+
+
+def _erase_entry(database: Database, entry_id: int, has_ended: Callable[[str], bool]) -> bool:
+    """Return False if the entry needs its arguments. Only a sent or canceled entry can never be sent again."""
+    entries = database.execute(f"SELECT request, task_id, error_code FROM {_ENTRIES} WHERE id = %s", entry_id)
+    for request, task_id, error_code in entries:
+        if not (has_ended(task_id) if task_id else error_code == "CANCELED"):
+            return False
+        database.execute(f"UPDATE {_ENTRIES} SET request = %s WHERE id = %s", erased(request), entry_id)
+    return True
+
+
+def is_sensitive(request: str) -> bool:
+    return _sensitive_members(request) is not None
+
+
+def erased(request: str) -> str:
+    """A sensitive request with a digest in place of its payload. Any other request is returned as it is.
+
+    The digest must never change, because a repeated idempotency key is compared with it.
+    """
+    members = _sensitive_members(request)
+    if members is None or ERASED in members:
+        return request
+    digest = hashlib.sha256(ascii(members["payload"]).encode()).hexdigest()
+    return json.dumps({**members, "payload": None, ERASED: digest}, default=json.loads, separators=(",", ":"))
+
+
+def _sensitive_members(request: str) -> dict[str, Any] | None:
+    """Objects are sorted by name, and numbers are bytes, so that they count as written."""
+    if '"sensitive"' not in request:
+        return None
+    try:
+        members = json.loads(
+            request, parse_int=str.encode, parse_float=str.encode, object_pairs_hook=lambda pairs: dict(sorted(pairs))
+        )
+    except ValueError:  # A relay refuses a damaged entry, and stores the reason.
+        return None
+    return members if isinstance(members, dict) and members.get("sensitive") is True else None

@@ -1,0 +1,12 @@
+"""The rules for erasing sensitive payloads that the server, the relays and the in-memory Orbit share."""
+
+from datetime import timedelta
+
+RECONCILED_HOLD = timedelta(days=1)  # how long workers have to pass a reconciled task's arguments to `on_settled`
+CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0
+ERASED_MESSAGE = "the message was erased, because the task is sensitive"
+
+
+def seconds_to_next_check(waited: timedelta) -> float:
+    """The pauses double, so a short task is erased soon and a long wait costs few checks."""
+    return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)

@@ -1,0 +1,108 @@
+"""Erases the payloads of sensitive tasks that no longer need them, and what may quote those payloads.
+
+The ledger makes a task's erasure due when the task ends. Older nodes do not, so every erasure is also checked at
+growing intervals. See docs/internals/decisions/sensitive-tasks.md.
+"""
+
+import json
+from datetime import timedelta
+from functools import partial
+from typing import Final
+
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
+from tasks_app.domain.tasks.reads import children_sql
+from tasks_app.domain.tasks.replays import was_undone
+from tasks_app.domain.tasks.workflows.step_records import conceal
+from tasks_app.domain.tasks.workflows.steps import result_bytes
+from tasks_app.instants import to_datetime
+from tasks_app.models import Attempt, Erasure, Event, Inquiry, Step, Task, TaskLog
+from tasks_app.rules.attempt_items import error_json
+from tasks_app.shared.sensitive import ERASED_MESSAGE, RECONCILED_HOLD, seconds_to_next_check
+from tasks_app.states import FINAL_STATES, EventType, TaskState
+
+BATCH: Final = 50
+
+
+def erase_due() -> bool:
+    """Checks some of the due erasures, each in its own transaction. Returns whether there may be more."""
+    due = list(Erasure.objects.filter(due_at__lte=database_now_us()).order_by("due_at")[:BATCH])
+    for erasure in due:
+        run_transaction(partial(_check, erasure=erasure))
+    return len(due) == BATCH
+
+
+def _check(tx: Tx, erasure: Erasure) -> None:
+    """Reads without a lock, because a claim would skip a locked task."""
+    task, pending = _find(erasure.task_id), Erasure.objects.filter(pk=erasure.task_id)
+    if task is None or task.erased_at is not None:
+        pending.delete()
+        return
+    _mark_copies(tx, task)
+    if _needs_payload(tx, task):
+        now = to_datetime(tx.now_us)
+        pause = timedelta(seconds=seconds_to_next_check(now - task.updated_at))
+        pending.filter(due_at=erasure.due_at).update(due_at=now + pause)  # The task may have ended since it was read.
+        return
+    unchanged = Task.objects.filter(pk=task.pk, revision=task.revision)  # Its replay may have been undone since.
+    if unchanged.update(payload="null", error=_code_only(task.error), erased_at=tx.now_us):
+        _erase_reports(task)
+        pending.delete()
+        if task.replayed_from is not None:
+            Erasure.objects.filter(pk=task.replayed_from).update(due_at=tx.now_us)
+
+
+def _find(task_id: str | None) -> Task | None:
+    return None if task_id is None else Task.objects.defer("payload", "result").filter(pk=task_id).first()
+
+
+def _mark_copies(tx: Tx, task: Task) -> None:
+    """An older node creates the replay or the children of a sensitive task as ordinary tasks."""
+    sql = f"SELECT t.task_id FROM {children_sql(tx)} WHERE c.parent_id = %s AND t.is_sensitive IS NULL"
+    copies = [task_id for (task_id,) in tx.rows(sql, [task.pk])] if task.attempts else []
+    if (replay := _find(task.replayed_as)) is not None and not replay.is_sensitive:
+        copies.append(replay.pk)
+    for task_id in sorted(copies):
+        if Task.objects.filter(pk=task_id, is_sensitive=None).update(is_sensitive=True):
+            Erasure.objects.create(task_id=task_id, due_at=to_datetime(tx.now_us))
+
+
+def _needs_payload(tx: Tx, task: Task) -> bool:
+    """A parent that resumes a gather may compare its children's payloads, and `on_settled` gets the task's."""
+    if _may_run(task) or _may_run(_find(task.parent_task_id)):
+        return True
+    reconciled = Event.objects.filter(task_id=task.pk, type=EventType.RECONCILED, state__in=sorted(FINAL_STATES))
+    return reconciled.filter(created_at__gt=to_datetime(tx.now_us) - RECONCILED_HOLD).exists()
+
+
+def _may_run(task: Task | None) -> bool:
+    """Whether the task or its latest replay is unfinished, or may still be replayed."""
+    while task is not None and task.replayed_as is not None:
+        task = _find(task.replayed_as)
+    if task is None or task.state == TaskState.SUCCEEDED:
+        return False
+    return task.state not in FINAL_STATES or not (task.dismissed_at or task.superseded_by or was_undone(task))
+
+
+def _erase_reports(task: Task) -> None:
+    """The SDK masks the payload's values in these, but not values derived from them. Other workers mask nothing."""
+    attempts = list(Attempt.objects.filter(task_id=task.pk))
+    for attempt in attempts:
+        if attempt.error or attempt.progress_message or attempt.late_report:
+            late_report = attempt.late_report and json.dumps({"outcome": json.loads(attempt.late_report)["outcome"]})
+            Attempt.objects.filter(pk=attempt.pk).update(
+                error=_code_only(attempt.error), progress_message=None, late_report=late_report
+            )
+        TaskLog.objects.filter(pk=attempt.pk).delete()
+    progress = list(Event.objects.filter(task_id=task.pk, type=EventType.PROGRESS).values_list("pk", flat=True))
+    for first in range(0, len(progress), BATCH):
+        with_ids(Event, progress[first : first + BATCH]).update(data=None)
+    Inquiry.objects.filter(pk=task.pk).update(message=None)
+    steps = list(Step.objects.filter(task_id=task.pk).order_by("number"))
+    conceal(steps)
+    for step in steps:
+        Step.objects.filter(pk=step.pk).update(result=step.result, size=result_bytes(step.result), reconcile_call=None)
+
+
+def _code_only(error: str | None) -> str | None:
+    return None if error is None else error_json(json.loads(error, parse_int=str)["code"], ERASED_MESSAGE, None)

@@ -1,0 +1,20 @@
+"""The model of pending erasures (docs/internals/decisions/sensitive-tasks.md)."""
+
+from django.db import models
+
+from tasks_app.fields import IdField, InstantField
+
+
+class Erasure(models.Model):
+    """A sensitive task that still has its payload. A table of its own, so that other tasks need no further index."""
+
+    task_id = IdField(primary_key=True, db_comment="which task")
+    due_at = InstantField(db_comment="when to check whether the payload is still needed")
+
+    class Meta:
+        db_table = "orbit_erasure"
+        default_permissions = ()
+        indexes = [models.Index(fields=["due_at"], name="erasure_due")]
+
+    def __str__(self) -> str:
+        return self.task_id

@@ -1,0 +1,89 @@
+"""When the payload of a sensitive task is erased, and what goes with it."""
+
+import pytest
+from django.db import connection
+
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.attempts import logs
+from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.upkeep.erasure import erase_due
+from tasks_app.errors import FailedPrecondition, IdempotencyConflict
+from tasks_app.models import Erasure
+from tasks_app.rules.debounce import Debounce
+from tasks_app.rules.endings import Report
+from tasks_app.states import TaskState
+from tests.tasks_app import factories as f
+
+pytestmark = pytest.mark.each_engine
+SECRET = '"s3cret-link"'
+SENSITIVE = {"payload": SECRET, "sensitive": True}
+
+
+def kept() -> set[str]:
+    """The tasks that have the secret after all erasures were checked."""
+    Erasure.objects.update(due_at=f.now())
+    erase_due()
+    return {row.task_id for row in f.rows_of("orbit_task") if row.payload == SECRET}
+
+
+def test_success_erases_every_quotation_and_the_key_still_deduplicates(tenant):
+    task = f.running(tenant, key="k", retry=f.SAFE_AT_ONCE, **SENSITIVE)
+    f.renew(task, percent=5, message=SECRET)
+    logs.append([logs.Lines(task.task.attempt_id, SECRET)])
+    f.finish(task, Report.FAILED, error_message=SECRET, error_details=SECRET)
+    f.finish(task, result=SECRET)  # a late report
+    task = f.run_one(tenant)
+    f.step(task, "render", result=SECRET)
+    assert kept() and task.payload == SECRET
+    f.finish(task)
+
+    erase_due()
+
+    assert [name for name in connection.introspection.table_names() if "s3cret" in repr(f.rows_of(name))] == []
+    assert f.accept(tenant, key="k", retry=f.SAFE_AT_ONCE, **SENSITIVE).receipt.deduplicated
+    with pytest.raises(IdempotencyConflict):
+        f.accept(tenant, key="k", retry=f.SAFE_AT_ONCE, payload=SECRET)
+
+
+@pytest.mark.parametrize("on_older_node", [False, True])
+def test_a_failed_task_is_erased_with_its_replay(tenant, on_older_node):
+    failed = f.id_of(f.in_state(tenant, TaskState.FAILED, **SENSITIVE))
+    replays.replay(tenant.principal, failed, key="undone")
+    replays.undo(tenant.principal, failed, actor=SYSTEM)
+    assert kept() == {failed}
+    replay = replays.replay(tenant.principal, failed, key="again").task_id
+    if on_older_node:
+        f.set_columns(replay, is_sensitive=None)
+        Erasure.objects.filter(pk=replay).delete()
+    f.finish(f.run_one(tenant))
+    kept()
+    assert not kept() and not Erasure.objects.exists()
+    assert replays.replay(tenant.principal, failed, key="again").task_id == replay
+
+
+def test_dismissed_and_superseded_tasks_are_erased_and_cannot_be_replayed(tenant):
+    failed = f.id_of(f.in_state(tenant, TaskState.FAILED, **SENSITIVE))
+    replays.dismiss(tenant.principal, failed, revision=f.row(failed).revision, reason="obsolete", actor=SYSTEM)
+    superseded, last = (f.submit(tenant, debounce=Debounce("k", 60_000, None), **SENSITIVE) for _ in range(2))
+    f.cancel(tenant, last)
+    assert kept() == {last}
+    for task_id in (failed, superseded):
+        with f.refused(FailedPrecondition, "erased"):
+            replays.replay(tenant.principal, task_id, key=task_id)
+
+
+def test_a_child_inherits_the_option_and_is_erased_with_its_parent(tenant):
+    parent = f.running(tenant, **SENSITIVE)
+    child = f.submit_child(tenant, parent, payload=SECRET)
+    f.finish(f.run_one(tenant))
+    assert f.row(child).is_sensitive and child in kept()
+    f.finish(parent)
+    assert not kept()
+
+
+def test_a_reconciled_task_keeps_its_payload_for_a_day(tenant):
+    f.reconcile(tenant, f.in_state(tenant, TaskState.UNKNOWN, **SENSITIVE), Decision.SUCCEEDED)
+    assert kept()
+    f.execute("UPDATE orbit_event SET created_at = created_at - %s", [86_400 * f.SECOND])
+    assert not kept()

@@ -75,7 +75,7 @@ class SubmitRequest:
     debounce: Debounce | None = None
     unique_key: str | None = None
     restore_token: str | None = None  # not in the digest
-    sensitive: bool = False
+    sensitive: bool | None = None
     path: str = field(default="", compare=False)
     payload_digest: bytes = field(default=b"", compare=False, repr=False)
 
@@ -103,7 +103,7 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
         fairness_key=fields.string("fairness_key"),
         debounce=read_debounce(fields),
         unique_key=fields.string("unique_key"),
-        sensitive=bool(fields.boolean("sensitive")),
+        sensitive=fields.boolean("sensitive"),
         path=node.path,
         payload_digest=hashlib.sha256(canonical(payload)).digest(),
     )

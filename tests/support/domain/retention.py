@@ -59,7 +59,7 @@ def finished(tenant: Tenant, report: Report = Report.SUCCEEDED, **fields: Any) -
 
 def upgrade() -> None:
     """Makes the database one whose tenants are older than ORBIT_RETAIN_SUCCEEDED."""
-    import_module("tasks_app.migrations.0034_short_history").keep_existing_periods(apps, connection.schema_editor())
+    import_module("tasks_app.migrations.0035_short_history").keep_existing_periods(apps, connection.schema_editor())
 
 
 def retain(settings: Any, **days: int) -> None:

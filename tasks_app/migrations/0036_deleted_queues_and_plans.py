@@ -6,7 +6,7 @@ from tasks_app.models.constraints import check
 
 
 class Migration(migrations.Migration):
-    dependencies = [("tasks_app", "0033_namespace_outbox")]
+    dependencies = [("tasks_app", "0035_short_history")]
 
     operations = [
         migrations.AddField(

@@ -15,7 +15,7 @@ def keep_existing_periods(apps: Apps, schema_editor: BaseDatabaseSchemaEditor) -
 
 
 class Migration(migrations.Migration):
-    dependencies = [("tasks_app", "0033_namespace_outbox")]
+    dependencies = [("tasks_app", "0034_smaller_indexes")]
 
     operations = [
         migrations.CreateModel(

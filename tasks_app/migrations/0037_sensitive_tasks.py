@@ -4,7 +4,7 @@ from tasks_app.fields import IdField, InstantField
 
 
 class Migration(migrations.Migration):
-    dependencies = [("tasks_app", "0033_namespace_outbox")]
+    dependencies = [("tasks_app", "0036_deleted_queues_and_plans")]
 
     operations = [
         migrations.CreateModel(

@@ -144,7 +144,10 @@ ACTIONS += [
 @ACTIONS.add(
     "dismiss",
     _("Dismiss"),
-    _("Removes this task from the dead letters without running it. The task and its error are kept."),
+    _(
+        "Removes this task from the dead letters without running it. The task and its error are kept, "
+        "but a sensitive task loses its arguments, error message and logs, and cannot be replayed."
+    ),
     right=Right.DISMISS,
     applies_to=is_dead_letter,
     is_dangerous=True,

@@ -1,4 +1,4 @@
-"""On PostgreSQL, moves finished tasks from the two claim indexes to a small one, without blocking the table."""
+"""On PostgreSQL, takes finished tasks and routine audit entries out of indexes, without blocking the tables."""
 
 from django.apps.registry import Apps
 from django.db import migrations
@@ -10,6 +10,7 @@ IN_ORDER = "lane, handler_ref, tier, dispatch_at, available_at, task_id"
 TO_CLAIM = f"(queue_id, state, {IN_ORDER}) WHERE dispatch_at IS NOT NULL"
 OF_KEY = f"(queue_id, state, fairness_key, {IN_ORDER}) WHERE available_at <> -1"
 NOT_READY = "(queue_id IS NOT NULL AND state <> 'READY')"
+OF_KIND = "(actor_kind, audit_id)"
 
 
 def shrink(apps: Apps, schema_editor: BaseDatabaseSchemaEditor) -> None:
@@ -19,6 +20,8 @@ def shrink(apps: Apps, schema_editor: BaseDatabaseSchemaEditor) -> None:
     tasks.create("task_in_state", f"(queue_id, state, fairness_key, lane) WHERE abs(lane) <> -1 OR {NOT_READY}")
     tasks.replace("task_to_claim", f"{TO_CLAIM} AND state = ANY ('{{READY,RESERVED,RUNNING,SCHEDULED,UNKNOWN}}')")
     tasks.replace("task_of_fairness_key", f"{OF_KEY} AND (state = 'READY' OR fairness_key IS NOT NULL)")
+    audit = OnlineIndexes(schema_editor.connection, "orbit_audit_entry")
+    audit.replace("audit_of_kind", f"{OF_KIND} WHERE actor_kind = ANY ('{{COMMAND,USER}}')")
 
 
 def restore(apps: Apps, schema_editor: BaseDatabaseSchemaEditor) -> None:
@@ -28,6 +31,8 @@ def restore(apps: Apps, schema_editor: BaseDatabaseSchemaEditor) -> None:
     tasks.replace("task_of_fairness_key", f"{OF_KEY} OR {NOT_READY}")
     tasks.replace("task_to_claim", TO_CLAIM)
     tasks.drop("task_in_state")
+    audit = OnlineIndexes(schema_editor.connection, "orbit_audit_entry")
+    audit.replace("audit_of_kind", OF_KIND)
 
 
 class Migration(migrations.Migration):

@@ -33,6 +33,7 @@ CONDITIONS: Final = {
     "task_needing_attention": "attention IS NOT NULL",
     "task_by_reference": "reference IS NOT NULL",
     "event_position_unique": "position IS NOT NULL",
+    "audit_of_kind": "actor_kind = ANY ('{COMMAND,USER}')",
 }
 
 # For `ORDER BY id LIMIT n`, the planner may prefer the primary key to these indexes, and read the whole table if the

@@ -10,6 +10,7 @@ from django.db import IntegrityError, connection
 
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tasks import reads
+from tasks_app.models import ActorKind, AuditEntry
 from tasks_app.shared.online_indexes import OnlineIndexes
 from tasks_app.states import TaskState
 from tests.orbit_project.interrupted_migrate import Interrupted, Interruption
@@ -57,6 +58,22 @@ def test_finished_work_leaves_the_wide_indexes(tenant, used_tables):
 
     assert [rows_in(index) for index in ("task_to_claim", "task_of_fairness_key", "task_in_state")] == [1, 1, 2]
     assert [rows_in(index) for index in OF_OUTBOX.PARTIAL] == [0, 0, 0]
+
+
+def test_a_submission_stays_out_of_the_index_of_operators_actions(tenant):
+    before = rows_in("audit_of_kind")
+
+    task_id = f.submit(tenant)
+
+    assert AuditEntry.objects.filter(object_id=task_id).exists()
+    assert rows_in("audit_of_kind") == before
+
+
+@pytest.mark.parametrize("kinds", [[ActorKind.USER], [ActorKind.COMMAND], [ActorKind.USER, ActorKind.COMMAND]])
+def test_operators_actions_are_found_by_their_index(database, kinds):
+    (step,) = explain(*AuditEntry.objects.filter(actor_kind__in=kinds).query.sql_with_params())
+
+    assert step["key"] == "audit_of_kind"
 
 
 @pytest.mark.parametrize("is_analyzed", [False, True])

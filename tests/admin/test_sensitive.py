@@ -32,6 +32,14 @@ def test_no_page_export_or_search_reveals_the_payload(world: World, administrato
         assert ordinary in found and f.id_of(parent) not in found
 
 
+def test_the_lists_of_related_records_cannot_be_filtered_by_the_payload(world: World, administrator):
+    task_id = f.id_of(f.running(world.tenant, payload=SECRET, sensitive=True))
+    for model in ("attempt", "event"):
+        page = TASKS.replace("/task/", f"/{model}/")
+        assert task_id in administrator.get(page).text
+        assert task_id not in administrator.get(page, {"task__payload__contains": "s3c"}).text
+
+
 def test_an_operator_can_submit_a_sensitive_task(world: World, operator):
     operator.post(PAGE, filled(operator, world, sensitive="on"))
     assert Task.objects.get().is_sensitive

@@ -5,6 +5,7 @@ growing intervals. See docs/internals/decisions/sensitive-tasks.md.
 """
 
 import json
+from collections import defaultdict
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -94,14 +95,23 @@ def _erase_reports(task: Task) -> None:
                 error=_code_only(attempt.error), progress_message=None, late_report=late_report
             )
         TaskLog.objects.filter(pk=attempt.pk).delete()
-    progress = list(Event.objects.filter(task_id=task.pk, type=EventType.PROGRESS).values_list("pk", flat=True))
-    for first in range(0, len(progress), BATCH):
-        with_ids(Event, progress[first : first + BATCH]).update(data=None)
+    _erase_progress_messages(task)
     Inquiry.objects.filter(pk=task.pk).update(message=None)
     steps = list(Step.objects.filter(task_id=task.pk).order_by("number"))
     conceal(steps)
     for step in steps:
         Step.objects.filter(pk=step.pk).update(result=step.result, size=result_bytes(step.result), reconcile_call=None)
+
+
+def _erase_progress_messages(task: Task) -> None:
+    by_percent: defaultdict[int, list[str]] = defaultdict(list)
+    for event in Event.objects.filter(task_id=task.pk, type=EventType.PROGRESS):
+        if (progress := json.loads(event.data or "{}")).get("message"):
+            by_percent[progress["percent"]].append(event.pk)
+    for percent, event_ids in by_percent.items():
+        data = json.dumps({"percent": percent, "message": None})
+        for first in range(0, len(event_ids), BATCH):
+            with_ids(Event, event_ids[first : first + BATCH]).update(data=data)
 
 
 def _code_only(error: str | None) -> str | None:

@@ -21,6 +21,7 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import steps, waits
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import HORIZON_MS_MAX, STRICT_PRIORITY_MIN
+from tasks_app.models import Task
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, FinishItem, Result, error_json
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
@@ -112,6 +113,8 @@ def _finish_late(
         return Result(held.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
     inquiry_rows.restart_wait(tx, row, held)
     report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
+    if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():
+        report = {"outcome": item.outcome.name}  # Nothing would erase the rest.
     ledger.also(
         "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s WHERE attempt_id = %s AND late_report IS NULL",
         [json.dumps(report, ensure_ascii=False), tx.now_us, held.attempt_id],

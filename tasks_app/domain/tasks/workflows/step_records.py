@@ -82,6 +82,8 @@ def conceal(steps: Iterable[Step]) -> None:
             entry.first.result = json.dumps({"step": entry.name, "exception": exception})
         elif entry.kind is Kind.STEP and entry.first.result is not None:
             entry.first.result = "null"
+        elif entry.kind is Kind.GATHER and entry.last is not None:
+            entry.last.result = "null"
 
 
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:

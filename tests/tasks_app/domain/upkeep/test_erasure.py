@@ -1,5 +1,7 @@
 """When the payload of a sensitive task is erased, and what goes with it."""
 
+import json
+
 import pytest
 from django.db import connection
 
@@ -9,7 +11,7 @@ from tasks_app.domain.tasks.attempts import logs
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict
-from tasks_app.models import Erasure
+from tasks_app.models import Erasure, Event
 from tasks_app.rules.debounce import Debounce
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
@@ -87,3 +89,28 @@ def test_a_reconciled_task_keeps_its_payload_for_a_day(tenant):
     assert kept()
     f.execute("UPDATE orbit_event SET created_at = created_at - %s", [86_400 * f.SECOND])
     assert not kept()
+
+
+def test_the_errors_that_a_gather_recorded_are_erased(tenant):
+    task = f.running(tenant, **SENSITIVE)
+    f.step(task, "gather 1", result=json.dumps({"parent": f.id_of(task), "children": ""}))
+    f.step(task, "gather 1:ended", result=json.dumps([{"error": {"code": "REFUSED", "message": SECRET}}]))
+    f.finish(task)
+    assert not kept() and "s3cret" not in repr(f.rows_of("orbit_step"))
+
+
+def test_a_report_that_arrives_after_the_erasure_keeps_only_its_outcome(tenant):
+    lost = f.running(tenant, retry=f.SAFE_AT_ONCE, **SENSITIVE)
+    f.lose(lost)
+    f.finish(f.run_one(tenant))
+    assert not kept()
+    f.finish(lost, Report.FAILED, error_message=SECRET)
+    assert {row.late_report for row in f.rows_of("orbit_attempt")} == {None, '{"outcome": "FAILED"}'}
+
+
+def test_readers_of_the_feed_still_get_the_percentage(tenant):
+    task = f.running(tenant, **SENSITIVE)
+    f.renew(task, percent=5, message=SECRET)
+    f.finish(task)
+    assert not kept()
+    assert json.loads(Event.objects.get(type="PROGRESS").data) == {"percent": 5, "message": None}

@@ -15,6 +15,7 @@ from orbit_sdk.encoding.safe_text import text_of
 MASK = "***"  # Shorter values stay: they would match by chance, and masking them would make a text longer.
 _DISTINCT_LENGTH = 8  # A value of this length is masked even inside a word.
 _TOKEN = re.compile(rf"[\w-]{{{_DISTINCT_LENGTH},}}")  # such as the secret part of a link
+_FIELD_NAME = re.compile(r"[A-Za-z_]+")  # Any other key of a dictionary may be data, such as a token or an address.
 _CALL_MEMBERS = {"id", "args", "kwargs", "priority"}
 
 
@@ -69,8 +70,11 @@ class _Mask:
 
 
 def _values_in(value: object) -> Iterator[str]:
-    if isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
+    if isinstance(value, dict):
+        yield from (key for key in map(text_of, value) if not _FIELD_NAME.fullmatch(key))
+        yield from _values_in(list(value.values()))
+    elif isinstance(value, list):
+        for item in value:
             yield from _values_in(item)
     elif not isinstance(value, bool | None):
         yield text_of(value)

@@ -5,6 +5,8 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from orbit_sdk.worker.masking import masked
+
 
 @contextmanager
 def errors_printed(action: str, *, also: type[BaseException] = Exception) -> Iterator[None]:
@@ -13,4 +15,4 @@ def errors_printed(action: str, *, also: type[BaseException] = Exception) -> Ite
         yield
     except (Exception, SystemExit, also):
         with suppress(Exception):  # standard error is the last place to report to
-            sys.stderr.write(f"orbit: {action} failed; the worker continues\n{traceback.format_exc()}")
+            sys.stderr.write(f"orbit: {action} failed; the worker continues\n{masked(traceback.format_exc())}")

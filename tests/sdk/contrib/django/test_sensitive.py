@@ -73,6 +73,28 @@ def test_errors_and_logs_mask_the_arguments_and_pass_on_no_variables(app, orbit,
         send.apply_async((LINK, 1), sensitive="link")
 
 
+def test_a_secret_key_of_a_dictionary_is_masked_but_not_the_name_of_a_field(app, orbit):
+    @app.task(sensitive=True)
+    def revoke(tokens):
+        raise ValueError(tokens)
+
+    handle = revoke.delay({TOKEN: {"user_id": 1}})
+    orbit.run_pending(app)
+    assert orbit.get_task(handle.id).error.message == "{'***': {'user_id': 1}}"
+
+
+def test_a_log_handler_that_raises_does_not_print_the_arguments(app, orbit, capsys, monkeypatch):
+    @app.task(sensitive=True)
+    def send(link):
+        raise ValueError(link)
+
+    monkeypatch.setattr(logging.getLogger("orbit_sdk.handler"), "handlers", [logging.Handler()])  # Its `emit` raises.
+    send.delay(LINK)
+    orbit.run_pending(app)
+    printed = capsys.readouterr().err
+    assert "ValueError: ***" in printed and TOKEN not in printed
+
+
 def test_flows_and_on_settled_pass_on_the_arguments_and_the_option(app, orbit, caplog):
     seen = []
 

@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import (
     ApiError,
@@ -110,10 +111,22 @@ class ScheduleSync:
         aliases = {one.name: [name for name in one.aliases if name not in plans] for one in self._schedules}
         try:
             return client.sync_plans(self._source, plans, worker_id=worker_id, aliases=aliases)
+        except NotFound as error:
+            if not self._restore_queues(client, error):
+                raise
+            return client.sync_plans(self._source, plans, worker_id=worker_id, aliases=aliases)
         except InvalidArgument as error:
             if not _predates_aliases(error):
                 raise
         return client.sync_plans(self._source, plans, worker_id=worker_id)
+
+    def _restore_queues(self, client: OrbitClient, error: NotFound) -> bool:
+        """A credentials file can still list a deleted queue. A program that makes missing queues creates it again."""
+        if not any("deleted" in detail for detail in error.details):
+            return False
+        names = {schedule.task.queue for schedule in self._schedules or ()}
+        existing = [name for name in names if look_up_again(client, name)]
+        return bool(existing)
 
     def _withdraw(self, client: OrbitClient, worker_id: str) -> None:
         client.timeout = LAST_REQUEST_SECONDS

@@ -3,10 +3,13 @@
 import asyncio
 import inspect
 import secrets
+import threading
 
 import pytest
 
 from orbit_sdk import AsyncOrbitClient, BatchItem, ConfigError, InvalidRequest, OrbitClient, Worker
+from orbit_sdk.client.queue_names import make_missing_queues
+from orbit_sdk.tasks.schedules import Schedule, ScheduleSync
 from tests.sdk.fake_api import a_task
 
 pytestmark = pytest.mark.processes
@@ -85,3 +88,22 @@ def test_a_worker_with_only_a_token_finds_its_queue(node, orbit, queue):
         assert orbit.wait_task(accepted.task_id, timeout=30).result == "pong"
     with pytest.raises(ConfigError, match="^queues: 'typo' is not a queue id or a known queue name"):
         Worker(node.url, orbit.credentials.token, queues=["typo"])
+
+
+@pytest.mark.parametrize("makes_queues", [True, False])
+def test_a_schedule_treats_a_deleted_queue_like_a_missing_one(node, queue, makes_queues, caplog):
+    stopping = threading.Event()
+
+    def find():
+        stopping.set()
+        return [Schedule(queue, "0 0 29 2 *", "UTC", a_task(queue))]
+
+    with OrbitClient.from_credentials_file(node.aged.path, url=node.url) as client:
+        client.delete_queue(queue)
+        if makes_queues:
+            make_missing_queues(client)
+
+        ScheduleSync(client.credentials, queue, find).run(stopping)
+
+        assert (queue in [plan.name for plan in client.list_plans()]) == makes_queues
+        assert ("the queue was deleted" in caplog.text) != makes_queues

@@ -62,7 +62,7 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
         queue = queues.get(caller, queue_id)
         if queue.deleted_at is not None:
             return queue
-        _require_no_plan(queue)
+        _require_no_plan(caller, queue)
         queue = queues.get(caller, queue_id, lock=True)
         _require_empty(queue)
         if has_worker:
@@ -73,14 +73,15 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
     return run_idempotent_transaction(run)
 
 
-def _require_no_plan(queue: Queue) -> None:
+def _require_no_plan(caller: Principal, queue: Queue) -> None:
     """A paused plan counts, because it can be resumed. The sync that brings back a removed one checks its queue."""
     in_use = Plan.objects.filter(namespace_id=queue.namespace_id, deleted_at=None, removed=False)
     active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
     for plan_id, name, raw in active.values_list("plan_id", "plan__name", "definition"):
         definition = plans.read_stored(raw)
         if definition is not None and definition.task.queue_id == queue.queue_id:
-            message = f"the plan {name} submits to the queue; delete the plan or change its queue"
+            shown = name if caller.may(Action.PLANS_READ) else plan_id
+            message = f"the plan {shown} submits to the queue; delete the plan or change its queue"
             raise FailedPrecondition.about("queue_id", "is used by a plan", message, plan_id=plan_id)
 
 

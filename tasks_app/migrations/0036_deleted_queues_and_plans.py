@@ -1,8 +1,23 @@
+from django.apps.registry import Apps
 from django.db import migrations
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import F, Q
 
 from tasks_app.fields import ExactTextField, InstantField
 from tasks_app.models.constraints import check
+
+
+def undelete(apps: Apps, schema_editor: BaseDatabaseSchemaEditor) -> None:
+    """Without the columns, a deleted queue would stay full, and a deleted plan would lose its name."""
+    alias = schema_editor.connection.alias
+    queues, plans = (apps.get_model("tasks_app", model).objects.using(alias) for model in ("Queue", "Plan"))
+    queues.exclude(deleted_at=None).update(deleted_at=None, max_unfinished=None)
+    for plan in plans.exclude(deleted_at=None).order_by("-deleted_at"):
+        name = plan.deleted_name
+        if plans.filter(namespace_id=plan.namespace_id, name=name).exists():
+            name = f"{name[:95]}-{plan.pk}"  # A name has at most 128 characters.
+        # A removed plan does not fire either, and must run again if its program returns.
+        plans.filter(pk=plan.pk).update(name=name, paused=not plan.removed, deleted_at=None, deleted_name=None)
 
 
 class Migration(migrations.Migration):
@@ -39,4 +54,5 @@ class Migration(migrations.Migration):
                 Q(deleted_at__isnull=True) | Q(unfinished=0, max_unfinished=0, max_unfinished__isnull=False),
             ),
         ),
+        migrations.RunPython(migrations.RunPython.noop, undelete),
     ]

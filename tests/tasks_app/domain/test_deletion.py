@@ -1,8 +1,11 @@
 """Deleting plans and queues: what prevents it, what stays, and what happens to concurrent work."""
 
+from importlib import import_module
 from typing import Any
 
 import pytest
+from django.apps import apps
+from django.db import connection
 
 from tasks_app import limits
 from tasks_app.domain import deletion
@@ -15,7 +18,7 @@ from tasks_app.domain.tenants import credentials, queues
 from tasks_app.domain.upkeep import observation
 from tasks_app.errors import FailedPrecondition, NotFound, QueueFull
 from tasks_app.models import CredentialQueue, FairnessKey, Namespace, Plan, PlanSetWorker, Queue, Task
-from tasks_app.states import TaskState
+from tasks_app.states import Action, TaskState
 from tests.support.domain.plans import come_due, definition, make, tasks_of
 from tests.support.workers.sessions import open_session
 from tests.tasks_app import factories as f
@@ -160,6 +163,38 @@ def test_a_scope_does_not_widen_when_its_only_queue_is_deleted(tenant: Tenant):
 
     scoped.call("DELETE", f"/v1/queues/{tenant.queue()}").expect(403)
     assert credentials.scope_of(CredentialQueue.objects.get().credential_id)[1] == {}
+
+
+def test_a_scope_covers_a_queue_that_only_an_unrestricted_credential_can_create_again(tenant: Tenant):
+    scoped = Caller.of(tenant, queue_ids=[tenant.queue_id])
+    name = delete_queue(tenant).name
+    scoped.post("/v1/queues", {"name": name}).expect(403)
+
+    queues.create(tenant.principal, queues.QueueSettings(name), actor=SYSTEM)
+
+    assert [queue["name"] for queue in scoped.items("/v1/queues")] == [name]
+
+
+def test_a_refusal_does_not_name_a_plan_that_the_credential_cannot_read(tenant: Tenant):
+    make(tenant, "invoices-of-alice")
+    caller = Caller.of(tenant, actions=[Action.QUEUES_MANAGE])
+    assert "alice" not in str(caller.call("DELETE", f"/v1/queues/{tenant.queue_id}").expect(409).json)
+
+
+def test_reversing_the_migration_leaves_open_queues_and_stopped_plans_with_valid_names(tenant: Tenant):
+    for name in ("n" * 128, "n" * 128, "once"):
+        delete_plan(tenant, make(tenant, name))
+    sync(tenant, "declared")
+    PlanSetWorker.objects.update(expires_at=1)
+    delete_plan(tenant, Plan.objects.get(name="declared"))
+    delete_queue(tenant)
+
+    import_module("tasks_app.migrations.0036_deleted_queues_and_plans").undelete(apps, connection.schema_editor())
+
+    older, newer, once = Plan.objects.filter(paused=True).order_by("created_at")
+    assert (older.name, newer.name, once.name) == (f"{'n' * 95}-{older.pk}", "n" * 128, "once")
+    assert sync(tenant, "declared").updated and Plan.objects.get(name="declared").next_fire_at
+    assert [f.submit(tenant)] == f.claim_ids(tenant)
 
 
 @pytest.mark.server_only("SQLite has one writer at a time")

@@ -23,6 +23,7 @@ _RETAINED: Final = {
     "receipts": _("Idempotency keys"),
     "generated keys": _("Generated keys"),
     "firings": _("Plan runs"),
+    "deleted plans": _("Deleted plans"),
     "bursts": _("Debounce keys"),
     "unique keys": _("Unique keys"),
     "joined calls": _("Result IDs of joined calls"),

@@ -9,6 +9,7 @@
     receipts   ORBIT_RETAIN_RECEIPTS        acceptance            the end of the task
       generated  ORBIT_RETAIN_SUCCEEDED     acceptance            the deletion of the task
     firings    ORBIT_RETAIN_TASKS           the firing            the end of the task
+    deleted plans  like dead tasks          the deletion          the deletion of its firings
     bursts     no time                      the end of the newest task of a debounced burst
     unique keys   no time                   the end of the task that held the key
     joined calls  ORBIT_RETAIN_TASKS        the call              the deletion of the task
@@ -44,7 +45,7 @@ from tasks_app.databases.transactions import Tx, database_now_us, reading, run_t
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
-from tasks_app.domain.upkeep import short_history
+from tasks_app.domain.upkeep import deleted_plans, short_history
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
@@ -88,6 +89,7 @@ class Kind:
     start: Any = ""  # below every key
     save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
     resumes: bool = False  # Its keys are time-ordered ids, and many rows may outlast the period.
+    scans_table: bool = False  # A node then looks for its rows only twice a day.
 
 
 _kinds: dict[str, Kind] = {}
@@ -361,6 +363,7 @@ register(
     )
 )
 register(Kind("firings", lambda: settings.ORBIT.retain_tasks_days, _find_firings, _delete_firings, start=0))
+register(Kind("deleted plans", dead_letters_days, deleted_plans.find, deleted_plans.delete, scans_table=True))
 register(_keys_of_tasks("bursts", Burst, "orbit_burst", "burst_id"))
 register(_keys_of_tasks("unique keys", UniqueKey, "orbit_unique_key", "key_id"))
 register(Kind("joined calls", lambda: settings.ORBIT.retain_tasks_days, _find_joined_calls, _delete_joined_calls))
@@ -479,9 +482,11 @@ class Retention:
 
     def _round(self) -> Iterator[Batch]:
         now_us = database_now_us()
-        if now_us >= self._revisit_at:
+        if is_revisit := now_us >= self._revisit_at:
             self._starts, self._revisit_at = {}, now_us + REVISIT_US
         for kind in kinds():
+            if kind.scans_table and not is_revisit:
+                continue
             yield from run(replace(kind, start=self._starts.get(kind.name, kind.start)))
             if kind.resumes:
                 self._starts[kind.name] = ids.id_floor(max(0, now_us - kind.days() * US_PER_DAY - OVERLAP_US))

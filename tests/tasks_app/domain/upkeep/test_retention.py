@@ -55,6 +55,7 @@ def test_periods_are_those_of_the_settings(database: None, settings: Any) -> Non
         "bursts": 0,
         "unique keys": 0,
         "joined calls": 30,
+        "deleted plans": 90,
     }
     settings.ORBIT = dataclasses.replace(settings.ORBIT, retain_tasks_days=5, retain_audit_days=6)
     assert {kind.name: kind.days() for kind in retention.kinds()}["tasks"] == 5

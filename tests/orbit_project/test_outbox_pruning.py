@@ -130,6 +130,15 @@ def test_an_entry_that_is_sent_again_late_creates_no_second_task(project):
     assert (OutboxEntry.objects.get().task_id, count("orbit_task")) == (task_id, 0)
 
 
+def test_an_old_entry_that_was_just_sent_keeps_its_key_for_a_second_relay(project):
+    key = project.run(new_key())
+    OutboxEntry.objects.update(state="PENDING", task_id="")
+    project.prune_on(10)
+    project.send()
+    assert (project.prune_on(10), count("orbit_idempotency_record")) == ({key}, 1)
+    assert (project.prune_on(17.1), count("orbit_idempotency_record")) == (set(), 0)
+
+
 def test_superseded_entries_expire_although_no_sent_one_gets_that_old(project):
     write("superseded")
     OutboxEntry.objects.update(state="REFUSED", superseded_by="a" * 32)

@@ -77,8 +77,9 @@ class Pruner:
 
 def sent_query(before: Timestamp, after: SentEntry | None, limit: int) -> tuple[str, list[object]]:
     """The end of a WHERE clause that reads sent entries in the order of `orbit_outbox_due`, and its parameters."""
-    condition = "state = 'SENT' AND next_attempt_at < %s"
-    values: list[object] = [before]
+    # An old entry that has only just been sent may still be in another relay's request, which needs the key.
+    condition = "state = 'SENT' AND next_attempt_at < %s AND updated_at < %s"
+    values: list[object] = [before, before]
     if after is not None:
         condition += " AND next_attempt_at >= %s AND (next_attempt_at > %s OR id > %s)"
         values += [after.next_attempt_at, after.next_attempt_at, after.id]

@@ -90,6 +90,7 @@ class Kind:
     save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
     resumes: bool = False  # Its keys are time-ordered ids, and many rows may outlast the period.
     scans_table: bool = False  # A node then looks for its rows only twice a day.
+    find_overdue: Callable[[Tx, Any, int, int], Expired] | None = None  # replaces `find` in `is_behind`
 
 
 _kinds: dict[str, Kind] = {}
@@ -183,6 +184,12 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     return _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired], as_of=as_of), last
 
 
+def _find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+    """Leaves out replayed tasks, because the replay that kept one may have been deleted only just now."""
+    expired, last = _find_tasks(tx, after, cutoff, size)
+    return list(with_ids(Task, expired).filter(replayed_as=None).values_list("pk", flat=True)), last
+
+
 def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     """Deletes ended tasks, whose state is final. A task locked by another node or a replay is left for the next run."""
     free = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
@@ -214,6 +221,11 @@ def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
         if state == TaskState.SUCCEEDED and tasks_cutoff <= finished_at < cutoff
     }
     return sorted(parents.keys() - short_history.still_needed(tx, parents, cutoff)), last
+
+
+def _find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+    """Starts after the newest deleted one. Before it lie weeks of failures, and tasks that had a reason to stay."""
+    return _find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
 
 
 def _delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
@@ -340,7 +352,16 @@ def _delete_spans(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
     return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)
 
 
-register(Kind("tasks", lambda: settings.ORBIT.retain_tasks_days, _find_tasks, _delete_tasks, resumes=True))
+register(
+    Kind(
+        "tasks",
+        lambda: settings.ORBIT.retain_tasks_days,
+        _find_tasks,
+        _delete_tasks,
+        resumes=True,
+        find_overdue=_find_overdue_tasks,
+    )
+)
 register(
     Kind(
         "succeeded",
@@ -348,6 +369,7 @@ register(
         _find_succeeded,
         _delete_succeeded,
         resumes=True,
+        find_overdue=_find_overdue_succeeded,
     )
 )
 register(with_task("events", "orbit_event", "event_id", lambda: settings.ORBIT.retain_events_days))
@@ -388,9 +410,10 @@ def is_behind(kind: Kind) -> bool:
     The very oldest may belong to tasks that are due years later, so it reads past them, up to a limit.
     """
     cutoff, after = cutoff_of(kind.days() + 1), kind.start
+    find = kind.find_overdue or kind.find
     for size in BEHIND_BATCH_ROWS:
         with reading() as tx:
-            expired, after = kind.find(tx, after, cutoff, size)
+            expired, after = find(tx, after, cutoff, size)
         if expired or after is None:
             break
     return bool(expired)

@@ -168,3 +168,28 @@ def test_kept_rows_are_read_again_only_twice_a_day(tenant, in_days, monkeypatch)
         while loop.step():
             pass
         assert read.count(failed) == reads
+
+
+def behind() -> list[str]:
+    return [kind.name for kind in retention.kinds() if retention.is_behind(kind)]
+
+
+def test_kept_failures_do_not_hide_overdue_successes(tenant, in_days, monkeypatch):
+    monkeypatch.setattr(retention, "BEHIND_BATCH_ROWS", (2,))
+    for day, report in enumerate((Report.FAILED, Report.FAILED, Report.SUCCEEDED, Report.SUCCEEDED), start=1):
+        in_days(day)
+        finished(tenant, report)
+    in_days(10.5, prune)
+    in_days(11.9)
+    assert "succeeded" not in behind()
+    in_days(12.1)
+    assert "succeeded" in behind()
+
+
+def test_a_task_whose_replay_was_just_deleted_is_not_overdue(tenant, in_days):
+    failed = finished(tenant, Report.FAILED)
+    in_days(3)
+    replays.replay(tenant.principal, failed, key="again")
+    f.finish(f.run_one(tenant))
+    in_days(33.1, prune)
+    assert (count("orbit_task"), behind()) == (1, [])

@@ -237,8 +237,10 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
     burst = SubmitTask("documents", "debounced", {}, debounce=Debounce("key", 600))
     superseded, latest = (orbit.submit_task(key, burst).task_id for key in ("first", "second"))
     site.execute("UPDATE orbit_task SET yields = 2, plan_id = %s WHERE task_id = %s", UNKNOWN_ID, child)
+    secret = orbit.submit_task("secret", SubmitTask("documents", "unserved", [TEXT], sensitive=True)).task_id
+    site.execute("UPDATE orbit_task SET erased_at = created_at WHERE task_id = %s", secret)
 
-    documents = [same_document(orbit, one) for one in (retried, child, replay, lost, superseded, latest)]
+    documents = [same_document(orbit, one) for one in (retried, child, replay, lost, superseded, latest, secret)]
 
     assert next(orbit.task_attempts(lost)).late_report.result == [TEXT]
     assert {field.name for field in fields(Task)}.difference(*documents) == {"raw", "waiting", "contents_hidden"}

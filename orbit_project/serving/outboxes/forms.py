@@ -23,7 +23,8 @@ def equivalent_forms(request: str) -> list[str]:
     if not nodes["payload"].raw.startswith("{"):
         return []
     payload = {name: node.raw for name, node in nodes["payload"].members().items()}
-    if payload.keys() != _PAYLOAD_MEMBERS or (priority := json.loads(payload["priority"])) not in _DJANGO_PRIORITIES:
+    is_call = payload.keys() - {"typed"} == _PAYLOAD_MEMBERS
+    if not is_call or (priority := json.loads(payload["priority"])) not in _DJANGO_PRIORITIES:
         return []
     members = {name: node.raw for name, node in nodes.items()}
     without_id = {name: raw for name, raw in payload.items() if name != "id"}

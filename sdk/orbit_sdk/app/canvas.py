@@ -17,6 +17,7 @@ from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import check_before_sending, in_thread, send
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.client.queue_names import look_up_queue
+from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.encoding.values import marked, unmarked
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError
@@ -57,8 +58,8 @@ class Signature:
             "handler_version": task.version,
             # Finding the id of a queue may take a request, so with the outbox the flow's worker does it.
             "queue": task.queue if task.app.config.outbox else task.app.credentials.queue_id(task.queue),
-            "args": marked(list(self.args)),
-            "kwargs": marked(dict(self.kwargs)),
+            "args": marked([stored(value, "args") for value in self.args]),
+            "kwargs": marked({name: stored(value, name) for name, value in self.kwargs.items()}),
             "immutable": self.immutable or None,
             "priority": priority_of(task),
             "retry": None if task.retry is None else task.retry.as_json(),

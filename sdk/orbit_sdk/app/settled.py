@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import SubmitTask, Task
@@ -112,7 +113,9 @@ class SettledAppTasks:
             if settled.handler in task.names and task.version == settled.handler_version
         )
         args, kwargs = original._restored_arguments(settled.payload["args"], settled.payload["kwargs"])
+        args, kwargs = wrapped_arguments(args, kwargs, settled.payload.get("typed", ()))
         kwargs = follower_kwargs(follower.function, args, kwargs, settled, takes_context=follower._takes_context)
+        args, kwargs = follower._types.readable_arguments(args, kwargs)
         return follower.request(args, kwargs, sensitive=settled.sensitive or None)
 
     def _saved_cursor(self, client: OrbitClient) -> str | None:

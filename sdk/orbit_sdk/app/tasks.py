@@ -18,6 +18,7 @@ from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import Submission, in_thread, send, send_many
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
@@ -25,6 +26,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
+from orbit_sdk.tasks.call_types import CallTypes
 from orbit_sdk.tasks.database_waits import arun_or_wait, may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
 from orbit_sdk.tasks.parameters import parameters_of
@@ -39,7 +41,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
-_NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
 class SubmitOptions(CallOptions, total=False):
@@ -83,6 +84,7 @@ class AppTask(Generic[P, R]):
         self._takes_context = takes_context or (bool(parameters) and parameters[0].name == "ctx")
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
         self._parameters = parameters_of(function, takes_context=self._takes_context)
+        self._types = CallTypes(function, takes_context=self._takes_context, decimals_are_json=True)
         if app.config.middleware:
             self._parameters = self._parameters.behind_middleware()
         if "priority" in signature.parameters:
@@ -236,7 +238,7 @@ class AppTask(Generic[P, R]):
         if is_misread or not isinstance(args, Iterable):
             raise TypeError(f"{self.name}: args must be a list or a tuple, not {type(args).__name__}")
         self._check_arguments(args, kwargs or {})
-        return {"args": marked(list(args)), "kwargs": marked(dict(kwargs or {}))}
+        return {name: marked(member) for name, member in self._types.payload(list(args), kwargs or {}).items()}
 
     def _check_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         if not self._parameters.differ_from_signature:
@@ -272,7 +274,7 @@ class AppTask(Generic[P, R]):
         if (reconcile := self.load_reconcile()) is None:
             return None
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
-        return execution.reconciler(reconcile, partial(self._attempt, middleware=middleware), marked)
+        return execution.reconciler(reconcile, partial(self._attempt, middleware=middleware), self._stored_result)
 
     def handler(self) -> Callable[[Context, Any], Any]:
         """The function wrapped as a worker handler. Raises ConfigError."""
@@ -280,11 +282,11 @@ class AppTask(Generic[P, R]):
 
         async def run_coroutine(ctx: Context, payload: Any) -> Any:
             with self._attempt(ctx, payload, middleware) as call:
-                return marked(await call())
+                return self._stored_result(await call())
 
         def run(ctx: Context, payload: Any) -> Any:
             with self._attempt(ctx, payload, middleware) as call:
-                return marked(call())
+                return self._stored_result(call())
 
         async def run_coroutine_or_wait(ctx: Context, payload: Any) -> Any:
             return await arun_or_wait(ctx, self.options, partial(run_coroutine, ctx, payload))
@@ -299,14 +301,17 @@ class AppTask(Generic[P, R]):
 
     @contextmanager
     def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
-        has_expected_keys = isinstance(payload, dict) and payload.keys() == {"args", "kwargs"}
+        has_expected_keys = isinstance(payload, dict) and payload.keys() - {"typed"} == {"args", "kwargs"}
         if not has_expected_keys or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"args": […], "kwargs": {…}}')
+        if not isinstance(typed := payload.get("typed", []), list):
+            raise Fail("INVALID_PAYLOAD", "typed must be a list of the positions and names of arguments")
         try:
             self._check_arguments(payload["args"], payload["kwargs"])
         except TypeError as error:
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
-        args, kwargs = self._restored_arguments(payload["args"], payload["kwargs"])
+        args, kwargs = self._types.arguments(*wrapped_arguments(payload["args"], payload["kwargs"], typed))
+        args, kwargs = self._restored_arguments(args, kwargs)
         with execution.attempt(ctx, args, kwargs, options=self.options, middleware=middleware):
             context: list[Any] = [ctx] if self._takes_context else []
             yield partial(self.function, *context, *ctx.args, **ctx.kwargs)
@@ -316,24 +321,15 @@ class AppTask(Generic[P, R]):
         """The function's annotations, resolved on first use because they may name classes that are defined later."""
         return annotations_of(self.function)
 
+    def _stored_result(self, result: Any) -> Any:
+        return marked(self._types.stored_result(result))
+
     def _restored_result(self, result: Any) -> Any:
-        return restored(result, self._annotations["return"])
+        return restored(self._types.result(result), self._annotations["return"])
 
     def _restored_arguments(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """Each argument is passed as it was sent, by position or by name, because a decorator may rely on that."""
-        parameters, hints = self._signature.parameters.values(), self._annotations
-        names: Sequence[str] = [one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
-        if self._parameters.positional and set(self._parameters.positional) < set(names):
-            names = self._parameters.positional  # A decorator supplies the others.
-        by_position = [hints[name] for name in names]
-        by_kind = {one.kind: hints[one.name] for one in parameters}
-        by_position += [by_kind.get(inspect.Parameter.VAR_POSITIONAL)] * (len(args) - len(by_position))
-        other_names = by_kind.get(inspect.Parameter.VAR_KEYWORD)
-        by_name = {one.name: hints[one.name] for one in parameters if one.kind in _NAMED}
-        return (
-            list(map(restored, args, by_position)),
-            {name: restored(value, by_name.get(name, other_names)) for name, value in kwargs.items()},
-        )
+        """Restore the tuples and enum members that were sent as JSON."""
+        return self._types.each(lambda value, name, _: restored(value, self._annotations.get(name)), args, kwargs)
 
 
 def _load_handler(module: str, name: str, version: str) -> Callable[[Context, Any], Any]:

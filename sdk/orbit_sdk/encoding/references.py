@@ -14,7 +14,7 @@ def reference_of(key: str) -> str:
 
 def result_id_field(payload: Any) -> dict[str, str]:
     """The log field `result_id` if `payload` is that of a Django task from the outbox. Empty for any other task."""
-    if not isinstance(payload, dict) or payload.keys() != _OUTBOX_CALL_MEMBERS:
+    if not isinstance(payload, dict) or payload.keys() - {"typed"} != _OUTBOX_CALL_MEMBERS:
         return {}
     result_id = payload["id"]
     return {"result_id": result_id} if isinstance(result_id, str) and _REFERENCE.fullmatch(result_id) else {}

@@ -39,20 +39,20 @@ def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: t
     return tuple(items) if isinstance(value, tuple) else items
 
 
-def annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
+def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, object] | None = None) -> dict[str, Any]:
     """The annotations by parameter name, and "return". One that cannot be resolved at run time is `Any`."""
     signature = signature_of(function)
     written = {name: parameter.annotation for name, parameter in signature.parameters.items()}
     written["return"] = signature.return_annotation
-    namespace = getattr(inspect.unwrap(function), "__globals__", {})
-    return {name: _resolved(annotation, namespace) for name, annotation in written.items()}
+    namespace = {**(fallback_names or {}), **getattr(inspect.unwrap(function), "__globals__", {})}
+    return {name: resolved(annotation, namespace) for name, annotation in written.items()}
 
 
-def _resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
+def resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
     holder = type("Holder", (), {"__annotations__": {"value": annotation}})
     try:
         return typing.get_type_hints(holder, globalns=namespace)["value"]
-    except (NameError, AttributeError, SyntaxError, TypeError):  # imported for type checkers only, or free text
+    except Exception:  # It is imported for type checkers only, or is free text, which can raise anything.
         return Any
 
 
@@ -108,4 +108,4 @@ def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> An
 
 def _member_annotation(kind: type, name: str) -> Any:
     namespace = getattr(inspect.getmodule(kind), "__dict__", {})
-    return _resolved(class_annotations(kind).get(name, Any), namespace)
+    return resolved(class_annotations(kind).get(name, Any), namespace)

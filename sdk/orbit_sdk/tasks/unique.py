@@ -7,6 +7,8 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, canonical, encode, invalid_value_path
+from orbit_sdk.encoding.typed_marks import unwrapped
+from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.tasks.parameters import Parameters
 
@@ -15,7 +17,9 @@ def key_of_arguments(
     parameters: Parameters, args: Sequence[object], kwargs: Mapping[str, object], ignored: Collection[str]
 ) -> str:
     """A digest that is equal for calls that give each parameter the same JSON value. Raises InvalidRequest."""
-    as_passed = {"args": list(args), "kwargs": dict(kwargs)}
+    given = parameters.by_name(args, kwargs)
+    args, kwargs = [_as_json(value) for value in args], {name: _as_json(value) for name, value in kwargs.items()}
+    as_passed = {"args": args, "kwargs": kwargs}
     try:
         encode(as_passed)
     except InvalidJson as error:
@@ -23,15 +27,22 @@ def key_of_arguments(
     named = parameters.by_name(args, {name: value for name, value in kwargs.items() if name not in ignored})
     # Defaults are left out, so that keys stay the same when the function gains an optional parameter.
     defaults = parameters.defaults_for(args)
-    left_out = {name for name in named.keys() & defaults.keys() if _is_default(named[name], defaults[name])}
+    left_out = {name for name in named.keys() & defaults.keys() if _is_default(given[name], defaults[name])}
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
     return _digest({name: value for name, value in named.items() if name not in left_out})
 
 
+def _as_json(value: object) -> object:
+    form = stored(value, "payload")
+    return value if form is value else unwrapped(form)
+
+
 def _is_default(value: object, default: object) -> bool:
+    if _as_json(value) is not value:
+        return value == default
     try:
         encode(default)
-    except InvalidJson:  # No call can pass this default.
+    except InvalidJson:  # No JSON value is this default.
         return False
     return canonical(value) == canonical(default)
 

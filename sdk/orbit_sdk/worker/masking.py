@@ -11,12 +11,13 @@ from urllib.parse import quote, quote_plus
 
 from orbit_sdk import attempt_scope
 from orbit_sdk.encoding.safe_text import text_of
+from orbit_sdk.encoding.text_forms import printed_forms
 
 MASK = "***"  # Shorter values stay: they would match by chance, and masking them would make a text longer.
 _DISTINCT_LENGTH = 8  # A value of this length is masked even inside a word.
 _TOKEN = re.compile(rf"[\w-]{{{_DISTINCT_LENGTH},}}")  # such as the secret part of a link
 _FIELD_NAME = re.compile(r"[A-Za-z_]+")  # Any other key of a dictionary may be data, such as a token or an address.
-_CALL_MEMBERS = {"id", "args", "kwargs", "priority"}
+_CALL_MEMBERS = {"id", "args", "kwargs", "priority", "typed"}
 
 
 def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
@@ -66,6 +67,7 @@ class _Mask:
             encoded = value.encode(errors="replace")
             escaped = (repr(value)[1:-1], repr(encoded)[2:-1], json.dumps(value)[1:-1])
             forms.update((value, *escaped, quote(encoded), quote_plus(encoded), *_TOKEN.findall(value)))
+            forms.update(printed_forms(value))
         return sorted((form for form in forms if len(form) >= len(MASK)), key=lambda form: (-len(form), form))
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from orbit_sdk.contrib.django import signals
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
@@ -58,7 +59,7 @@ class _ManyCalls:
         def new_entry(args: Sequence[Any], kwargs: Mapping[str, Any]) -> batches.NewEntry:
             key, is_new, call = self._prepare(args, kwargs, has_reference=True)
             if encode:
-                return batches.NewEntry(key, is_new, encode(call.as_payload()), priority, keys)
+                return batches.NewEntry(key, is_new, encode(encoded(self._task, call).as_payload()), priority, keys)
             task = self._submission(call)
             return batches.NewEntry(key, is_new, outbox.encode_request(task), priority, keys_of(task))
 
@@ -99,7 +100,7 @@ class _ManyCalls:
     def _prepare(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], *, has_reference: bool
     ) -> tuple[str, bool, Call]:
-        """Add the call's result. Return its key, whether that was generated, and the call with JSON arguments."""
+        """Add the call's result. Return its key, whether that was generated, and the call."""
         result = building.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
         submissions.check_arguments(self._task, self._backend, result.args, result.kwargs)
         given_key = self._options.key_for(result.args, result.kwargs, submissions.task_parameters(self._task))

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import singledispatch
+from functools import partial, singledispatch
 from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
+from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 
 if TYPE_CHECKING:
     from orbit_sdk.worker.handling.context import Context
-    from orbit_sdk.worker.handling.publishing import ChildPublisher
+    from orbit_sdk.worker.handling.publishing import ChildOutcome, ChildPublisher
 
 
 TaskDefinition: TypeAlias = Any  # an App task or a Django task
@@ -52,6 +53,8 @@ def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, op
         args = _arguments(getattr(handler, "name", "a child"), payload, options)
         child = submission_of_child(handler, args, options.get("kwargs") or {}, publisher)
         publisher.expect(handler)
+        version = options.get("version") or child.handler_version
+        parent._result_readers[child.handler, version] = partial(result_of_child, handler)
     overrides: dict[str, Any] = {
         "handler_version" if name == "version" else name: value
         for name, value in options.items()
@@ -72,6 +75,18 @@ def submission_of_child(
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
     submission: SubmitTask = task.request(args, kwargs)
     return replace(submission, priority=None)  # A child inherits its parent's priority.
+
+
+@singledispatch
+def result_of_child(task: Any, result: Any) -> Any:
+    """A child's result with the types that its task declares. The Django integration registers its tasks here."""
+    return task._types.result(result) if hasattr(task, "_types") else unwrapped(result)
+
+
+def with_restored_result(parent: Context, child: SubmitTask, outcome: ChildOutcome) -> ChildOutcome:
+    """The result of a child that is known only by its name stays JSON."""
+    read = parent._result_readers.get((child.handler, child.handler_version), unwrapped)
+    return replace(outcome, result=read(outcome.result))
 
 
 def _arguments(name: str, positional: Any, options: ChildOptions) -> Sequence[Any]:

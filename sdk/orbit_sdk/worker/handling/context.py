@@ -25,7 +25,7 @@ from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.gathers import gather_key
 from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.children import ChildOptions as ChildOptions
-from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_child
+from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_child, with_restored_result
 from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.gathering import Gather
 from orbit_sdk.worker.handling.journal import STEP_CHANGED
@@ -109,6 +109,7 @@ class Context:
         self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
         self._called: list[Coroutine[Any, Any, Any]] = []  # steps and waits of a coroutine
         self._running: set[asyncio.Future[None]] = set()  # one for each of those that has started
+        self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}  # by a child's handler and version
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None
         self._published: Counter[str | None] = Counter()  # by the step that made the call, if any
@@ -467,7 +468,8 @@ class Context:
             warn=self.log.warning,
             strict=strict,
         )
-        outcomes = yield from steps.gather(gather)
+        stored = yield from steps.gather(gather)
+        outcomes = [with_restored_result(self, *pair) for pair in zip(children, stored, strict=True)]
         if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):
             raise ChildFailed(outcomes)
         return [outcome.result if outcome.succeeded else ChildFailed([outcome]) for outcome in outcomes]

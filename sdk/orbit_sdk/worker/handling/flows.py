@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.encoding.typed_marks import is_wrapped, payload_of, unwrapped, wrapped
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import BatchItemError, FailedPrecondition
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
@@ -61,6 +62,8 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
+    for child in children:  # Results stay wrapped, for the next part or the flow's handle to restore.
+        ctx._result_readers[child.handler, child.handler_version] = lambda result: result
     return ctx.gather(
         [
             replace(
@@ -86,10 +89,11 @@ def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Submi
     if "handler" not in part:
         return ctx.child(FLOW_HANDLER, {"flow": part, "given": given}, version=FLOW_VERSION, retry=RetryPolicy.safe())
     args = part["args"] if part.get("immutable") else [*given, *part["args"]]
+    args = [wrapped(unwrapped(value)) if is_wrapped(value) else value for value in args]  # a group's results as one
     retry = part.get("retry")
     return ctx.child(
         part["handler"],
-        {"args": args, "kwargs": part["kwargs"]},
+        payload_of(args, part["kwargs"]),
         version=part["handler_version"],
         queue=part["queue"],
         priority=part.get("priority"),

@@ -5,11 +5,13 @@ There are two shapes, and tasks of both may be queued at any time:
     {"id": …, "args": […], "kwargs": {…}, "priority": …}    sent through the outbox; `id` is the id of the result
     {"args": […], "kwargs": {…}, "priority": …}             submitted directly; the result has Orbit's task id
 
-Neither can gain a member. Deployed workers refuse members that they do not know, and a repeated key is the same task
+A call with arguments that had to be converted to JSON also has `typed`; see `encoding.typed_marks`.
+No other can gain a member. Deployed workers refuse members that they do not know, and a repeated key is the same task
 only while its payload is equal. A worker reads any other data from the outbox entry or from Orbit.
 A payload that an operator has typed may omit `priority`.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -38,21 +40,24 @@ class Call:
     kwargs: dict[str, Any]
     priority: int
     reference: str | None = None
+    typed: Sequence[int | str] = ()  # the positions and names of the arguments that were converted to JSON
 
     def as_payload(self) -> dict[str, Any]:
         members = {"args": self.args, "kwargs": self.kwargs, "priority": self.priority}
+        if self.typed:
+            members["typed"] = list(self.typed)
         return members if self.reference is None else {"id": self.reference, **members}
 
 
 def read_payload(payload: Any) -> Call | None:
     """The call that a payload of either shape describes, or None if it is not the payload of a Django task."""
-    if not isinstance(payload, dict) or payload.keys() - {"id", "priority"} != _REQUIRED:
+    if not isinstance(payload, dict) or payload.keys() - {"id", "priority", "typed"} != _REQUIRED:
         return None
     args, kwargs, priority = payload["args"], payload["kwargs"], payload.get("priority", 0)
-    has_arguments = isinstance(args, list) and isinstance(kwargs, dict)
+    has_arguments = isinstance(args, list) and isinstance(kwargs, dict) and isinstance(payload.get("typed", []), list)
     if not has_arguments or priority not in _PRIORITIES or not isinstance(payload.get("id", ""), str):
         return None
-    return Call(args, kwargs, int(priority), payload.get("id"))
+    return Call(args, kwargs, int(priority), payload.get("id"), payload.get("typed", ()))
 
 
 def is_payload(payload: Any) -> bool:

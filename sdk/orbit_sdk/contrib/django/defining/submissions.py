@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, read_payload
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
@@ -35,12 +36,12 @@ _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
 def submission_of(
     task: "DjangoTask", call: Call, policy: Policy | None, options: TaskOptions | None = None
 ) -> SubmitTask:
-    """The submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError."""
+    """The submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError or TypeError."""
     submission = SubmitTask(
         queue=task.queue_name,
         handler=task.module_path,
         handler_version=VERSION,
-        payload=call.as_payload(),
+        payload=encoded(task, call).as_payload(),
         priority=orbit_priority(task.priority, policy),
         available_at=aware_run_after(task),
     )

@@ -16,6 +16,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultDoesNotExist, TaskResultStatus
 from orbit_sdk.contrib.django.deferred import DeferredRead, defer_fields
+from orbit_sdk.contrib.django.defining.arguments import encoded, restore_arguments
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, known_task, read_payload
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
@@ -62,8 +63,14 @@ _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %
 def new_result(
     task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any], alias: str
 ) -> OrbitTaskResult:
-    """A READY result. Django converts the arguments to JSON types, or raises TypeError or ValueError."""
-    return OrbitTaskResult(
+    """A READY result, with the arguments as they will arrive. Raises TypeError or ValueError."""
+    return _result_of_call(task, result_id, encoded(task, Call(list(args), dict(kwargs), task.priority)), alias)
+
+
+def _result_of_call(
+    task: DjangoTask, result_id: str, call: Call, alias: str, *, must_fit: bool = False
+) -> OrbitTaskResult:
+    result = OrbitTaskResult(
         task=task,
         id=result_id,
         status=TaskResultStatus.READY,
@@ -71,12 +78,14 @@ def new_result(
         started_at=None,
         finished_at=None,
         last_attempted_at=None,
-        args=list(args),
-        kwargs=dict(kwargs),
+        args=list(call.args),
+        kwargs=dict(call.kwargs),
         backend=alias,
         errors=[],
         worker_ids=[],
     )
+    restore_arguments(result, call, must_fit=must_fit)
+    return result
 
 
 # -- In a worker
@@ -94,7 +103,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     if offered.sensitive:
         known["sensitive"] = True
     result_id = call.reference or offered.task_id
-    result = new_result(_with_options(task, **known), result_id, args=call.args, kwargs=call.kwargs, alias=alias)
+    result = _result_of_call(_with_options(task, **known), result_id, call, alias, must_fit=True)
     now = timezone.now()
     result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
     update_result(
@@ -259,7 +268,7 @@ def _stored_result(
         raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
     options = {"sensitive": True} if payload is _HIDDEN else {"priority": call.priority}
     task = _with_options(task, backend=backend.alias, **options)
-    return new_result(task, result_id, args=call.args, kwargs=call.kwargs, alias=backend.alias)
+    return _result_of_call(task, result_id, call, backend.alias)
 
 
 def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:

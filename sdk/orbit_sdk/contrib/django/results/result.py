@@ -10,6 +10,7 @@ from asgiref.sync import sync_to_async
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError, TaskResult, TaskResultStatus
 from orbit_sdk.contrib.django.deferred import DeferredFields
+from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.errors import ApiError
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
@@ -44,7 +45,8 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
             raise ValueError(f"Task did not run: a newer call of the debounced task replaced it. Its ID is {newer}")
         if self.metadata.get("orbit_state") == "CANCELED":
             raise ValueError("Task failed: it was canceled")
-        return super(OrbitTaskResult, self).return_value  # With `slots`, super() needs its arguments.
+        stored = super(OrbitTaskResult, self).return_value  # With `slots`, super() needs its arguments.
+        return types_of(self.task).result(stored)
 
     def refresh(self) -> None:
         """Reload the task's state."""

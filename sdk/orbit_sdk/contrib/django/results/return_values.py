@@ -5,16 +5,21 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import DEPTH_MAX
+from orbit_sdk.encoding.typed_marks import is_wrapped
+from orbit_sdk.encoding.values import marked
+from orbit_sdk.tasks.call_types import CallTypes
 from orbit_sdk.worker.outcomes import Fail, report_of_result
 
 
-def storable(value: Any) -> Any:
-    """Return a copy of `value` as it will be read back. Raises Fail, not retryable, if Orbit cannot store it.
+def storable(types: CallTypes, value: Any) -> Any:
+    """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it.
 
-    The conversions are Django's: any mapping becomes a dict, any sequence a list, and bytes become text. Keys become
-    strings, as in `json.dumps`.
+    After those of `types`, the conversions are Django's: any mapping becomes a dict, any sequence a list, and bytes
+    become text. Keys become strings, as in `json.dumps`.
     """
-    converted = _convert(value, depth=1)
+    converted = _convert(types.stored_result(value), depth=1)
+    if not is_wrapped(converted) and types.declares_decimals_of(value):
+        converted = marked(converted)
     report = report_of_result(converted)
     if report.code is not None:
         raise Fail(report.code, report.message)

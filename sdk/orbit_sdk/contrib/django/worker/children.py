@@ -10,10 +10,11 @@ from typing import Any
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.worker.handling.children import submission_of_child
+from orbit_sdk.worker.handling.children import result_of_child, submission_of_child
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 
 
@@ -30,3 +31,4 @@ def _submission(
 
 
 submission_of_child.register(compat.Task, _submission)
+result_of_child.register(compat.Task, lambda task, result: types_of(task).result(result))

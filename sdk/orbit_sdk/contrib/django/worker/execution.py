@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from orbit_sdk.contrib.django import compat, signals
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask, TaskResultStatus, task_backends
+from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext, open_atomic_blocks
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of
 from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, known_task, read_payload
@@ -28,6 +30,8 @@ from orbit_sdk.contrib.django.results.return_values import storable
 from orbit_sdk.contrib.django.worker import children  # noqa: F401 (`children` registers itself)
 from orbit_sdk.contrib.django.worker.error_mail import without_error_mail
 from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.encoding.typed_marks import Arguments
+from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.states import RetryMode, TaskState
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, run_or_wait
@@ -75,9 +79,9 @@ def _reconciler_for(task: DjangoTask, options: TaskOptions, alias: str) -> Handl
     def enter_attempt(ctx: Context, payload: Any) -> AbstractContextManager[None]:
         result = _result_of_attempt(task, alias, ctx, payload)
         context = OrbitTaskContext(task_result=result, _context=ctx)
-        return attempt(ctx, result.args, result.kwargs, options=options, middleware=middleware, task_context=context)
+        return attempt(ctx, *_arguments(result), options=options, middleware=middleware, task_context=context)
 
-    return reconciler(reconcile, enter_attempt, storable)
+    return reconciler(reconcile, enter_attempt, partial(storable, types_of(task)))
 
 
 def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
@@ -144,7 +148,7 @@ def run_attempt(
     `middleware` is that of the backend, if the caller has loaded it already. `can_wait` is for database outages.
     """
     # Receivers share `result`, so the function's arguments and return value are separate copies.
-    ctx.args, ctx.kwargs = _copy_json(result.args), _copy_json(result.kwargs)
+    ctx.args, ctx.kwargs = _arguments(result)
     _notify("task_started", backend, result)
     try:
         call = partial(_call, task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
@@ -170,11 +174,18 @@ def run_attempt(
     return value
 
 
-def _copy_json(value: Any) -> Any:
-    """A deep copy of JSON data, several times faster than `copy.deepcopy`."""
-    if isinstance(value, dict):
-        return {key: _copy_json(item) for key, item in value.items()}
-    return [_copy_json(item) for item in value] if isinstance(value, list) else value
+def _arguments(result: OrbitTaskResult) -> Arguments:
+    types = types_of(result.task)
+    return types.each(lambda value, name, _: types.with_choices(_copy(value), name), result.args, result.kwargs)
+
+
+def _copy(value: Any) -> Any:
+    """A deep copy that is several times faster than `deepcopy` for JSON data."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if type(value) is dict:
+        return {key: _copy(item) for key, item in value.items()}
+    return [_copy(item) for item in value] if type(value) is list else deepcopy(value)
 
 
 def _call(
@@ -192,7 +203,7 @@ def _call(
         else:
             value = task.call(*args, **ctx.kwargs)
             ctx.require_no_wait()
-        return storable(value)
+        return storable(types_of(task), value)
 
 
 def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> object:
@@ -256,9 +267,7 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides whether a late result counts.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
-    update_result(
-        result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=_copy_json(value)
-    )
+    update_result(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=unmarked(value))
 
 
 def _record_exception(result: OrbitTaskResult, ctx: Context, error: BaseException, reported: BaseException) -> None:

@@ -15,11 +15,13 @@ from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django import compat, signals
 from orbit_sdk.contrib.django.compat import DjangoTask
+from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.worker.execution import run_attempt
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import FailedPrecondition
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.simulation.orbit import SimulatedOrbit
@@ -129,7 +131,12 @@ def _new_result(
 ) -> ImmediateResult:
     ready = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
     names = [member.name for member in fields(compat.TaskResult) if member.init]
-    return ImmediateResult(**{name: getattr(ready, name) for name in names})
+    # Django's constructor accepts only JSON arguments.
+    members: dict[str, Any] = {name: getattr(ready, name) for name in names} | {"args": [], "kwargs": {}}
+    result = ImmediateResult(**members)
+    result.args.extend(ready.args)
+    result.kwargs.update(ready.kwargs)
+    return result
 
 
 def _now() -> datetime:
@@ -198,7 +205,8 @@ class _ImmediateOrbit(SimulatedOrbit):
         if task_id == self._root.metadata["task_id"]:
             result = self._root
         else:
-            child = _new_result(self._backend, task, task_id, payload["args"], payload["kwargs"])
+            stored = wrapped_arguments(payload["args"], payload["kwargs"], payload.get("typed", ()))
+            child = _new_result(self._backend, task, task_id, *types_of(task).arguments(*stored))
             result = self._results.setdefault(task_id, child)
         now = _now()
         AttemptState(ctx).forbid_retry()

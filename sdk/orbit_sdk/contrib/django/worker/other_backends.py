@@ -1,21 +1,36 @@
 """Lets a project's tests run tasks with Orbit's options on Django's own backends."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from functools import partial, partialmethod
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult, package
+from orbit_sdk.contrib.django.defining.arguments import encoded, restore_arguments, types_of
+from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.defining.task import OrbitTask
+from orbit_sdk.worker.outcomes import Fail
 
 if TYPE_CHECKING:
+    from django.tasks.backends.dummy import DummyBackend
     from django.tasks.backends.immediate import ImmediateBackend
+
+_immediate_task: ContextVar[DjangoTask | None] = ContextVar("orbit_immediate_task", default=None)
 
 
 def patch_test_backends() -> None:
     """Make Django's ImmediateBackend and DummyBackend accept Orbit's options, and the first provide its context."""
     for module, name in (("immediate", "ImmediateBackend"), ("dummy", "DummyBackend")):
         getattr(import_module(f"{package}.backends.{module}"), name).task_class = OrbitTask
-    import_module(f"{package}.backends.immediate").ImmediateBackend.enqueue = _enqueue_immediately
+    immediate: Any = import_module(f"{package}.backends.immediate")
+    if immediate.ImmediateBackend.enqueue is _enqueue_immediately:
+        return
+    immediate.ImmediateBackend.enqueue = _enqueue_immediately
+    if hasattr(immediate, "normalize_json"):  # It is not a public name.
+        immediate.normalize_json = partial(_return_value, immediate.normalize_json)
+    dummy = import_module(f"{package}.backends.dummy").DummyBackend
+    dummy.enqueue = partialmethod(_enqueue_in_dummy, dummy.enqueue)
 
 
 def _enqueue_immediately(
@@ -24,4 +39,33 @@ def _enqueue_immediately(
     # Imported on first use, so that only projects which use this backend load the simulation.
     from orbit_sdk.contrib.django.worker import immediate
 
-    return immediate.enqueue(self, task, args, kwargs)
+    token = _immediate_task.set(task)
+    try:
+        return immediate.enqueue(self, task, args, kwargs)
+    finally:
+        _immediate_task.reset(token)
+
+
+def _return_value(normalize: Callable[[object], object], value: object) -> object:
+    """Convert the return value of a task that Django itself runs. Django does not say which task that is."""
+    if (task := _immediate_task.get()) is None:
+        return normalize(value)
+    try:
+        return normalize(types_of(task).stored_result(value, decimals_are_json=False))
+    except Fail as error:
+        raise TypeError(error.message) from None
+
+
+def _enqueue_in_dummy(
+    self: "DummyBackend",
+    enqueue: Callable[..., TaskResult],
+    task: DjangoTask,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+) -> TaskResult:
+    call = encoded(task, Call(list(args), dict(kwargs), task.priority))
+    result = enqueue(self, task, call.args, call.kwargs)
+    if call.typed:  # The backend returns a copy of the result that it keeps.
+        restore_arguments(result, call)
+        restore_arguments(self.get_result(result.id), call)
+    return result

@@ -10,6 +10,7 @@ import logging
 import threading
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, cast
 
 from django.db import Error as DatabaseError
@@ -17,6 +18,7 @@ from django.db import router, transaction
 
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
@@ -28,6 +30,8 @@ from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, project_task
+from orbit_sdk.encoding.typed_marks import payload_of, wrapped_arguments
+from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.errors import ApplicationFull, IdempotencyConflict, InvalidRequest, OrbitError, QueueFull
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import SubmitTask
@@ -73,8 +77,8 @@ class SettledTasks:
             self._follow_app_tasks([event for event in page.items if event.type is EventType.RECONCILED])
             followers = [follower for event in page.items if (follower := self._follower(event)) is not None]
             with transaction.atomic(using=router.db_for_write(FeedPosition)):
-                for task, args, kwargs in followers:
-                    with masking([args, kwargs], when=bool(task.sensitive)):
+                for task, args, kwargs, payload in followers:
+                    with masking(payload, when=bool(task.sensitive)):
                         _enqueue(task, args, kwargs)
                 position.cursor = page.next_cursor
                 position.save()
@@ -106,8 +110,8 @@ class SettledTasks:
         except OutboxConflict:
             _log.info("Another version of the code has enqueued %s (key %s).", request.handler, key)
 
-    def _follower(self, event: Event) -> tuple[OrbitTask, list[Any], dict[str, Any]] | None:
-        """The `on_settled` task to enqueue for this event, with its arguments."""
+    def _follower(self, event: Event) -> tuple[OrbitTask, list[Any], dict[str, Any], object] | None:
+        """The `on_settled` task to enqueue for this event, with its arguments and their JSON form."""
         settled = settled_task(self._client, event)
         if settled is None:
             return None
@@ -120,8 +124,12 @@ class SettledTasks:
             _log.error("%s.on_settled: there is no Django task %s", settled.handler, on_settled)
             return None
         follower = cast(OrbitTask, follower)
-        kwargs = follower_kwargs(follower.func, call.args, call.kwargs, settled, takes_context=follower.takes_context)
-        return follower.using(key=follower_key(event), sensitive=settled.sensitive or None), call.args, kwargs
+        args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
+        settled = replace(settled, result=stored(settled.result, "result", decimals_are_json=False))
+        kwargs = follower_kwargs(follower.func, args, kwargs, settled, takes_context=follower.takes_context)
+        as_json = payload_of(args, kwargs)
+        args, kwargs = types_of(follower).readable_arguments(args, kwargs)
+        return follower.using(key=follower_key(event), sensitive=settled.sensitive or None), args, kwargs, as_json
 
 
 def _position_of(destination: str) -> FeedPosition:

@@ -1,0 +1,38 @@
+"""Converts the arguments of a Django task to JSON and back."""
+
+from dataclasses import replace
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from orbit_sdk.contrib.django.defining.payloads import Call
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
+from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.limits import HELLO_HANDLERS_MAX
+from orbit_sdk.tasks.call_types import CallTypes
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
+
+_cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)
+
+
+def types_of(task: "DjangoTask") -> CallTypes:
+    return _cached_types(task.func, takes_context=task.takes_context, decimals_are_json=False)
+
+
+def encoded(task: "DjangoTask", call: Call) -> Call:
+    """The call as it is stored. Raises TypeError, as Django does for an argument that is not JSON."""
+    try:
+        return replace(call, **types_of(task).payload(call.args, call.kwargs))
+    except InvalidRequest as error:
+        raise TypeError(f"{task.module_path}: {str(error).removeprefix('payload.')}") from None
+
+
+def restore_arguments(result: "TaskResult", call: Call, *, must_fit: bool = False) -> None:
+    """Restore the arguments of a result that was built from the stored `call`. With `must_fit`, raises Fail."""
+    if call.typed:
+        types = types_of(result.task)
+        restore = types.arguments if must_fit else types.readable_arguments
+        args, kwargs = restore(*wrapped_arguments(result.args, result.kwargs, call.typed))
+        result.args[:] = args
+        result.kwargs.update(kwargs)

@@ -1,0 +1,62 @@
+"""Writes UUIDs, times, durations and Decimals as text, and reads them back."""
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+_DURATION = re.compile(r"(-?)P(?=.)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?")
+
+
+def text_form(value: object) -> str:
+    """Times and durations are written as in ISO 8601."""
+    if isinstance(value, timedelta):
+        return _duration_text(value)
+    return value.isoformat() if isinstance(value, date | time) else str(value)
+
+
+def printed_forms(text: str) -> Iterator[str]:
+    """The ways in which a program may print the value that `text` stands for."""
+    for parse in PARSERS.values():
+        with suppress(ValueError, ArithmeticError):  # It stands for no value of this type.
+            value = parse(text)
+            if text_form(value) == text and not isinstance(value, Decimal):
+                yield from [value.hex] if isinstance(value, UUID) else [str(value), repr(value)]
+
+
+def _duration_text(duration: timedelta) -> str:
+    length = abs(duration)
+    seconds = f"{length.seconds % 60}.{length.microseconds:06}".rstrip("0").rstrip(".")
+    counts = {"H": str(length.seconds // 3600), "M": str(length.seconds // 60 % 60), "S": seconds}
+    clock = "".join(count + unit for unit, count in counts.items() if count != "0")
+    parts = (f"{length.days}D" if length.days else "") + (f"T{clock}" if clock else "")
+    return f"{'-' if duration.days < 0 else ''}P{parts or 'T0S'}"
+
+
+def _duration(text: str) -> timedelta:
+    if (match := _DURATION.fullmatch(text)) is None:
+        raise ValueError("not an ISO 8601 duration")
+    days, hours, minutes, seconds = (float(count or 0) for count in match.groups()[1:])
+    length = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+    return -length if match[1] else length
+
+
+def _datetime(text: str) -> datetime:
+    if ":" not in text:  # Python would read a date as midnight, even for `datetime | date`.
+        raise ValueError("the time of day is missing")
+    return datetime.fromisoformat(text)
+
+
+# A datetime is also a date, so it comes first.
+PARSERS: Mapping[type, Callable[[str], Any]] = {
+    UUID: UUID,
+    datetime: _datetime,
+    date: date.fromisoformat,
+    time: time.fromisoformat,
+    timedelta: _duration,
+    Decimal: Decimal,
+}
+TEXT_TYPES = tuple(PARSERS)

@@ -1,0 +1,146 @@
+"""Builds a task's argument or result from its JSON form and its annotation.
+
+`typed_json` checks the JSON types. Its rules for the others are those of Orbit's API, which has only times in UTC.
+"""
+
+import dataclasses
+import decimal
+import inspect
+import typing
+import uuid
+from collections import abc
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from functools import lru_cache
+from types import NoneType, UnionType
+from typing import Any
+
+from orbit_sdk.encoding.text_forms import PARSERS, TEXT_TYPES, text_form
+from orbit_sdk.encoding.typed_json import TypeMismatch, read
+from orbit_sdk.encoding.values import resolved
+from orbit_sdk.signatures import class_annotations
+
+# Linters move these imports under TYPE_CHECKING.
+STANDARD_NAMES: Mapping[str, object] = {
+    "uuid": uuid,
+    "decimal": decimal,
+    **{kind.__name__: kind for kind in TEXT_TYPES},
+    **{name: getattr(abc, name) for name in ("Collection", "Iterable", "Mapping", "Sequence")},
+}
+_JSON_TYPES = (str, int, float, bool, NoneType)
+
+
+def from_json(value: Any, annotation: Any, place: str) -> Any:
+    """Raises TypeMismatch. Under an annotation that names no supported type, the value stays JSON."""
+    annotation = _without_aliases(annotation)
+    kind: Any = typing.get_origin(annotation) or annotation
+    arguments = typing.get_args(annotation)
+    if value is None and not (isinstance(kind, type) and issubclass(kind, Enum)):
+        return None
+    if kind in (typing.Union, UnionType):
+        return _union(value, arguments, place)
+    if kind is typing.Literal:
+        members = (one for one in arguments if isinstance(one, Enum) and one.value == value)
+        return read(annotation, next(members, value), place)
+    if kind in _JSON_TYPES:
+        return read(kind, value, place)
+    return _instance(value, kind, arguments, place) if isinstance(kind, type) else value
+
+
+def _without_aliases(annotation: Any) -> Any:
+    try:
+        meant = getattr(annotation, "__value__", getattr(annotation, "__supertype__", annotation))
+    except NameError:  # The alias names what is imported for type checkers only.
+        return Any
+    if typing.get_origin(meant) in (typing.Annotated, typing.Final):
+        meant = typing.get_args(meant)[0]
+    return annotation if meant is annotation else _without_aliases(meant)
+
+
+def _instance(value: Any, kind: Any, arguments: Sequence[Any], place: str) -> Any:
+    if issubclass(kind, (Enum, *TEXT_TYPES)):
+        return _scalar(value, kind, place)
+    if dataclasses.is_dataclass(kind) or typing.is_typeddict(kind):
+        return _object(read(dict, value, place), kind, place)
+    if kind in (dict, abc.Mapping, abc.MutableMapping):
+        keys, items = arguments if len(arguments) == 2 else (Any, Any)
+        members = read(dict, value, place).items()
+        return {_key(key, keys, place): from_json(item, items, f"{place}.{key}") for key, item in members}
+    if issubclass(kind, tuple) or kind in (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable):
+        return _sequence(value if isinstance(value, tuple) else read(list, value, place), kind, arguments, place)
+    return value
+
+
+def _scalar(value: Any, kind: Any, place: str) -> Any:
+    try:
+        if issubclass(kind, Enum):
+            return _member(value, kind)
+        parse = next(parse for base, parse in PARSERS.items() if issubclass(kind, base))
+        return parse(str(value))
+    except (ValueError, TypeError, ArithmeticError):
+        raise TypeMismatch(f"is not a valid {kind.__name__}", place) from None
+
+
+def _member(value: Any, kind: type[Enum]) -> Enum:
+    for member in kind:
+        if isinstance(member.value, TEXT_TYPES) and text_form(member.value) == value:
+            return member
+    return kind(tuple(value) if isinstance(value, list) else value)
+
+
+def _key(key: str, annotation: Any, place: str) -> Any:
+    try:
+        return from_json(key, annotation, place)
+    except TypeMismatch:
+        if not key.removeprefix("-").isdecimal():
+            raise
+        return from_json(int(key), annotation, place)
+
+
+def _union(value: Any, options: Sequence[Any], place: str) -> Any:
+    """An option that converts the value wins, unless the value is a number that another option takes as it is."""
+    if type(value) in (int, float, bool) and type(value) in options:
+        return value
+    fitting, reasons = [], []
+    for option in options:
+        try:
+            fitting.append(from_json(value, option, place))
+        except TypeMismatch as error:
+            reasons.append(str(error))
+    if not fitting:
+        raise TypeMismatch("; or ".join(reasons))
+    return next((one for one in fitting if one != value), fitting[0])
+
+
+def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: str) -> Any:
+    is_tuple, is_named = issubclass(kind, tuple), hasattr(kind, "_fields")
+    if is_named:
+        arguments = [_member_types(kind).get(name, Any) for name in kind._fields]
+    elif not is_tuple or not arguments or ... in arguments:
+        arguments = [arguments[0] if arguments else Any] * len(items)
+    if len(arguments) != len(items):
+        raise TypeMismatch(f"must have {len(arguments)} elements", place)
+    found = [from_json(item, arguments[index], f"{place}[{index}]") for index, item in enumerate(items)]
+    if is_named:
+        return kind._make(found)
+    return tuple(found) if is_tuple else found
+
+
+def _object(members: Mapping[str, Any], kind: Any, place: str) -> Any:
+    types = _member_types(kind)
+    given = {name: from_json(item, types.get(name, Any), f"{place}.{name}") for name, item in members.items()}
+    try:
+        return kind(**given)
+    except Exception as error:  # Its own __post_init__ can raise anything.
+        raise TypeMismatch(f"is not a valid {kind.__name__}: {error}", place) from error
+
+
+@lru_cache(1024)
+def _member_types(kind: Any) -> dict[str, Any]:
+    """Each is resolved alone, so that a name which only type checkers know affects no other member."""
+    types = {}
+    for base in reversed(kind.__mro__):
+        nested = {name: one for name, one in vars(base).items() if isinstance(one, type)}
+        names = {**STANDARD_NAMES, **getattr(inspect.getmodule(base), "__dict__", {}), base.__name__: base, **nested}
+        types.update({name: resolved(written, names) for name, written in class_annotations(base).items()})
+    return types

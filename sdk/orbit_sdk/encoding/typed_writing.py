@@ -1,0 +1,142 @@
+"""Converts UUIDs, times, Decimals, enums and dataclasses to JSON, and checks that an annotation brings them back."""
+
+import dataclasses
+import sys
+from collections.abc import Iterator, Mapping
+from decimal import Decimal
+from enum import Enum
+from types import NoneType
+from typing import Any
+
+from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, InvalidJson, decode, encode_text
+from orbit_sdk.encoding.text_forms import TEXT_TYPES, text_form
+from orbit_sdk.encoding.typed_json import TypeMismatch
+from orbit_sdk.encoding.typed_marks import unwrapped, wrapped
+from orbit_sdk.encoding.typed_reading import from_json
+from orbit_sdk.errors import InvalidRequest
+
+_SCALARS = frozenset({str, int, float, bool, NoneType})
+
+
+def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
+    """`value` itself if it needs no conversion. Otherwise JSON, wrapped unless only lazy translations were converted.
+
+    Raises InvalidRequest. A value of an unsupported type is left for the JSON encoder to refuse.
+    """
+    if type(value) in _SCALARS:
+        return value
+    others = list(_other_than_json(value))
+    if any(_is_convertible(one) and not (decimals_are_json and isinstance(one, Decimal)) for one in others):
+        try:
+            return wrapped(decode(encode_text(_converted(value, place, is_typed=True))))
+        except InvalidJson as error:
+            raise InvalidRequest(place, str(error)) from None
+    if any(_is_lazy(one) or _is_model(one) for one in others):
+        return _converted(value, place, is_typed=False)
+    return value
+
+
+def require_round_trip(value: Any, form: Any, annotation: Any, place: str, declaration: str) -> None:
+    """Raise InvalidRequest unless `annotation` turns `form` into `value`. `declaration` is `name:` or `->`."""
+    try:
+        lost, detail = _difference(value, from_json(unwrapped(form), annotation, place), (declaration, value)), ""
+    except TypeMismatch as error:
+        lost, detail = (declaration, value), f" ({error})"
+    if lost is not None:
+        wanted = _annotation_for(lost[1])
+        advice = f"Annotate it as `{lost[0]} {wanted}`, and import the type outside `if TYPE_CHECKING`"
+        raise InvalidRequest(place, f"a value of type {wanted} would not come back unchanged{detail}. {advice}")
+
+
+def _other_than_json(value: object) -> Iterator[object]:
+    stack, seen = [value], dict[int, object]()
+    while stack:
+        item = stack.pop()
+        if type(item) in _SCALARS or isinstance(item, str | bytes | int | float) or id(item) in seen:
+            continue
+        seen[id(item)] = item
+        if isinstance(item, list | tuple):
+            stack.extend(item)
+        elif isinstance(item, Mapping):
+            stack.extend([*item, *item.values()])
+        else:
+            yield item
+
+
+def _is_convertible(value: object) -> bool:
+    return isinstance(value, (Enum, *TEXT_TYPES)) or _is_dataclass(value)
+
+
+def _is_dataclass(value: object) -> bool:
+    return dataclasses.is_dataclass(type(value))
+
+
+def _is_lazy(value: object) -> bool:
+    return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
+
+
+def _is_model(value: object) -> bool:
+    return isinstance(value, getattr(sys.modules.get("django.db.models"), "Model", ()))
+
+
+def _converted(root: Any, place: str, *, is_typed: bool) -> Any:
+    def convert(value: Any, level: int) -> Any:
+        if level > DEPTH_MAX:
+            raise InvalidRequest(place, f"has more than {DEPTH_MAX} levels")
+        if _is_model(value):
+            advice = "Pass its primary key (`.pk`), and load it where it is needed"
+            raise InvalidRequest(place, f"an instance of the model {value.__class__.__name__} cannot be sent. {advice}")
+        if isinstance(value, Enum):
+            return convert(value.value, level + 1)
+        if _is_lazy(value) or (is_typed and isinstance(value, TEXT_TYPES)):
+            return text_form(value)
+        if is_typed and _is_dataclass(value):
+            value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.init}
+        if isinstance(value, Mapping):
+            return {name(convert(key, level + 1)): convert(item, level + 1) for key, item in value.items()}
+        return [convert(item, level + 1) for item in value] if isinstance(value, list | tuple) else value
+
+    def name(key: object) -> object:
+        if isinstance(key, list | dict):
+            raise InvalidRequest(place, "a tuple or a dataclass cannot be the key of a dictionary")
+        return str(key) if is_typed and type(key) is int else key
+
+    return convert(root, 1)
+
+
+def _difference(sent: Any, arrived: Any, owner: tuple[str, Any]) -> tuple[str, Any] | None:
+    """The declaration and the value of the innermost parameter or field that has changed, if any."""
+    if _is_dataclass(sent):
+        if type(arrived) is not type(sent):
+            return owner
+        values = {
+            one.name: getattr(sent, one.name, None) for one in dataclasses.fields(sent) if one.init or one.compare
+        }
+        found = (
+            _difference(value, getattr(arrived, name, None), (f"{type(sent).__name__}.{name}:", value))
+            for name, value in values.items()
+        )
+    elif isinstance(sent, Mapping) and isinstance(arrived, Mapping):
+        return _difference(list(sent.items()), list(arrived.items()), owner)
+    elif isinstance(sent, list | tuple) and isinstance(arrived, list | tuple) and len(sent) == len(arrived):
+        found = (_difference(one, other, owner) for one, other in zip(sent, arrived, strict=True))
+    elif isinstance(sent, TEXT_TYPES):  # `==` is false across time zones in the hour that a clock change repeats.
+        return None if isinstance(arrived, TEXT_TYPES) and text_form(sent) == text_form(arrived) else owner
+    else:
+        return None if sent == arrived else owner
+    return next(filter(None, found), None)
+
+
+def _annotation_for(value: object) -> str:
+    def union(items: Any) -> str:
+        return " | ".join(dict.fromkeys(map(_annotation_for, items))) or "Any"
+
+    if isinstance(value, Mapping):
+        return f"dict[{union(value)}, {union(value.values())}]"
+    if isinstance(value, list):
+        return f"list[{union(value)}]"
+    if type(value) is tuple:
+        return f"tuple[{union(value)}, ...]"
+    if _is_lazy(value):
+        return "str"
+    return "None" if value is None else type(value).__name__

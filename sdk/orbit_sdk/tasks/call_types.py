@@ -1,0 +1,127 @@
+"""Stores a task's arguments and result as JSON, and restores them from its function's annotations."""
+
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
+from functools import cached_property
+from inspect import Parameter
+from typing import Any
+
+from orbit_sdk.encoding.typed_json import TypeMismatch
+from orbit_sdk.encoding.typed_marks import Arguments, is_wrapped, payload_of, unwrapped
+from orbit_sdk.encoding.typed_reading import STANDARD_NAMES, from_json
+from orbit_sdk.encoding.typed_writing import require_round_trip, stored
+from orbit_sdk.encoding.values import annotations_of, restored
+from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.signatures import signature_of
+from orbit_sdk.tasks.parameters import parameters_of
+from orbit_sdk.worker.outcomes import Fail
+
+
+class CallTypes:
+    """The types of one task. With `decimals_are_json`, a Decimal is a number, which needs no annotation."""
+
+    def __init__(self, function: Callable[..., Any], *, takes_context: bool, decimals_are_json: bool) -> None:
+        self._function = function
+        self._decimals_are_json = decimals_are_json
+        declared = signature_of(function).parameters.values()
+        names = [one.name for one in declared if one.kind <= one.POSITIONAL_OR_KEYWORD][int(takes_context) :]
+        passed = parameters_of(function, takes_context=takes_context).positional
+        # A decorator may supply the others.
+        self._positional = list(passed) if passed and set(passed) < set(names) else names
+        self._named = {one.name for one in declared if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)}
+        self._by_kind = {one.kind: one.name for one in declared}
+
+    def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """The members `args`, `kwargs` and, if any argument was converted, `typed`. Raises InvalidRequest."""
+
+        def store(value: Any, name: str, place: str) -> Any:
+            return self._stored(value, name, f"payload.{place}", self._decimals_are_json)
+
+        return payload_of(*self.each(store, args, kwargs))
+
+    def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Restore the wrapped arguments for an attempt. Raises Fail."""
+        try:
+            return self.each(self._restored, args, kwargs)
+        except TypeMismatch as error:
+            raise Fail("INVALID_PAYLOAD", f"an argument does not fit its annotation: {error}") from None
+
+    def readable_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Like `arguments`, but one that does not fit its annotation stays JSON."""
+        return self.each(self._readable, args, kwargs)
+
+    def with_choices(self, value: Any, name: str) -> Any:
+        """Restore enum members that are strings or integers themselves. Being JSON, they are never wrapped."""
+        return _choices(value, restored(value, self._annotations[name])) if name in self._with_enums else value
+
+    def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
+        """Raises Fail, not retryable."""
+        try:
+            return self._stored(value, "return", "result", decimals_are_json)
+        except InvalidRequest as error:
+            raise Fail("INVALID_RESULT", f"the result cannot be sent: {error.reason}") from None
+
+    def declares_decimals_of(self, result: Any) -> bool:
+        """For a result that is otherwise JSON: whether it has Decimals, and the annotation names them all."""
+        try:
+            return is_wrapped(self._stored(result, "return", "result", decimals_are_json=False))
+        except InvalidRequest:
+            return False
+
+    def result(self, value: Any) -> Any:
+        """A stored result with its types. It stays JSON if the annotation no longer fits it."""
+        return self._readable(value, "return", "result") if is_wrapped(value) else self.with_choices(value, "return")
+
+    def each(self, change: Callable[[Any, str, str], Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Apply `change` to each argument, with its parameter's name and its place in the payload.
+
+        Each stays as it was passed, by position or by name, because a decorator may rely on that.
+        """
+        names = self._positional + [self._by_kind.get(Parameter.VAR_POSITIONAL, "*args")] * len(args)
+        others = self._by_kind.get(Parameter.VAR_KEYWORD, "**kwargs")
+        return (
+            [change(value, names[index], f"args[{index}]") for index, value in enumerate(args)],
+            {
+                key: change(value, key if key in self._named else others, f"kwargs.{key}")
+                for key, value in kwargs.items()
+            },
+        )
+
+    @cached_property
+    def _annotations(self) -> dict[str, Any]:
+        """Resolved on first use, because they may name classes that are defined after the function."""
+        return annotations_of(self._function, STANDARD_NAMES)
+
+    @cached_property
+    def _with_enums(self) -> set[str]:
+        return {name for name, annotation in self._annotations.items() if _names_an_enum(annotation)}
+
+    def _stored(self, value: Any, name: str, place: str, decimals_are_json: bool) -> Any:
+        form = stored(value, place, decimals_are_json=decimals_are_json)
+        if form is not value and is_wrapped(form):
+            declaration = "->" if name == "return" else f"{name}:"
+            require_round_trip(value, form, self._annotations.get(name, Any), place, declaration)
+        return form
+
+    def _restored(self, value: Any, name: str, place: str) -> Any:
+        return from_json(unwrapped(value), self._annotations.get(name, Any), place) if is_wrapped(value) else value
+
+    def _readable(self, value: Any, name: str, place: str) -> Any:
+        try:
+            return self._restored(value, name, place)
+        except TypeMismatch:
+            return unwrapped(value)
+
+
+def _names_an_enum(annotation: Any) -> bool:
+    return isinstance(annotation, type(Enum)) or any(map(_names_an_enum, typing.get_args(annotation)))
+
+
+def _choices(value: Any, typed: Any) -> Any:
+    """Take from `typed` only members that print as their values do, because the caller may have passed the value."""
+    if isinstance(value, list):
+        return list(map(_choices, value, typed))
+    if isinstance(value, dict):
+        return dict(zip(map(_choices, value, typed), map(_choices, value.values(), typed.values()), strict=True))
+    return typed if isinstance(typed, Enum) and str(typed) == str(value) else value

@@ -70,6 +70,7 @@ from orbit_sdk.states import (
     RetryPriority,
     TaskState,
 )
+from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.version import VERSION as __version__
 from orbit_sdk.worker import (
     Cancelled,
@@ -91,7 +92,7 @@ __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version_
 
 # Clients and requests
 __all__ += ["AsyncOrbitClient", "BatchItem", "Credentials", "Debounce", "OrbitClient", "RetryPolicy", "StartRate"]
-__all__ += ["SubmitTask"]
+__all__ += ["Schedule", "SubmitTask"]
 
 # Responses
 __all__ += ["CancelResult", "ReconcileResult", "SkippedTask", "UnknownTask"]

@@ -12,11 +12,11 @@ from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
 from tasks_app.api.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain import deletion
-from tasks_app.domain.plans import firing, plans, sources, syncing
+from tasks_app.domain.plans import editing, firing, plans, sources, syncing
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import read_object, read_string
-from tasks_app.wire.json_schema import page, ref, response_object
+from tasks_app.wire.json_schema import BOOLEAN, page, ref, response_object
 
 _PLAN: Final = response_object(plan=ref("Plan"))
 
@@ -60,6 +60,43 @@ class Plans(Endpoint):
             lambda limit, after: visibility.plans(self.principal, plans.page(self.principal, limit=limit, after=after)),
             lambda plan: visibility.plan(self.principal, plan),
         )
+
+
+class PlansSet(Endpoint):
+    @operation(
+        "set_plan",
+        action=Action.PLANS_MANAGE,
+        summary="Create or replace a plan by name",
+        description=(
+            "A paused plan stays paused, and an unchanged schedule keeps its fire times. Refused for a plan that is "
+            "declared in code. This request is idempotent."
+        ),
+        body="PlanRequest",
+        responses={200: Returns(_PLAN, "The definition is active.")},
+        error_statuses=[404, 409],
+    )
+    def post(self, request: Request) -> HttpResponse:
+        fields = self.fields()
+        name, definition = fields.required_string("name"), read_definition(fields.required_node("definition"))
+        plan = editing.set_by_name(self.principal, name, definition, actor=self.actor)
+        return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan.plan_id))})
+
+
+class PlansDelete(Endpoint):
+    @operation(
+        "delete_plan_by_name",
+        action=Action.PLANS_MANAGE,
+        summary="Delete a plan by name",
+        description="Has the same effect as deleting the plan by its ID. This request is idempotent.",
+        body="PlanName",
+        responses={200: Returns(response_object(deleted=BOOLEAN), "`deleted` is false if no plan had the name.")},
+        error_statuses=[409],
+    )
+    def post(self, request: Request) -> HttpResponse:
+        plan_id = editing.id_of(self.principal, self.fields().required_string("name"))
+        if plan_id is not None:
+            deletion.delete_plan(self.principal, plan_id, actor=self.actor)
+        return self.respond({"deleted": plan_id is not None})
 
 
 class PlansSync(Endpoint):

@@ -467,6 +467,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         task=request_object(_TASK_REQUIRED, **_PLAN_TASK),
     ),
     "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
+    "PlanName": request_object(["name"], name=ref("Name")),
     "DeclaredPlan": request_object(
         ["name", "definition"],
         name=ref("Name"),

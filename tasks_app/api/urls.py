@@ -65,6 +65,8 @@ urlpatterns = [
     path("v1/queues/<segment:queue_id>/stats", queue_views.QueueStats.as_view()),
     path("v1/queues/<segment:queue_id>/keys", queue_views.QueueKeys.as_view()),
     path("v1/plans", plan_views.Plans.as_view()),
+    path("v1/plans:set", plan_views.PlansSet.as_view()),
+    path("v1/plans:delete", plan_views.PlansDelete.as_view()),
     path("v1/plans:sync", plan_views.PlansSync.as_view()),
     path("v1/plans/<segment:plan_id>", plan_views.Plan.as_view()),
     path("v1/plans/<segment:plan_id>/versions", plan_views.PlanVersions.as_view()),

@@ -124,7 +124,7 @@ def test_a_failed_sync_is_retried_and_logged_once_if_there_are_schedules(
     monkeypatch.setattr(OrbitClient, "_http_transport", lambda self, credentials: transport)
     monkeypatch.setattr(schedules, "SYNC_SECONDS", 0)
     monkeypatch.setattr(schedules, "RETRY_SECONDS", 0)
-    found = [schedules.Schedule("purge", "@daily", "UTC", SubmitTask("a" * 32, "purge", {}))] if has_schedules else []
+    found = [schedules.TaskPlan("purge", "@daily", "UTC", SubmitTask("a" * 32, "purge", {}))] if has_schedules else []
 
     with caplog.at_level(logging.INFO, "orbit_sdk.schedules"):
         schedules.ScheduleSync(Credentials("http://orbit.invalid", "token"), "shop", lambda: found).run(

@@ -23,7 +23,7 @@ from orbit_sdk.client import rotation
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.encoding.wire import Request, Response
-from orbit_sdk.tasks.schedules import Schedule, ScheduleSync
+from orbit_sdk.tasks.schedules import ScheduleSync, TaskPlan
 from tests.sdk.fake_api import (
     OTHER,
     QUEUE,
@@ -205,7 +205,7 @@ def test_a_queue_lookup_uses_the_new_token(api: FakeApi, credentials: Credential
 def test_a_schedule_sync_starts_with_the_new_token(api: FakeApi, credentials: Credentials, tmp_path: Path) -> None:
     stopping = threading.Event()
 
-    def find() -> list[Schedule]:
+    def find() -> list[TaskPlan]:
         stopping.set()  # The sync that is in progress is the only one.
         return []
 

@@ -2,7 +2,7 @@
 
 from typing import Any, TypedDict, assert_type
 
-from orbit_sdk import App, Context, Priority, TaskHandle, chain
+from orbit_sdk import App, Context, Priority, Schedule, TaskHandle, chain
 from orbit_sdk.app import AppTask
 
 app = App()
@@ -132,3 +132,13 @@ def annotations(any_task: AppTask[..., Any]) -> None:
     any_task.delay(1, a=2, priority=3)
     start(render)
     start(send)  # mistake
+
+
+@app.task(schedule=[Schedule("eu", "@daily", args=["eu"])])
+def sync_stock(region: str) -> None: ...
+
+
+async def schedules() -> None:
+    sync_stock.set_schedule("us", "@daily", kwargs={"region": "us"}, timezone="UTC")
+    sync_stock.set_schedule("us", 60)  # mistake
+    await sync_stock.adelete_schedule("us")

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, assert_type
 from zoneinfo import ZoneInfo
 
-from orbit_sdk import Debounce, Done, NotDone, RetryPolicy
+from orbit_sdk import Debounce, Done, NotDone, RetryPolicy, Schedule
 from orbit_sdk.contrib.django import Task, TaskContext, TaskResult, task
 
 
@@ -125,3 +125,13 @@ def annotations() -> list[Task[..., object]]:
     start(check_link)
     start(confirm)  # mistake
     return [confirm, check_link, confirm_all]
+
+
+@task(schedule=[Schedule("eu", "@daily", args=["eu"])])
+def sync_stock(region: str) -> None: ...
+
+
+async def schedules() -> None:
+    sync_stock.set_schedule("us", "@daily", kwargs={"region": "us"}, timezone="UTC")
+    sync_stock.set_schedule("us", 60)  # mistake
+    await sync_stock.adelete_schedule("us")

@@ -1,47 +1,61 @@
-"""Collects the schedules of an App's tasks."""
+"""Collects and changes the schedules of an App's tasks."""
 
 from __future__ import annotations
 
 import sys
 from collections import Counter
+from collections.abc import Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from orbit_sdk.app.sending import check_before_sending, send_schedule_change
 from orbit_sdk.limits import NAME_LENGTH_MAX
-from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.tasks.schedules import Schedule, task_name_in_errors
+from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
+from orbit_sdk.tasks.schedule_option import Schedule
+from orbit_sdk.tasks.schedules import TaskPlan, task_name_in_errors
+from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
     from orbit_sdk.app.tasks import AppTask
 
 
-def app_schedules(app: App, timezone: str = "UTC") -> list[Schedule]:
+def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
     """The schedules of the app's tasks. `timezone` applies to tasks that do not set one."""
-    scheduled = [(task, task.options.schedule) for task in app.tasks.values() if task.options.schedule is not None]
-    versions = Counter(task.name for task, _ in scheduled)
-    return [
-        Schedule(
-            # Without the version in its name, a plan and its pause survive a new version of the task.
-            name=task.name if versions[task.name] == 1 else f"{task.name}@{task.version}",
-            when=when,
-            timezone=task.options.timezone or timezone,
-            task=_request_of(task),
-            aliases=_plan_names(task),
-        )
-        for task, when in scheduled
-    ]
+    scheduled = [task for task in app.tasks.values() if task.options.schedule]
+    versions = Counter(task.name for task in scheduled)
+    plans = []
+    for task in scheduled:
+        # Without the version in its name, a plan and its pause survive a new version of the task.
+        name = task.name if versions[task.name] == 1 else f"{task.name}@{task.version}"
+        when, aliases = task.options.schedule, _plan_names(task)
+        with task_name_in_errors(task.name):
+            if isinstance(when, str | timedelta):
+                plans.append(TaskPlan(name, when, task.options.timezone or timezone, task.request(), aliases))
+            plans += [plan_of(task, one, [name, *aliases], timezone) for one in task.options.named_schedules]
+    return plans
+
+
+def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:
+    """Set the task's schedule `name`, or delete it for None."""
+    timezone = sys.modules["django.conf"].settings.TIME_ZONE if is_in_a_django_project() else None
+    with task_name_in_errors(task.name):
+        plan = None if schedule is None else plan_of(task, schedule, task.names, timezone or "UTC")
+        send = schedule_change(task.app.client, task.name, task.options, name, plan)
+    if plan is not None:
+        check_before_sending(task.app, plan.task)
+    send_schedule_change(task.app, send)
+
+
+def plan_of(task: AppTask[Any, Any], schedule: Schedule, task_names: Sequence[str], timezone: str) -> TaskPlan:
+    return named_plan(schedule, task.request(schedule.args, schedule.kwargs), task.options, task_names, timezone)
 
 
 def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:
     """A plan's name also changes when a second version of its task gains or loses a schedule."""
     names = (*task.names, *(f"{name}@{task.version}" for name in task.names))
     return tuple(name for name in names if len(name) <= NAME_LENGTH_MAX)
-
-
-def _request_of(task: AppTask[Any, Any]) -> SubmitTask:
-    with task_name_in_errors(task.name):
-        return task.request()
 
 
 def app_source(app: App, module_name: str) -> str:

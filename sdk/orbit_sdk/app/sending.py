@@ -38,6 +38,8 @@ class OutboxWriter(Protocol):
 
     def find(self, app: App, result_id: str) -> Found: ...
 
+    def send_on_commit(self, send: Callable[[], None]) -> None: ...
+
     def project_client(self) -> OrbitClient | None: ...
 
     async def in_database_thread(self, function: Callable[[], T]) -> T: ...
@@ -90,6 +92,13 @@ def send_many(app: App, submissions: Sequence[Submission], *, legacy_form: Legac
     items = [BatchItem(key or new_direct_key(), task) for key, task in submissions]
     receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)
     return [TaskHandle(app, accepted) for accepted in receipts]
+
+
+def send_schedule_change(app: App, change: Callable[[], None]) -> None:
+    if app.config.outbox:
+        _registered_outbox().writer.send_on_commit(change)
+    else:
+        change()
 
 
 def check_before_sending(app: App, task: SubmitTask) -> None:

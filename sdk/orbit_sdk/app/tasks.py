@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack
 
 from orbit_sdk.app.canvas import Signature
 from orbit_sdk.app.handles import TaskHandle
+from orbit_sdk.app.schedules import change_schedule
 from orbit_sdk.app.sending import Submission, in_thread, send, send_many
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.encoding.names import checked_name
@@ -28,8 +29,10 @@ from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.call_types import CallTypes
 from orbit_sdk.tasks.database_waits import arun_or_wait, may_repeat_atomic, run_or_wait
+from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
 from orbit_sdk.tasks.parameters import parameters_of
+from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -52,7 +55,7 @@ class SubmitOptions(CallOptions, total=False):
     queue: str | None
 
 
-class AppTask(Generic[P, R]):
+class AppTask(Schedulable, Generic[P, R]):
     """A function registered as a task. Calling it directly runs the function in the current process.
 
     With `takes_context=True`, or if it is named `ctx`, the first parameter receives the attempt's context and is not a
@@ -95,6 +98,8 @@ class AppTask(Generic[P, R]):
                 options, other_names=("queue", "priority", "version", "name", "takes_context")
             )
             self.options.check_for(function, takes_context=self._takes_context)
+            for schedule in self.options.named_schedules:
+                self._check_schedule(schedule)
         except ConfigError as error:
             raise type(error)(f"task {self.name!r}: {error}") from None
         self.retry = self.options.retry_policy
@@ -194,6 +199,19 @@ class AppTask(Generic[P, R]):
     async def aenqueue_many(self, calls: Calls) -> list[TaskHandle[R]]:
         """The async form of `enqueue_many`."""
         return await in_thread(self.app, lambda: self.enqueue_many(calls))
+
+    def _check_schedule(self, schedule: Schedule) -> None:
+        self.options.check_for_schedule(schedule)
+        try:
+            self._check_arguments(schedule.args, schedule.kwargs or {})
+        except TypeError as error:
+            raise ConfigError(f"the arguments of the schedule {schedule.name!r} do not fit: {error}") from None
+
+    def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
+        change_schedule(self, name, schedule)
+
+    async def _in_thread(self, function: Callable[[], None]) -> None:
+        await in_thread(self.app, function)
 
     def request(
         self,

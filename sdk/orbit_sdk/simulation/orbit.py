@@ -1,7 +1,7 @@
 """An in-memory Orbit: the real client, with a transport backed by a `Store`.
 
 It simulates idempotency, conflicts, quotas, batch statuses and, on demand, lost responses and unknown outcomes. Plans
-and operations are not supported. Call `run_pending` to run tasks.
+can only be set and deleted by name, and operations are not supported. Call `run_pending` to run tasks.
 """
 
 import re
@@ -29,7 +29,7 @@ from orbit_sdk.simulation.attempts import LocalAttempt, offer_of
 from orbit_sdk.simulation.cancellations import cancel_matching, enqueue_times
 from orbit_sdk.simulation.dispatch import key_waiting_reason, start_next
 from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
-from orbit_sdk.simulation.plans import ScheduleClock
+from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused, check_name
@@ -68,15 +68,16 @@ class SimulatedOrbit(OrbitClient):
         self.store = Store(policy=Policy(policy), default_priority=default_priority)
         self.faults = _Faults()
         self._schedule_clock = ScheduleClock()
+        self._plans = StoredPlans(self.store)
         known = {name: self.store.add_queue(name).queue_id for name in queues}
         credentials = Credentials("http://in-memory.invalid", "in-memory", queues=known, policy=Policy(policy))
-        transport = _MemoryTransport(self.store, self.faults)
+        transport = _MemoryTransport(self.store, self.faults, self._plans)
         super().__init__(credentials=credentials, timeout=1.0, decimals=decimals, transport=transport)
         self._inquiries = LocalInquiries(self.store, self._numbers)
 
     def as_async(self) -> AsyncOrbitClient:
         """Return an async client for the same in-memory Orbit."""
-        transport = _AsyncMemoryTransport(_MemoryTransport(self.store, self.faults))
+        transport = _AsyncMemoryTransport(_MemoryTransport(self.store, self.faults, self._plans))
         return AsyncOrbitClient.from_credentials(self.credentials, transport=transport)
 
     # -- Fault injection
@@ -118,9 +119,11 @@ class SimulatedOrbit(OrbitClient):
     def advance(self, seconds: float) -> None:
         """Advance the clock used for delays, backoff, deadlines and schedules."""
         with self.store.lock:
-            self._schedule_clock.jump(self.store.now(), timedelta(seconds=seconds))
-            self.store.advance(timedelta(seconds=seconds))
+            start, length = self.store.now(), timedelta(seconds=seconds)
+            self._schedule_clock.jump(start, length)
+            self.store.advance(length)
             self.store.run_maintenance()
+            self._plans.fire(start, length)
 
     # -- Running ready tasks
 
@@ -187,7 +190,8 @@ def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
 class _MemoryTransport:
     """Answers the requests of the HTTP API from the store."""
 
-    def __init__(self, store: Store, faults: _Faults) -> None:
+    def __init__(self, store: Store, faults: _Faults, plans: StoredPlans) -> None:
+        self._plans = plans
         self._store = store
         self._faults = faults
 
@@ -218,6 +222,8 @@ class _MemoryTransport:
                 check_key_limits(settings, prefix="key_")
                 return 201, {"data": _queue(self._store.add_queue(**settings))}
             serve = self._serve_queues if request.path.startswith("/v1/queues") else self._serve_tasks
+            if request.path.startswith("/v1/plans"):
+                serve = self._serve_plans
             if (data := serve(route, row_id, request)) is None:
                 raise InvalidRequest("", f"InMemoryOrbit does not support {request.method} {request.path}")
         except Refused as refusal:
@@ -319,6 +325,18 @@ class _MemoryTransport:
                 queue.paused = route.endswith(":pause")
                 queue.pause_reason = document.get("reason", queue.pause_reason) if queue.paused else None
                 return _queue(queue)
+        return None
+
+    def _serve_plans(self, route: str, _plan_id: str, request: Request) -> Json | None:
+        body = request.body or b"{}"
+        document = decode(body)
+        match route:
+            case "POST /v1/plans:set":
+                task = decode(body, numbers=Numbers.LITERAL)["definition"]["task"]
+                self._plans.set(document["name"], document["definition"]["schedule"], task)
+                return {}
+            case "POST /v1/plans:delete":
+                return {"deleted": self._plans.delete(document["name"])}
         return None
 
     def _submit(self, key: str, document: Json, enqueued_at: datetime | None = None) -> Json:

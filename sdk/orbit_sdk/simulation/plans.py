@@ -3,12 +3,16 @@
 import itertools
 import secrets
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.shared import cron
-from orbit_sdk.tasks.schedules import Schedule
+from orbit_sdk.simulation.store import Store
+from orbit_sdk.simulation.submissions import Refused
+from orbit_sdk.tasks.schedules import TaskPlan
 
 FIRINGS_MAX = 1000  # of one schedule, for one call of `advance`
 
@@ -31,20 +35,52 @@ class ScheduleClock:
         earlier = self._jumps[-1].earlier + self._jumps[-1].length if self._jumps else timedelta()
         self._jumps.append(_Jump(start, length, earlier))
 
-    def fire(self, orbit: OrbitClient, find: Callable[[], Sequence[Schedule]]) -> None:
+    def fire(self, orbit: OrbitClient, find: Callable[[], Sequence[TaskPlan]]) -> None:
         """Submit one task for each time that has not been fired yet. As with a plan, it is not debounced."""
         for schedule in find() if self._jumps else ():
             jumps = self._jumps[self._fired.get(schedule.name, 0) :]
             self._fired[schedule.name] = len(self._jumps)
-            for _ in range(sum(_firings(schedule, jump) for jump in jumps)):
+            for _ in range(sum(_firings(schedule.when, schedule.timezone, jump) for jump in jumps)):
                 orbit.submit_task(
                     f"plan:{secrets.token_hex(16)}", replace(schedule.task, debounce=None, sensitive=False)
                 )
 
 
-def _firings(schedule: Schedule, jump: _Jump) -> int:
-    if isinstance(schedule.when, timedelta):
-        return min(FIRINGS_MAX, (jump.earlier + jump.length) // schedule.when - jump.earlier // schedule.when)
-    zone = cron.time_zone(schedule.timezone)
-    times = itertools.islice(cron.times_after(schedule.when, jump.start.astimezone(zone)), FIRINGS_MAX)
+@dataclass
+class _StoredPlan:
+    when: str | timedelta
+    timezone: str
+    task: dict[str, Any]
+    age: timedelta = timedelta()  # the total length of the jumps since its times were set
+
+
+class StoredPlans:
+    """The schedules that were set at run time. They fire during `advance`, so a later change keeps those runs."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._plans: dict[str, _StoredPlan] = {}
+
+    def set(self, name: str, times: dict[str, Any], task: dict[str, Any]) -> None:
+        when = times.get("cron") or timedelta(milliseconds=times["interval_ms"])
+        plan = _StoredPlan(when, times.get("timezone", "UTC"), task)
+        if (before := self._plans.get(name)) is not None and before.when == when:
+            plan.age = before.age
+        self._plans[name] = plan
+
+    def delete(self, name: str) -> bool:
+        return self._plans.pop(name, None) is not None
+
+    def fire(self, start: datetime, length: timedelta) -> None:
+        for plan in self._plans.values():
+            for _ in range(_firings(plan.when, plan.timezone, _Jump(start, length, plan.age))):
+                with suppress(Refused):  # A server also drops a run that it refuses, for example for a full queue.
+                    self._store.accept("task.submit", f"plan:{secrets.token_hex(16)}", dict(plan.task), None)
+            plan.age += length
+
+
+def _firings(when: str | timedelta, timezone: str, jump: _Jump) -> int:
+    if isinstance(when, timedelta):
+        return min(FIRINGS_MAX, (jump.earlier + jump.length) // when - jump.earlier // when)
+    times = itertools.islice(cron.times_after(when, jump.start.astimezone(cron.time_zone(timezone))), FIRINGS_MAX)
     return sum(time.astimezone(UTC) <= jump.start + jump.length for time in times)

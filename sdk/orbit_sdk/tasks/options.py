@@ -17,12 +17,12 @@ from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.key_functions import KeyFunction
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.shared import cron
 from orbit_sdk.signatures import signature_of
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
 from orbit_sdk.tasks.keys import KeyedCall
 from orbit_sdk.tasks.parameters import NO_PARAMETERS, Parameters, parameters_of
+from orbit_sdk.tasks.schedule_option import Schedule, checked_schedule, checked_time_zone
 from orbit_sdk.tasks.settled import can_take_calls
 from orbit_sdk.tasks.settled import signature_of as task_signature
 from orbit_sdk.worker.handling.atomic import checked_database
@@ -35,7 +35,6 @@ _MILLISECOND = timedelta(milliseconds=1)
 TIMEOUT_MIN, TIMEOUT_MAX = timedelta(milliseconds=100), timedelta(days=1)
 BACKOFF_MS_MAX = timedelta(days=1) // _MILLISECOND
 MULTIPLIER_MAX = 10
-INTERVAL_MIN, INTERVAL_MAX = timedelta(seconds=1), timedelta(days=366)
 HORIZON = timedelta(milliseconds=limits.HORIZON_MS_MAX)
 
 
@@ -71,7 +70,7 @@ class DefinitionOptions(CallOptions, total=False):
     reconcile_after: Duration | None
     on_settled: NamedTask | str | None
     aliases: list[str] | tuple[str, ...] | None
-    schedule: str | timedelta | None
+    schedule: str | timedelta | Schedule | Sequence[Schedule] | None
     timezone: str | ZoneInfo | None
     ignore_in_keys: list[str] | tuple[str, ...] | None
 
@@ -96,7 +95,7 @@ class TaskOptions:
     steps: bool | None = None
     on_settled: Any = None
     aliases: tuple[str, ...] | None = None
-    schedule: str | timedelta | None = None
+    schedule: str | timedelta | tuple[Schedule, ...] | None = None
     timezone: str | None = None
     atomic: bool | str | None = None
     reconcile: Callable[..., object] | str | None = None
@@ -152,7 +151,7 @@ class TaskOptions:
         if self.process and inspect.iscoroutinefunction(function):
             raise ConfigError("process cannot be used with an async function")
         self._check_outcome_options(function, takes_context=takes_context)
-        if self.schedule is not None:
+        if isinstance(self.schedule, str | timedelta):
             try:
                 parameters = parameters_of(function, takes_context=takes_context)
                 if parameters.differ_from_signature:
@@ -160,7 +159,26 @@ class TaskOptions:
                 else:
                     signature_of(function).bind(*([None] if takes_context else []))
             except TypeError as error:
-                raise ConfigError(f"schedule needs a function that can be called without arguments: {error}") from None
+                raise ConfigError(
+                    f"schedule needs a function that can be called without arguments: {error}. "
+                    "To pass some, use Schedule(name, when, args=[...])"
+                ) from None
+
+    @property
+    def named_schedules(self) -> tuple[Schedule, ...]:
+        return self.schedule if isinstance(self.schedule, tuple) else ()
+
+    def check_for_schedule(self, schedule: Schedule) -> None:
+        """Raise ConfigError for an option that the runs of `schedule` cannot have."""
+        if self.key is not None:
+            problem = "key, because each run has its own"
+        elif self.debounce is not None:
+            problem = "debounce, because it sets the start time itself"
+        elif self.sensitive and (schedule.args or schedule.kwargs):
+            problem = "sensitive arguments, because it keeps them"
+        else:
+            return
+        raise ConfigError(f"a schedule cannot have {problem}. Schedule another task that enqueues this one")
 
     def _check_unique(self) -> None:
         if self.unique and self.debounce is not None:
@@ -395,27 +413,6 @@ def _keywords(value: object, name: str) -> tuple[str, ...]:
     return tuple(value)
 
 
-def _schedule(value: object, name: str) -> str | timedelta:
-    if isinstance(value, timedelta):
-        if not INTERVAL_MIN <= value <= INTERVAL_MAX:
-            raise ConfigError(f"{name} must be an interval from 1 second to {INTERVAL_MAX.days} days, not {value!r}")
-        return value
-    if not isinstance(value, str) or not value.strip():
-        raise ConfigError(f"{name} must be a cron expression or a timedelta, not {value!r}")
-    try:
-        cron.check_cron(value)
-    except ValueError as error:
-        raise ConfigError(f"{name} {value!r} {error}") from None
-    return value
-
-
-def _time_zone(value: object, name: str) -> str:
-    zone = value.key if isinstance(value, ZoneInfo) else value
-    if not isinstance(zone, str) or not cron.is_time_zone(zone):
-        raise ConfigError(f"{name} must be the name of a time zone, such as 'Europe/Paris', not {value!r}")
-    return zone
-
-
 _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "retry": checked_retry,
     "retry_on": _exception_classes,
@@ -435,6 +432,6 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "reconcile_after": partial(checked_duration, timedelta(0), AFTER_MS_MAX * _MILLISECOND),
     "on_settled": _task_or_name,
     "aliases": _names,
-    "schedule": _schedule,
-    "timezone": _time_zone,
+    "schedule": checked_schedule,
+    "timezone": checked_time_zone,
 }

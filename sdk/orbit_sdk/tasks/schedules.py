@@ -34,7 +34,7 @@ _PERMISSION = "plans:manage"
 
 
 @dataclass(frozen=True)
-class Schedule:
+class TaskPlan:
     """One scheduled task. `when` is a cron expression, read in `timezone`, or an interval."""
 
     name: str
@@ -70,11 +70,11 @@ class ScheduleSync:
     A program without schedules also syncs, because its last one may just have been deleted.
     """
 
-    def __init__(self, credentials: Credentials, source: str, find: Callable[[], Sequence[Schedule]]) -> None:
+    def __init__(self, credentials: Credentials, source: str, find: Callable[[], Sequence[TaskPlan]]) -> None:
         self._credentials = credentials
         self._source = source
         self._find = find
-        self._schedules: Sequence[Schedule] | None = None
+        self._schedules: Sequence[TaskPlan] | None = None
         self._problem: str | None = None  # the last one that was logged
 
     def run(self, stopping: threading.Event) -> None:

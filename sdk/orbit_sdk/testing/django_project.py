@@ -7,6 +7,7 @@ from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.outbox.schedule_changes import send_uncommitted
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
@@ -42,6 +43,7 @@ def relay_outbox(orbit: OrbitClient) -> None:
 
 def _relays(orbit: OrbitClient) -> list[Relay]:
     in_memory.with_outbox_entries.discard(orbit)
+    send_uncommitted()
     return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]
 
 

@@ -1,13 +1,16 @@
-"""Replaces the definition of a plan in one step, as the admin site's form does."""
+"""Replaces the definition of a plan in one step, for the admin site's form or by the plan's name."""
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans import firing, plans
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
+from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.models import Plan
 from tasks_app.states import Action
+
+_DECLARED = "the plan is declared in code; change it there and deploy"
 
 
 def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revision: int, actor: Actor) -> Plan:
@@ -24,15 +27,56 @@ def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revi
         plan, before = plans.find(caller, plan_id, lock=True)
         plans.require_queue(caller, definition)
         if plan.source is not None:
-            raise FailedPrecondition("the plan is declared in code; change it there and deploy")
+            raise FailedPrecondition(_DECLARED)
         if plan.revision != revision:
             raise RevisionConflict("the plan has changed since it was read")
-        if before is None or before.raw != definition.raw:
-            changes = plans.switch_definition(tx, plan, before, definition)
-            data = {"version": changes["active_version"], "previous_version": plan.active_version}
-            plans.write(tx, actor, "plan.edit", plan, changes, data=data)
+        _replace(tx, actor, plan, before, definition)
         return plan
 
+    _fire_due(principal, plan_id)
+    return run_transaction(run)
+
+
+def set_by_name(principal: Principal, name: str, definition: PlanDefinition, *, actor: Actor) -> Plan:
+    """Creates the plan, or replaces its definition and keeps its pause. Idempotent.
+
+    Raises what `plans.create` raises, except AlreadyExists, and FailedPrecondition for a plan that is declared in code.
+    """
+
+    def run(tx: Tx) -> Plan:
+        caller = authorize(tx, principal, Action.PLANS_MANAGE)
+        check_definition(definition, caller.policy)
+        max_plans = plans.lock_max_plans(caller.namespace_id)
+        plans.require_queue(caller, definition)
+        if (plan_id := id_of(caller, name)) is None:
+            return plans.insert(tx, caller, actor, name, definition, max_plans=max_plans)
+        plan, before = plans.find(caller, plan_id, lock=True)
+        if plan.source is not None and not plan.removed:
+            raise FailedPrecondition(_DECLARED)
+        if plan.removed and not plan.paused:
+            plans.require_below_plan_limit(caller.namespace_id, max_plans)
+        _replace(tx, actor, plan, before, definition)
+        return plan
+
+    if (existing := id_of(principal, name)) is not None:
+        _fire_due(principal, existing)
+    return run_transaction(run)
+
+
+def id_of(principal: Principal, name: str) -> str | None:
+    """The ID of the namespace's plan with this name. Raises InvalidArgument."""
+    require_name("name", name)
+    return Plan.objects.filter(namespace_id=principal.namespace_id, name=name).values_list("plan_id", flat=True).first()
+
+
+def _fire_due(principal: Principal, plan_id: str) -> None:
     plans.find(principal, plan_id)  # Nothing may fire for a caller who cannot access the plan.
     firing.fire_plan(plan_id)  # Times that are already due belong to the current version.
-    return run_transaction(run)
+
+
+def _replace(tx: Tx, actor: Actor, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition) -> None:
+    """A plan that its source has removed starts again, and no longer belongs to that source."""
+    if plan.removed or before is None or before.raw != definition.raw:
+        changes = plans.switch_definition(tx, plan, before, definition) | {"source": None, "removed": False}
+        data = {"version": changes["active_version"], "previous_version": plan.active_version}
+        plans.write(tx, actor, "plan.edit", plan, changes, data=data)

@@ -9,7 +9,7 @@ import pytest
 
 from orbit_sdk import AsyncOrbitClient, BatchItem, ConfigError, InvalidRequest, OrbitClient, Worker
 from orbit_sdk.client.queue_names import make_missing_queues
-from orbit_sdk.tasks.schedules import Schedule, ScheduleSync
+from orbit_sdk.tasks.schedules import ScheduleSync, TaskPlan
 from tests.sdk.fake_api import a_task
 
 pytestmark = pytest.mark.processes
@@ -96,7 +96,7 @@ def test_a_schedule_treats_a_deleted_queue_like_a_missing_one(node, queue, makes
 
     def find():
         stopping.set()
-        return [Schedule(queue, "0 0 29 2 *", "UTC", a_task(queue))]
+        return [TaskPlan(queue, "0 0 29 2 *", "UTC", a_task(queue))]
 
     with OrbitClient.from_credentials_file(node.aged.path, url=node.url) as client:
         client.delete_queue(queue)

@@ -94,6 +94,8 @@ CASES = [
     Case("DELETE", "/v1/queues/{queue}", Action.QUEUES_MANAGE, 409),
     Case("POST", "/v1/plans", Action.PLANS_MANAGE, 201, lambda c: {"name": "new", "definition": c.plan_definition()}),
     Case("POST", "/v1/plans:sync", Action.PLANS_MANAGE, 200, {"source": "shop", "worker_id": "a" * 32, "plans": []}),
+    Case("POST", "/v1/plans:set", Action.PLANS_MANAGE, 200, lambda c: {"name": "a", "definition": c.plan_definition()}),
+    Case("POST", "/v1/plans:delete", Action.PLANS_MANAGE, 200, {"name": "a"}),
     Case("GET", "/v1/plans", Action.PLANS_READ, 200),
     *(Case("GET", "/v1/plans/{plan}" + part, Action.PLANS_READ, 200) for part in ("", "/versions", "/firings")),
     Case("POST", "/v1/plans/{plan}/versions", Action.PLANS_MANAGE, 201, lambda c: {"definition": c.plan_definition()}),

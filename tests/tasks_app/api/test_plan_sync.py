@@ -214,3 +214,41 @@ def test_remembered_sets_and_workers_are_limited(caller: Caller, monkeypatch: py
         sync(caller, {"purge": hours * HOUR_MS})
     assert PlanSet.objects.count() == 2
     send(caller, OLD, worker=2).expect(409)
+
+
+def set_plan(caller: Caller, name: str = "purge", interval_ms: int = HOUR_MS) -> Answer:
+    definition = {**caller.plan_definition(), "schedule": {"interval_ms": interval_ms}}
+    return caller.post("/v1/plans:set", {"name": name, "definition": definition})
+
+
+def test_neither_a_repetition_nor_a_sync_changes_a_plan_that_was_set(caller: Caller):
+    before = set_plan(caller).expect(200).data["plan"]
+    set_plan(caller).expect(200)
+    assert sync(caller, {}) == UNCHANGED
+    assert sync(caller, NEW)["conflicts"] == ["purge"]
+    assert shown(caller) == before
+
+
+def test_setting_a_plan_keeps_its_pause(caller: Caller):
+    caller.post(f"/v1/plans/{set_plan(caller).data['plan']['plan_id']}:pause").expect(200)
+    set_plan(caller, interval_ms=2 * HOUR_MS).expect(200)
+    assert (interval(caller), shown(caller)["paused"]) == (2 * HOUR_MS, True)
+
+
+def test_at_the_limit_a_plan_can_be_replaced_and_deleted_but_not_added(caller: Caller):
+    Namespace.objects.update(max_plans=1)
+    set_plan(caller).expect(200)
+    set_plan(caller, interval_ms=2 * HOUR_MS).expect(200)
+    assert "max_plans" in set_plan(caller, "second").expect(409).error["message"]
+    assert [caller.post("/v1/plans:delete", {"name": "purge"}).data["deleted"] for _ in range(2)] == [True, False]
+    set_plan(caller, "second").expect(200)
+
+
+def test_a_declared_plan_can_be_set_only_after_its_removal(caller: Caller):
+    sync(caller, OLD)
+    set_plan(caller).expect(409)
+    caller.post("/v1/plans:delete", {"name": "purge"}).expect(409)
+    sync(caller, {})
+    set_plan(caller).expect(200)
+    assert sync(caller, {}) == UNCHANGED
+    assert shown(caller)["next_fire_times"]

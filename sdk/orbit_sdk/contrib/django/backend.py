@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
+from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
@@ -48,6 +49,7 @@ from orbit_sdk.contrib.django.defining.task import (
     OrbitTaskExpired,
     OrbitTaskFailed,
     as_invalid_task,
+    copy_task,
 )
 from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
 from orbit_sdk.contrib.django.results import building
@@ -63,8 +65,11 @@ from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
+from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.options import HORIZON, TaskOptions
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.tasks.schedule_option import Schedule
+from orbit_sdk.tasks.schedules import TaskPlan
 from orbit_sdk.tasks.submission_rules import check_submission
 
 if TYPE_CHECKING:
@@ -306,6 +311,33 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         self, task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> OrbitTaskResult:
         return building.new_result(task, result_id, args=args, kwargs=kwargs, alias=self.alias)
+
+    # -- Schedules
+
+    def change_schedule(self, task: OrbitTask, name: str, schedule: Schedule | None) -> None:
+        """Set the task's schedule `name`, or delete it for None. See `OrbitTask.set_schedule`."""
+        client, plan = self.client, None
+        with as_invalid_task(task):
+            if schedule is not None:
+                scheduled = copy_task(task)  # The time zone in DEFAULTS applies only to a task with a schedule.
+                object.__setattr__(scheduled, "schedule", (schedule,))
+                plan = self.plan_of(scheduled, schedule, self.known_policy())
+            send = schedule_change(client, task.module_path, options_of(task, self), name, plan)
+        if self.uses_outbox:
+            from orbit_sdk.contrib.django.outbox.schedule_changes import send_on_commit
+
+            send_on_commit(send)
+        else:
+            send()
+
+    def plan_of(self, task: DjangoTask, schedule: Schedule, policy: Policy | None) -> TaskPlan:
+        """The plan whose runs equal an `enqueue` with the schedule's arguments. Raises TypeError or ValueError."""
+        options = options_of(task, self)
+        result = self._result(task, "", args=schedule.args, kwargs=schedule.kwargs or {})
+        submissions.check_arguments(task, self, result.args, result.kwargs)
+        submission = submissions.submission_of(task, Call(result.args, result.kwargs, task.priority), policy, options)
+        names = [task.module_path, *(options.aliases or ())]
+        return named_plan(schedule, submission, options, names, settings.TIME_ZONE or "UTC")
 
     # -- Results
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
@@ -12,6 +13,7 @@ from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.db import connections, router
 from django.urls import get_script_prefix, is_valid_path
 
+from orbit_sdk.app.schedules import plan_of
 from orbit_sdk.app.sending import policy_of_app
 from orbit_sdk.app.settled import signature_warnings
 from orbit_sdk.contrib.django.defining.options import options_of, setting_errors, unused_patterns
@@ -51,6 +53,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield from _check_outcome_options(project)
         yield from _check_on_settled_signatures(project)
         yield from _check_schedules(project)
+        yield from _check_named_schedules(project)
         yield from _check_submissions(project)
         yield from _check_execution(project)
 
@@ -170,12 +173,32 @@ def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
     tasks = [(path, options_of(task, project.backend), task_parameters(task)) for path, task in project.tasks.items()]
     tasks += [(task.name, task.options, task._parameters) for app in project.apps for task in app.tasks.values()]
     for name, options, parameters in tasks:
-        if options.schedule is not None and (keys := options.keys_that_need_arguments(parameters)):
+        if isinstance(options.schedule, str | timedelta) and (keys := options.keys_that_need_arguments(parameters)):
             yield Warning(
                 f"{name}: the function in {' and '.join(keys)} needs arguments, but a scheduled run has none.",
                 hint="Give its parameters default values. Until then, workers cannot update any of the schedules.",
                 id="orbit_sdk.W013",
             )
+
+
+def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    builders = [
+        (f"{path}:{schedule.name}", partial(project.backend.plan_of, task, schedule, None))
+        for path, task in project.tasks.items()
+        for schedule in options_of(task, project.backend).named_schedules
+    ]
+    builders += [
+        (f"{task.name}:{schedule.name}", partial(plan_of, task, schedule, task.names, "UTC"))
+        for app in project.apps
+        for task in app.tasks.values()
+        for schedule in task.options.named_schedules
+    ]
+    for name, build in builders:
+        try:
+            build()
+        except Exception as error:  # A key function can raise anything, for example before the first `migrate`.
+            hint = "Until you fix this, workers cannot update any of the schedules."
+            yield Warning(f"{name}: {error}", hint=hint, id="orbit_sdk.W013")
 
 
 def _check_submissions(project: "ProjectTasks") -> Iterator[CheckMessage]:

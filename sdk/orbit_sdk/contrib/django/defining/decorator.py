@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar,
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
-from orbit_sdk.contrib.django.defining.task import OrbitTask
+from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTask
 from orbit_sdk.tasks.options import DefinitionOptions
 
 if TYPE_CHECKING:
@@ -14,10 +14,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")
-
-_TEST_BACKEND_MODULES = frozenset(
-    f"{package}.backends.{module}" for package in ("django.tasks", compat.BACKPORT) for module in ("immediate", "dummy")
-)
 
 
 class DecoratorOptions(DefinitionOptions, total=False):
@@ -97,7 +93,7 @@ def task(
       returns `Done(result)`, `NotDone()` or None. `NotDone()` counts after `reconcile_after` (default: five minutes).
     - `on_settled`: a task, or its module path, to enqueue when an operator has reconciled an unknown outcome.
     - `aliases`: former names of the task.
-    - `schedule`, `timezone`: a cron expression or a timedelta, and the time zone of the cron expression.
+    - `schedule`, `timezone`: a cron expression, a timedelta or a list of `Schedule`, and the time zone for cron.
 
     Raises InvalidTaskError for a wrong value, and TypeError for an unknown option.
     """
@@ -120,5 +116,5 @@ def task(
 
 def _task_class(backend: DjangoBackend) -> Callable[..., DjangoTask]:
     """Any other production backend keeps its own class, which refuses the options that it would not honour."""
-    is_for_tests = type(backend).__module__ in _TEST_BACKEND_MODULES
+    is_for_tests = type(backend).__module__ in TEST_BACKEND_MODULES
     return OrbitTask if is_for_tests else backend.task_class

@@ -1,7 +1,7 @@
 """Extends `django.tasks` tasks with Orbit's options."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
@@ -12,6 +12,7 @@ from asgiref.sync import sync_to_async
 from django.utils.module_loading import import_string
 
 from orbit_sdk.contrib.django.compat import (
+    BACKPORT,
     DjangoTask,
     InvalidTaskError,
     Subscriptable,
@@ -24,12 +25,17 @@ from orbit_sdk.contrib.django.defining.options import own_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
+from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CALL_NAMES, CallOptions, TaskOptions, UnknownOption, refuse_unknown
+from orbit_sdk.tasks.schedule_option import Schedule
 
 T = TypeVar("T", bound=DjangoTask)
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
 _SET_BY_DECORATOR = ("func", "run_after")
+TEST_BACKEND_MODULES = frozenset(
+    f"{package}.backends.{module}" for package in ("django.tasks", BACKPORT) for module in ("immediate", "dummy")
+)
 
 
 class UsingOptions(CallOptions, total=False):
@@ -58,7 +64,7 @@ class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OrbitTask(_DeferrableTask):
+class OrbitTask(_DeferrableTask, Schedulable):
     """A Django task with Orbit's options.
 
     The fields hold the values as they were given. `options_of(task)` returns the options in effect, which include
@@ -100,6 +106,7 @@ class OrbitTask(_DeferrableTask):
         # Tuples keep the task hashable.
         object.__setattr__(self, "retry_on", options.retry_on)
         object.__setattr__(self, "aliases", options.aliases)
+        object.__setattr__(self, "schedule", options.schedule)
         object.__setattr__(self, "ignore_in_keys", options.ignore_in_keys)
         # Not `super()`: a dataclass with slots is not the class that this function was written in.
         Task.__post_init__(self)
@@ -148,6 +155,17 @@ class OrbitTask(_DeferrableTask):
 
     async def aenqueue_many(self, calls: Calls) -> list[Any]:
         return await sync_to_async(self.enqueue_many)(calls)
+
+    def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
+        """Django's backends for tests ignore this, as they ignore a declared schedule."""
+        backend = self.get_backend()
+        if hasattr(backend, "change_schedule"):
+            backend.change_schedule(self, name, schedule)
+        elif type(backend).__module__ not in TEST_BACKEND_MODULES:
+            raise InvalidTaskError(f"{self.module_path}: TASKS[{self.backend!r}] does not support schedules")
+
+    async def _in_thread(self, function: Callable[[], None]) -> None:
+        await sync_to_async(function)()
 
     def get_result(self, result_id: str, *, refresh: bool = True) -> Any:
         """Return a result of this task. Raises TaskResultDoesNotExist or TaskResultMismatch.

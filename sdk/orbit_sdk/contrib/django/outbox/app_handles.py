@@ -14,6 +14,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox import schedule_changes
 from orbit_sdk.contrib.django.outbox.batches import NewEntry, add_many
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
@@ -86,6 +87,10 @@ class OutboxHandle(TaskHandle[Any]):
         """The client of the main alias in TASKS, whose relay sends the entries of Apps."""
         main_backend = next(iter(orbit_backends().values()), None)
         return None if main_backend is None else main_backend.client
+
+    @staticmethod
+    def send_on_commit(send: Callable[[], None]) -> None:
+        schedule_changes.send_on_commit(send)
 
     @staticmethod
     async def in_database_thread(function: Callable[[], T]) -> T:

@@ -1,6 +1,7 @@
 """Collects the schedules of a Django project's tasks."""
 
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 
 from django.conf import settings
@@ -14,7 +15,7 @@ from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.schedules import Schedule, ScheduleSync, task_name_in_errors
+from orbit_sdk.tasks.schedules import ScheduleSync, TaskPlan, task_name_in_errors
 
 
 def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSync:
@@ -23,19 +24,21 @@ def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSyn
     return ScheduleSync(client.credentials, _source(project), find)
 
 
-def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[Schedule]:
+def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPlan]:
     """The schedules of the backend's tasks. Those of the project's Apps belong to the first Orbit backend."""
     timezone = settings.TIME_ZONE or "UTC"
-    schedules = []
+    schedules: list[TaskPlan] = []
     for path, task in project.tasks.items():
         options = options_of(task, project.backend)
-        if options.schedule is not None:
+        with task_name_in_errors(path):
+            schedules += [project.backend.plan_of(task, one, policy) for one in options.named_schedules]
+        if isinstance(options.schedule, str | timedelta):
             # A payload without an id gives each firing the id of its Orbit task as its result id.
             with task_name_in_errors(path):
                 submission = submission_of(task, Call([], {}, task.priority), policy, options)
             submission = replace(submission, available_at=None)
             aliases = options.aliases or ()
-            schedules.append(Schedule(path, options.schedule, options.timezone or timezone, submission, aliases))
+            schedules.append(TaskPlan(path, options.schedule, options.timezone or timezone, submission, aliases))
     if project.backend.alias == next(iter(orbit_backends())):
         schedules += [schedule for app in project.apps for schedule in app_schedules(app, timezone)]
     return schedules

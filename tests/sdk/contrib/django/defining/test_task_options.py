@@ -18,6 +18,7 @@ from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks import options as task_options
+from orbit_sdk.tasks import schedule_option
 from orbit_sdk.testing import orbit_in_memory
 from tasks_app import limits as server_limits
 from tests.support.sdk.backend import sent, settings_of
@@ -259,7 +260,7 @@ def test_the_ranges_are_those_of_the_server():
 
     assert timeouts == [server_limits.ATTEMPT_TIMEOUT_MS_MIN, server_limits.ATTEMPT_TIMEOUT_MS_MAX]
     assert task_options.BACKOFF_MS_MAX == server_limits.RETRY_BACKOFF_MS_MAX
-    assert task_options.INTERVAL_MAX == timedelta(milliseconds=server_limits.PLAN_INTERVAL_MS_MAX)
+    assert schedule_option.INTERVAL_MAX == timedelta(milliseconds=server_limits.PLAN_INTERVAL_MS_MAX)
     assert task_options.MULTIPLIER_MAX == server_limits.RETRY_MULTIPLIER_MAX
 
 

@@ -1,0 +1,118 @@
+"""Builds the plans of schedules with arguments, and lets a task set and delete them at run time."""
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+from zoneinfo import ZoneInfo
+
+from orbit_sdk.client.answers import any_object
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_lookup import looks_up_queues
+from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.wire import post
+from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.limits import NAME_LENGTH_MAX
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.tasks.schedule_option import Schedule
+from orbit_sdk.tasks.schedules import TaskPlan
+from orbit_sdk.tasks.submission_rules import check_submission
+
+
+class Schedulable:
+    """The methods that Django tasks and App tasks have for their schedules."""
+
+    __slots__ = ()
+
+    def set_schedule(
+        self,
+        name: str,
+        when: str | timedelta,
+        *,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        timezone: str | ZoneInfo | None = None,
+    ) -> None:
+        """Create or replace this task's schedule `name`. The parameters are those of `Schedule`. Safe to repeat.
+
+        For a task that uses the outbox, the request is sent when the current transaction commits. It raises
+        ConnectionLost if Orbit does not respond, and FailedPrecondition at the namespace's limit of schedules.
+        """
+        self._change_schedule(name, Schedule(name, when, args=args, kwargs=kwargs, timezone=timezone))
+
+    def delete_schedule(self, name: str) -> None:
+        """Delete this task's schedule `name`, if it exists. The request is sent like that of `set_schedule`."""
+        self._change_schedule(checked_name(name, "a schedule's name"), None)
+
+    async def aset_schedule(
+        self,
+        name: str,
+        when: str | timedelta,
+        *,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        timezone: str | ZoneInfo | None = None,
+    ) -> None:
+        await self._in_thread(partial(self.set_schedule, name, when, args=args, kwargs=kwargs, timezone=timezone))
+
+    async def adelete_schedule(self, name: str) -> None:
+        await self._in_thread(partial(self.delete_schedule, name))
+
+    def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
+        raise NotImplementedError
+
+    async def _in_thread(self, function: Callable[[], None]) -> None:
+        raise NotImplementedError
+
+
+def named_plan(
+    schedule: Schedule, submission: SubmitTask, options: TaskOptions, task_names: Sequence[str], timezone: str
+) -> TaskPlan:
+    """`task_names` has the current name first, and `timezone` is the default. Raises ConfigError or InvalidRequest."""
+    options.check_for_schedule(schedule)
+    if submission.available_at is not None:
+        raise ConfigError("a schedule cannot have run_after, because it sets the start time itself")
+    # The request may be sent after a commit, which is too late to report a mistake in the call.
+    check_submission(submission)
+    try:
+        encode(submission.payload)
+    except InvalidJson as error:
+        raise InvalidRequest("task.payload", str(error)) from None
+    name, *aliases = _plan_names(task_names, schedule.name)
+    zone = str(schedule.timezone or options.timezone or timezone)
+    return TaskPlan(name, schedule.when, zone, submission, tuple(aliases))
+
+
+def schedule_change(
+    client: OrbitClient, task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None
+) -> Callable[[], None]:
+    """Return a function that stores `plan` as the schedule `name`, or deletes it for None. Raises ConfigError."""
+    if any(declared.name == name for declared in options.named_schedules):
+        raise ConfigError(f"the schedule {name!r} is declared in code, so change it there")
+    current, *former = _plan_names([task_name, *(options.aliases or ())], name)
+
+    def send() -> None:
+        if plan is None:
+            _delete_plan(client, current)
+        else:
+            _set_plan(client, plan)
+        for plan_name in former:  # A plan from before the task was renamed would keep firing.
+            _delete_plan(client, plan_name)
+
+    return send
+
+
+def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
+    current, *former = dict.fromkeys(f"{task_name}:{name}" for task_name in task_names)
+    checked_name(current, "the task's name together with the schedule's name")
+    return [current, *(one for one in former if len(one) <= NAME_LENGTH_MAX)]
+
+
+@looks_up_queues
+def _set_plan(client: OrbitClient, plan: TaskPlan) -> None:
+    client.call(post("/v1/plans:set", {"name": plan.name, "definition": plan.definition(client)}, any_object))
+
+
+def _delete_plan(client: OrbitClient, name: str) -> None:
+    client.call(post("/v1/plans:delete", {"name": name}, any_object))

@@ -115,12 +115,12 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
             "/v1/plans:sync",
             {"source": queue, "worker_id": queue, "plans": [{"name": f"{queue}-synced", "definition": definition}]},
         ),
-        Request("POST", "/v1/plans:set", {"name": f"{queue}-set", "definition": definition}),
-        Request("POST", "/v1/plans:delete", {"name": f"{queue}-set"}),
+        Request("POST", "/v1/plans:set", {"name": queue, "definition": definition}),
         Request("POST", f"{plan}:activate", {"version": 1, "revision": "1"}),
         Request("POST", f"{plan}/versions", {"definition": definition}),
         *(Request("POST", f"{plan}:{action}") for action in ("pause", "resume")),
         Request("POST", f"{plan}:trigger", key=f"{queue}-trigger"),
+        Request("POST", "/v1/plans:delete", {"name": queue}),
         Request("DELETE", plan),
     ]
 

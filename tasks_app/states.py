@@ -143,6 +143,7 @@ class Policy(models.TextChoices):
 class RetryMode(models.TextChoices):
     NEVER = "NEVER", "Never"
     SAFE = "SAFE", "Safe"
+    ON_REQUEST = "ON_REQUEST", "On request"  # stored as NEVER; see `rules.retries.mode_of`
 
 
 class RetryPriority(models.TextChoices):

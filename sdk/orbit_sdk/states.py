@@ -56,6 +56,7 @@ PRIORITY_RANGES = {
 class RetryMode(StrEnum):
     NEVER = "NEVER"
     SAFE = "SAFE"
+    ON_REQUEST = "ON_REQUEST"
 
 
 class RetryPriority(StrEnum):

@@ -277,10 +277,10 @@ def _task(task: TaskView, policy: Policy, *, payload: Any, error: Any, waiting: 
 
 
 def _retry(retry: RetryPolicy) -> Document:
-    if retry.mode != RetryMode.SAFE:
+    if retry.mode == RetryMode.NEVER:
         return {"mode": RetryMode.NEVER.value}
     return {
-        "mode": RetryMode.SAFE.value,
+        "mode": str(retry.mode),
         "max_attempts": retry.max_attempts,
         "initial_backoff_ms": retry.initial_backoff_ms,
         "max_backoff_ms": retry.max_backoff_ms,

@@ -239,7 +239,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
     ),
     "Retry": request_object(
         ["mode"],
-        mode=one_of(["NEVER", "SAFE"]),
+        mode=one_of(["NEVER", "SAFE", "ON_REQUEST"]),
         max_attempts=integer(1, limits.RETRY_ATTEMPTS_MAX),
         initial_backoff_ms=_BACKOFF,
         max_backoff_ms=_BACKOFF,

@@ -10,6 +10,8 @@ from tasks_app.models.generated import ATTENTION, DISPATCH_AT, WAKE_AT, computed
 from tasks_app.models.tenancy import Application, Handler, Namespace, Queue, ResourceKey
 from tasks_app.states import FINAL_STATES, LEASED, AttemptState, Lane, RetryMode, Steps, StepState, TaskState
 
+_STORED_RETRY_MODES = {mode.value: mode.label for mode in (RetryMode.NEVER, RetryMode.SAFE)}
+
 _LEASED = Q(state__in=sorted(LEASED))
 _ENDED = Q(state__in=sorted(FINAL_STATES))
 _CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # the order in which tasks are claimed
@@ -37,7 +39,7 @@ class Task(models.Model):
     attempts = models.IntegerField(default=0, db_comment="starts so far")
     max_attempts = models.IntegerField(db_comment="most starts")
     losses = models.IntegerField(default=0, db_comment="leases that ran out on a started attempt")
-    retry_mode = AsciiField(max_length=5, choices=RetryMode.choices, db_comment="NEVER or SAFE")
+    retry_mode = AsciiField(max_length=5, choices=_STORED_RETRY_MODES, db_comment="NEVER or SAFE")
     initial_backoff_ms = models.BigIntegerField(default=0, db_comment="SAFE: wait before the second start")
     max_backoff_ms = models.BigIntegerField(default=0, db_comment="SAFE: longest wait")
     multiplier = models.SmallIntegerField(default=1, db_comment="SAFE: growth of the wait")
@@ -92,6 +94,7 @@ class Task(models.Model):
     expires_in_ms = models.BigIntegerField(null=True, db_comment="as submitted; a replay gets this period again")
     is_sensitive = models.BooleanField(null=True, db_comment="true: the payload is hidden and later erased; else NULL")
     erased_at = InstantField(null=True, db_comment="when the sensitive payload was erased")
+    retry_on_request = models.BooleanField(null=True, db_comment="true: NEVER stands for ON_REQUEST; else NULL")
 
     class Meta:
         db_table = "orbit_task"
@@ -109,7 +112,7 @@ class Task(models.Model):
         ]
         constraints = [
             is_member("task_state_known", "state", TaskState.values),
-            is_member("task_retry_mode_known", "retry_mode", RetryMode.values),
+            is_member("task_retry_mode_known", "retry_mode", list(_STORED_RETRY_MODES)),
             in_range("task_lane_known", "lane", min(Lane.values), max(Lane.values)),
             in_range("task_priority_in_range", "priority", limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
             check("task_tier_is_zero_or_minus_priority", Q(tier=0, priority__gte=0) | Q(tier=F("priority") * -1)),

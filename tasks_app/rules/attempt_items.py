@@ -188,6 +188,7 @@ class FinishItem(Item):
     next: AttemptRef | None = None  # a reservation that takes over the slot
     starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
     connection_id: str = ""  # the connection that has a free slot afterwards
+    retry_requested: bool = False  # not in the digest: a worker omits it if it resends the report to an older node
 
     @property
     def attempts(self) -> tuple[AttemptRef, ...]:

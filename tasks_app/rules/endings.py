@@ -49,7 +49,7 @@ class Running:
     has_open_step: bool = False
     waits: int = 0  # how many of the earlier attempts ended in a wait; those do not lengthen the backoff
     is_atomic: bool = False
-    has_reconcile: bool = False  # Only an inquiry or an operator may repeat the task, whatever its retry policy.
+    has_reconcile: bool = False  # Only an inquiry or an operator may repeat the task, even if its mode is SAFE.
 
 
 @dataclass(frozen=True)
@@ -89,9 +89,10 @@ def ending_of(
     max_losses: int,
     random_unit: float,
     retryable: bool = True,
+    retry_requested: bool = False,
     retry_after_ms: int | None = None,
 ) -> Ending:
-    """Looks up `running` and `report` in the table. `retryable` and `retry_after_ms` apply to a FAILED report."""
+    """Looks up `running` and `report` in the table. The last three arguments apply to a FAILED report."""
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
         # The next attempt finds the completion record. If there is no next attempt, `Ledger.move` opens an inquiry.
@@ -112,7 +113,7 @@ def ending_of(
     if report is Report.FAILED:
         at = None
         if retryable and reason in (StopReason.NOTHING, StopReason.ATTEMPT_TIMEOUT):
-            at = _next_attempt_at(running, now_us, random_unit, retry_after_ms)
+            at = _next_attempt_at(running, now_us, random_unit, retry_after_ms, is_requested=retry_requested)
         if at is not None:
             return _retry(running, at, now_us, AttemptState.FAILED, running.losses)
         return _end(TaskState.FAILED, AttemptState.FAILED, running.losses)
@@ -172,8 +173,12 @@ def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: 
     return _end(TaskState.FAILED, AttemptState.LOST, losses, error_code=code)
 
 
-def _next_attempt_at(running: Running, now_us: int, random_unit: float, retry_after_ms: int | None) -> int | None:
-    if running.retry.mode != RetryMode.SAFE or running.attempts >= running.max_attempts:
+def _next_attempt_at(
+    running: Running, now_us: int, random_unit: float, retry_after_ms: int | None, *, is_requested: bool = False
+) -> int | None:
+    mode = running.retry.mode
+    may_repeat = mode == RetryMode.SAFE or (mode == RetryMode.ON_REQUEST and is_requested)
+    if not may_repeat or running.attempts >= running.max_attempts:
         return None
     return retry_at(
         running.retry,
@@ -188,7 +193,7 @@ def _next_attempt_at(running: Running, now_us: int, random_unit: float, retry_af
 def _retry(
     running: Running, at: int, now_us: int, attempt_state: AttemptState, losses: int, *, error_code: str | None = None
 ) -> Ending:
-    if running.has_reconcile:
+    if running.has_reconcile and running.retry.mode == RetryMode.SAFE:
         return _end(TaskState.UNKNOWN, attempt_state, losses, error_code=error_code)
     state = TaskState.SCHEDULED if at > now_us else TaskState.READY
     return Ending(state, attempt_state, EventType.RETRY_SCHEDULED, losses, error_code=error_code, retry_at=at)

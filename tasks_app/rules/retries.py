@@ -40,6 +40,15 @@ class RetryPolicy:
 NEVER: Final = RetryPolicy(RetryMode.NEVER, max_attempts=1, initial_backoff_ms=0, max_backoff_ms=0, multiplier=1)
 
 
+def mode_of(retry_mode: str, retry_on_request: bool | None) -> str:
+    """The mode of a stored task, from its two columns.
+
+    ON_REQUEST is stored as NEVER with a flag. Code that reads only `retry_mode`, including a node of an earlier
+    release, therefore never takes such a task for safe to repeat.
+    """
+    return RetryMode.ON_REQUEST if retry_on_request else retry_mode
+
+
 def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
     """How long to wait after the `attempt_n`th attempt (from 1): `initial × multiplier^(n−1)`, capped, then ± 20 %.
 

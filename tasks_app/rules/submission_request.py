@@ -274,8 +274,8 @@ def _check_retry(retry: RetryPolicy, faults: Faults) -> None:
             faults.add(name, "must not be given with mode NEVER")
         faults.range("max_attempts", retry.max_attempts, 1, 1)
         return
-    if retry.mode != RetryMode.SAFE:
-        faults.add("mode", "must be NEVER or SAFE", allowed=[RetryMode.NEVER.value, RetryMode.SAFE.value])
+    if retry.mode not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
+        faults.add("mode", "must be NEVER, SAFE or ON_REQUEST", allowed=RetryMode.values)
         return
     faults.range("max_attempts", retry.max_attempts, 1, limits.RETRY_ATTEMPTS_MAX)
     faults.range("initial_backoff_ms", retry.initial_backoff_ms, 0, limits.RETRY_BACKOFF_MS_MAX)

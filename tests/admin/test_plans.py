@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from tasks_app.admin.plans.plan_forms import definition_of
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import editing, plans
 from tasks_app.domain.plans.definitions import stored_definition
@@ -28,6 +29,14 @@ def elaborate(world: World) -> Plan:
     document = plan_definition(world.tenant.queue_id, task=task, misfire="CATCH_UP", catch_up_limit=5)
     definition = stored_definition(json.dumps(document).replace('"PAYLOAD"', EXACT_PAYLOAD))
     return plans.create(world.tenant.principal, "elaborate", definition, actor=SYSTEM).plan
+
+
+def test_an_edit_does_not_make_retries_on_request_safe(world: World):
+    document = plan_definition(world.tenant.queue_id, task={"retry": {"mode": "ON_REQUEST"}})
+
+    edited = definition_of({"priority": 2}, stored_definition(json.dumps(document)))
+
+    assert (edited.task.retry.mode, edited.task.retry.max_attempts) == ("ON_REQUEST", 3)
 
 
 class TestAdd:

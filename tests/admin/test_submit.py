@@ -27,6 +27,14 @@ def test_a_form_that_is_sent_twice_submits_one_task_in_the_operators_name(world:
     assert (entry.actor_kind, entry.actor) == ("USER", operator.user.username)
 
 
+def test_a_task_can_retry_on_request(world: World, operator: Client):
+    page = operator.post(PAGE, filled(operator, world, retry="ON_REQUEST", max_attempts="5"), follow=True)
+
+    made = Task.objects.get()
+    assert (made.retry_mode, made.retry_on_request, made.max_attempts) == ("NEVER", True, 5)
+    assert "RetryPolicy.on_request(max_attempts=5" in text(page)
+
+
 def test_every_option_reaches_the_task(world: World, operator: Client):
     names = {"handler_version": "7", "payload_version": "p2", "resource_key": "客户 1", "idempotency_key": "mail-1"}
     numbers = {"priority": "3", "delay": "60", "max_attempts": "5", "attempt_timeout": "30", "expires_in": "600"}

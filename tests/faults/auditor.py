@@ -531,6 +531,8 @@ def _once_is_once(database: Database, books: Books) -> list[str]:
             continue
         if state == "SUCCEEDED" and not done[task_id]:
             faults.append(f"task {task_id} succeeded without its work")
+        if (handler, state, code) == ("once", "FAILED", "RETRY") and canceled_at is not None:
+            continue  # A cancellation overrides the request for a retry.
         # An order may find no node for its children. That is retried, unless a cancellation was requested.
         is_excused = (handler, code) == ("order", "ConnectionLost") and canceled_at is not None
         if state == "FAILED" and handler == "once":

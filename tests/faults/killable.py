@@ -19,7 +19,7 @@ from typing import Any
 
 import httpx2
 
-from orbit_sdk import Context, RetryPolicy, Worker
+from orbit_sdk import Context, Retry, RetryPolicy, Worker
 from tests.faults import keyed_load
 from tests.faults.auditor import CHILDREN, Books, History
 from tests.faults.parties import HANDLER, start_party, submit_batch_until_known, submit_until_known
@@ -31,6 +31,7 @@ BURST_PAUSE_SECONDS = 0.5  # at most, between the requests of a client whose `de
 CONCURRENCY = 64
 FULL_SECONDS = 0.5  # a client's pause when its queue is full
 SAFE = {"mode": "SAFE", "max_attempts": 20, "initial_backoff_ms": 50, "max_backoff_ms": 500}
+ON_REQUEST = {**SAFE, "mode": "ON_REQUEST"}
 RESOURCES = 7
 SECRET = "canary-41f7"  # in payloads, results and errors; of no concern to a log
 LARGE = SECRET + "x" * 15_000  # a full batch of them is still a body that is taken
@@ -53,6 +54,7 @@ class Orders:
     unique: float = 0.0  # the share of a client's tasks that are unique instead of any other kind
     bulk_rate: float = 0.0  # tasks per second; such a client sends only full batches of tasks that end at once
     began_at: float = 0.0  # of the run; a bulk client that has fallen behind its rate catches up
+    on_request: bool = False  # whether all nodes know that retry mode
 
     @property
     def path(self) -> Path:
@@ -71,6 +73,7 @@ def content(orders: Orders, number: int) -> dict[str, Any]:
     if dice.random() < orders.unique:
         return {"queue_id": orders.queues["work"], **HANDLER, "payload": number, **keyed_load.unique(dice, SAFE)}
     soon = dice.randrange(1, 2_000)
+    refused = {"retry": ON_REQUEST, "payload": {"seconds": 0.5, "refusals": 2}} if orders.on_request else {}
     kinds: list[tuple[int, dict[str, Any]]] = [
         (26, {"retry": SAFE}),
         (12, {"retry": SAFE, "queue_id": orders.queues["brief"]}),
@@ -84,7 +87,9 @@ def content(orders: Orders, number: int) -> dict[str, Any]:
         (1, {"retry": SAFE, "payload": LARGE}),
         (4, {"retry": SAFE, "handler": "order"}),
         (2, {"retry": {**SAFE, "max_attempts": 3}, "handler": "broken"}),
-        (10, {"handler": "once"}),
+        (int(orders.on_request), {"retry": ON_REQUEST, "handler": "broken"}),
+        (6, {"handler": "once"}),
+        (4, {"handler": "once", **refused}),
         (4, {"handler": "once", "resource_key": f"key {dice.randrange(RESOURCES)}"}),
     ]
     (chosen,) = dice.choices([more for _, more in kinds], [weight for weight, _ in kinds])
@@ -268,6 +273,8 @@ def worker(orders: Orders) -> None:
     @made.handler("once")
     def once(ctx: Context, payload: Any) -> str:
         with told(ctx):
+            if isinstance(payload, dict) and ctx.attempt <= payload.get("refusals", 0):
+                raise Retry
             return act(ctx, payload["seconds"]) if isinstance(payload, dict) else act(ctx)
 
     @made.handler("order", steps=True)

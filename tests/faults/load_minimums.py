@@ -27,6 +27,7 @@ CASES_MIN = {
     "committed enqueues whose COMMIT was not answered": 15,
     "enqueues overtaken in the outbox": 200,
     AFTER_CANCEL: 100,
+    "retries on request": 100,
     "unique tasks": 500,
     "unique tasks with several attempts": 100,
     "unique tasks shared by several clients": 100,

@@ -33,6 +33,7 @@ from tests.faults.audit_bursts import audit_bursts
 from tests.faults.audit_keys import audit_key_rows, audit_keys
 from tests.faults.audit_outbox import LOSSES_MAX, audit_outbox
 from tests.faults.audit_outcomes import audit_outcomes, audited_task_ids, read_evidence
+from tests.faults.audit_retry_requests import audit_retry_requests
 from tests.faults.audit_unique import audit_unique, unique_tasks
 from tests.faults.auditor import (
     ENDS,
@@ -208,7 +209,7 @@ class Torture(Stage):
 
     def _start_parties(self, number: int, queues: dict[str, str], keyed_queues: list[str]) -> None:
         start = partial(self._start_party, self.tenants[number])
-        shares = {"debounced": DEBOUNCED, "unique": UNIQUE} if self.has_keys else {}
+        shares = {"debounced": DEBOUNCED, "unique": UNIQUE, "on_request": True} if self.has_keys else {}
         for one in range(NODES if self.bulk else 1):  # so that their tasks keep their share of the total
             start("client", f"client-{number}-{one}", number + one, queues, 0, keyed_queues=keyed_queues, **shares)
         if self.has_keys:  # at the other node, with the same debounce keys and unique keys
@@ -504,6 +505,7 @@ class Torture(Stage):
             for report in (
                 audit_keys(database, history),
                 audit_bursts(database, history),
+                audit_retry_requests(database),
                 audit_unique(unique_tasks(database), history),
                 audit_outbox(database, project, history),
             ):

@@ -88,3 +88,16 @@ def test_a_late_step_continues_in_a_new_attempt(node: Node) -> None:
     worker.finish(offer, "UNKNOWN", error=ERROR)
     assert worker.status("step", offer, name="charge", event="DONE", result=1) == "LOST"
     assert worker.start(worker.expect("offer"))[0]["steps"] == [{"name": "charge", "state": "DONE", "result": 1}]
+
+
+def test_a_requested_retry_needs_no_inquiry_but_an_unknown_outcome_does(node: Node) -> None:
+    worker = say_hello(node, reconcile_after_ms=0)
+    worker.expect("welcome")
+    first = worker.run(retry={"mode": "ON_REQUEST", "initial_backoff_ms": 0})
+    assert worker.finish(first, "FAILED", error=ERROR, retry_requested=True)["state"] == "READY"
+    assert "inquiry" not in worker.request("inquire")
+    second = worker.expect("offer")
+    assert worker.status("start", second) == "STARTED"
+    assert worker.finish(second, "UNKNOWN", error=ERROR)["state"] == "UNKNOWN"
+    assert answer(worker, inquire(worker), "DONE")["state"] == "SUCCEEDED"
+    assert node.task(second)["retry"]["mode"] == "ON_REQUEST"

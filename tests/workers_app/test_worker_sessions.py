@@ -36,6 +36,7 @@ def test_welcome_reports_the_session_and_the_times(worker: Worker) -> None:
         "max_message_bytes": 1024 * 1024,
         "namespace_policy": "AGED",
         "start_next": True,
+        "retry_requests": True,
         "resumed": False,
         "held": [],
     }

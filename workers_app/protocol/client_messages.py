@@ -51,11 +51,11 @@ _HELD_MEMBERS: Final = frozenset(_HELD)
 _FINISH_MEMBERS: Final = _HELD_MEMBERS | {"outcome"}
 _OPTIONAL_MEMBERS: Final = {"resize": ("reserve",), "answer": ("result", "error")}  # by type of message
 
-_REPORT_MEMBERS: Final = ("result", "error", "retryable", "retry_after_ms", "wait")
+_REPORT_MEMBERS: Final = ("result", "error", "retryable", "retry_requested", "retry_after_ms", "wait")
 # For each outcome that a worker may report: the member that it requires, and those that it allows.
 _OUTCOME_MEMBERS: Final = {
     Report.SUCCEEDED: (None, {"result"}),
-    Report.FAILED: ("error", {"error", "retryable", "retry_after_ms"}),
+    Report.FAILED: ("error", {"error", "retryable", "retry_requested", "retry_after_ms"}),
     Report.CANCELED: (None, {"error"}),
     Report.UNKNOWN: ("error", {"error"}),
     Report.WAITING: ("wait", {"wait"}),
@@ -404,6 +404,7 @@ def _finish_item(node: JsonNode) -> FinishItem:
         item.result = "null"
     item.error = _error(fields)
     item.retryable = fields.boolean("retryable") is not False
+    item.retry_requested = fields.boolean("retry_requested") or False
     item.retry_after_ms = fields.integer("retry_after_ms")
     wait, wait_fault = fields.object("wait", optional=("until", "signals", "children")), None
     if wait is not None:

@@ -229,6 +229,7 @@ def _finish_items() -> list[Schema]:
     result = {**_any_json(f"At most {limits.RESULT_BYTES_MAX} bytes."), "default": None}
     error = {"error": ref("error_report")}
     retry = {"retryable": {"type": "boolean", "default": True}, "retry_after_ms": integer(0, limits.HORIZON_MS_MAX)}
+    retry["retry_requested"] = described(BOOLEAN, "The task asked to run again. The mode ON_REQUEST needs this.")
     signals = _array(_text(limits.SIGNAL_NAME_LENGTH_MAX, at_least=1), limits.WAIT_SIGNALS_MAX)
     # Unlike the server's instants, it may have any offset and any number of fractional digits up to six.
     until = {"type": "string", "format": "date-time", "description": f"At most {limits.HORIZON_DAYS_MAX:,} days ahead."}
@@ -280,7 +281,12 @@ def _server_messages() -> dict[str, Schema]:
                 "resumed": BOOLEAN,
                 "held": {"type": "array", "items": held, "maxItems": limits.CAPACITY_MAX},
             },
-            {"log_bytes_max": log_bytes_max, "start_next": start_next, "inquiries": BOOLEAN},
+            {
+                "log_bytes_max": log_bytes_max,
+                "start_next": start_next,
+                "inquiries": BOOLEAN,
+                "retry_requests": described(BOOLEAN, "The node supports `retry_requested` in `finish`."),
+            },
         ),
         "heartbeat_ack": _answer("heartbeat_ack", {"server_time": ref("instant")}),
         "logged": _answer("logged", {}),

@@ -77,6 +77,7 @@ def welcome(
         "namespace_policy": namespace_policy.value,
         "resumed": resumed,
         "start_next": True,
+        "retry_requests": True,
         "held": [
             {
                 "attempt_id": task.attempt_id,

@@ -24,6 +24,9 @@ class RetryPolicy:
     `SAFE` allows up to `max_attempts` attempts, retrying after a failure or a lost worker. Omitted values use the
     server's defaults: 3 attempts, an initial backoff of 1000 ms, a factor of 2, and a maximum backoff of 60,000 ms (or
     the initial backoff, if that is larger).
+
+    `ON_REQUEST` takes the same values, but retries only if the task raises `Retry` or an exception in `retry_on`. In
+    every other case, including a lost worker, it is like `NEVER`.
     """
 
     mode: RetryMode = RetryMode.NEVER
@@ -46,6 +49,17 @@ class RetryPolicy:
         multiplier: int | None = None,
     ) -> Self:
         return cls(RetryMode.SAFE, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier)
+
+    @classmethod
+    def on_request(
+        cls,
+        max_attempts: int | None = None,
+        *,
+        initial_backoff_ms: int | None = None,
+        max_backoff_ms: int | None = None,
+        multiplier: int | None = None,
+    ) -> Self:
+        return cls(RetryMode.ON_REQUEST, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier)
 
     def as_json(self) -> dict[str, Any]:
         return without_none({**self.__dict__, "mode": str(self.mode)})

@@ -90,7 +90,7 @@ class LocalInquiries:
             self._given_up.add((task.task_id, task.revision))
 
     def _retry_by_policy(self, task: TaskRow) -> None:
-        if task.attempts < task.max_attempts:
+        if task.retry["mode"] == "SAFE" and task.attempts < task.max_attempts:
             self._decide(task, "RETRY")
         else:
             self._decide(task, "FAILED", error=NO_RETRIES_LEFT)

@@ -380,12 +380,14 @@ class Store:
         if task.open_step is not None and report.outcome != "UNKNOWN":
             task.error = _step_unknown(task.open_step, cause=task.error)
         retry = task.retry
-        may_retry = retry["mode"] == "SAFE" and report.retryable and task.attempts < task.max_attempts
+        is_requested = retry["mode"] == "ON_REQUEST" and report.retry_requested
+        may_repeat = retry["mode"] == "SAFE" or is_requested
+        may_retry = may_repeat and report.retryable and task.attempts < task.max_attempts
         if report.outcome == "UNKNOWN" or task.open_step is not None:
             self.move(task, TaskState.UNKNOWN)
         elif not may_retry or task.cancel_requested:
             self.move(task, TaskState.FAILED)
-        elif task.has_reconcile:
+        elif task.has_reconcile and not is_requested:
             self.move(task, TaskState.UNKNOWN)
         else:
             waits = sum(attempt["state"] == "WAITING" for attempt in task.history)

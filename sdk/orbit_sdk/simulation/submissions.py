@@ -113,4 +113,4 @@ def _retry(document: dict[str, Any]) -> dict[str, Any]:
     retry = {**defaults, **given}
     if retry["max_backoff_ms"] < initial:
         raise invalid("retry.max_backoff_ms", "must not be less than initial_backoff_ms")
-    return {"mode": "SAFE", **retry}
+    return {"mode": document["mode"], **retry}

@@ -19,7 +19,7 @@ from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.handling.reconciling import Done, checked_answer
-from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Suspended, Unknown
+from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.processes import PreparedCall
 
@@ -44,6 +44,7 @@ def attempt(
     """
     ctx.args, ctx.kwargs = list(args), dict(kwargs)
     raised: BaseException | None = None
+    has_returned = ctx._retry_requested = False
     try:
         with ExitStack() as entered:
             for factory in middleware:
@@ -51,6 +52,7 @@ def attempt(
             try:
                 with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancelled):
                     yield
+                    has_returned = True
             except BaseException as error:
                 raised = error
                 if not is_suspension(error):
@@ -60,6 +62,8 @@ def attempt(
             ctx.log.error("a middleware raised %s", type(error).__name__, exc_info=error)
         else:
             ctx._may_retry &= _is_retried(error, options.retry_on)
+            # A middleware that fails after the function has returned must not repeat the finished work.
+            ctx._retry_requested = not has_returned and _requests_retry(error, options.retry_on or ())
             raise
     if raised is not None:
         raise raised
@@ -96,6 +100,15 @@ def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] 
     if retry_on is None or isinstance(error, retry_on):
         return True
     return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in _leaves(error))
+
+
+def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
+    """Whether the mode ON_REQUEST retries after `error`. For a group, each of its failures must ask for that."""
+    if isinstance(error, HandlerExit):
+        return isinstance(error, Retry)
+    if isinstance(error, BaseExceptionGroup) and not issubclass(type(error), retry_on):
+        return all(is_suspension(one) or _requests_retry(one, retry_on) for one in error.exceptions)
+    return isinstance(error, retry_on)
 
 
 def _leaves(error: BaseException) -> list[BaseException]:

@@ -202,7 +202,8 @@ class TaskOptions:
         if self.reconcile is not None and (policy := self.retry_policy) is not None and policy.mode == RetryMode.SAFE:
             raise ConfigError(
                 f"reconcile cannot be combined with {'steps' if self.steps else 'retry'}: after a crash, the task "
-                "would run again without asking. To have both, pass reconcile to a step with once=True"
+                "would run again without asking. To have both, pass reconcile to a step with once=True, "
+                "or use retry=RetryPolicy.on_request()"
             )
 
     def load_reconcile(self, function: Callable[..., Any], *, takes_context: bool) -> Callable[..., object] | None:
@@ -336,7 +337,7 @@ def checked_retry(value: object, name: str) -> RetryPolicy:
         rule = f"a RetryPolicy or a number of attempts from 1 to {limits.RETRY_ATTEMPTS_MAX}"
         raise ConfigError(f"{name} must be {rule}, not {value!r}")
     ranges = {
-        "max_attempts": (1, limits.RETRY_ATTEMPTS_MAX if value.mode == RetryMode.SAFE else 1),
+        "max_attempts": (1, limits.RETRY_ATTEMPTS_MAX if value.mode != RetryMode.NEVER else 1),
         "initial_backoff_ms": (0, BACKOFF_MS_MAX),
         "max_backoff_ms": (value.initial_backoff_ms or 0, BACKOFF_MS_MAX),
         "multiplier": (1, MULTIPLIER_MAX),

@@ -56,8 +56,8 @@ def check_request(task: SubmitTask, find_policy: Callable[[], Policy | None]) ->
 
 
 def _check_retry(retry: RetryPolicy) -> None:
-    if retry.mode not in (RetryMode.NEVER, RetryMode.SAFE):
-        raise ConfigError(f"retry.mode must be NEVER or SAFE, not {retry.mode!r}")
+    if retry.mode not in tuple(RetryMode):
+        raise ConfigError(f"retry.mode must be NEVER, SAFE or ON_REQUEST, not {retry.mode!r}")
     checked_retry(retry, "retry")
     if retry.mode == RetryMode.NEVER and (unused := retry.as_json().keys() - {"mode", "max_attempts"}):
         raise ConfigError(f"retry.{min(unused)} needs a policy with retries: use RetryPolicy.safe()")

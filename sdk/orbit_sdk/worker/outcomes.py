@@ -132,9 +132,10 @@ class Report:
     retryable: bool = True
     retry_after_ms: int | None = None
     wait: str | None = None
+    retry_requested: bool = False
 
-    def item(self, attempt_id: str, fencing_token: str) -> str:
-        """The item of a `finish` message, as JSON text."""
+    def item(self, attempt_id: str, fencing_token: str, *, with_retry_request: bool = False) -> str:
+        """The item of a `finish` message, as JSON text. Older nodes refuse the member `retry_requested`."""
         text = f'{{"attempt_id":"{attempt_id}","fencing_token":"{fencing_token}","outcome":"{self.outcome}"'
         if self.result is not None:
             text += f',"result":{self.result}'
@@ -143,6 +144,8 @@ class Report:
             text += f',"wait":{self.wait}'
         if self.outcome == "FAILED":
             text += f',"retryable":{"true" if self.retryable else "false"}'
+            if self.retry_requested and with_retry_request:
+                text += ',"retry_requested":true'
             if self.retry_after_ms is not None:
                 text += f',"retry_after_ms":{self.retry_after_ms}'
         return text + "}"
@@ -210,7 +213,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
     if isinstance(error, Retry):
         code, message = _clean_code(error.code), clean_message(_retry_message(error))
         after_ms = None if error.after_ms is None else int(error.after_ms)
-        return Report("FAILED", code=code, message=message, retry_after_ms=after_ms)
+        return Report("FAILED", code=code, message=message, retry_after_ms=after_ms, retry_requested=True)
     if isinstance(error, Fail):
         return failure(error.code, error.message, details=error.details, retryable=error.retryable)
     code = type(error).__name__

@@ -192,6 +192,8 @@ class EditPlanForm(PlanForm):
         if definition is None:
             return
         current = values_of(definition)
+        if definition.task.retry.mode == RetryMode.ON_REQUEST:
+            self.fields["max_attempts"].help_text = _("Retry only when the handler requests it.")
         if not operator_of_request(self.request).may(Right.READ_PAYLOAD):
             for name in _PAYLOAD_FIELDS:
                 del self.fields[name], current[name]
@@ -211,7 +213,7 @@ def values_of(definition: PlanDefinition) -> FormData:
         "catch_up_limit": definition.catch_up_limit,
         "queue": Queue.objects.filter(pk=task.queue_id).first(),
         "payload": task.payload.replace("\r\n", "\n"),  # as the form field cleans it
-        "max_attempts": task.retry.max_attempts if task.retry.mode == RetryMode.SAFE else None,
+        "max_attempts": task.retry.max_attempts if task.retry.mode != RetryMode.NEVER else None,
         **{name: getattr(task, name) for name in _TASK_MEMBERS},
     }
 
@@ -228,7 +230,9 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
     retry = None
     if data["max_attempts"] is not None:
         backoff = {} if current is None else _backoff_of(current)
-        retry = {"mode": RetryMode.SAFE.value, "max_attempts": data["max_attempts"], **backoff}
+        is_on_request = current is not None and current.task.retry.mode == RetryMode.ON_REQUEST
+        mode = RetryMode.ON_REQUEST if is_on_request else RetryMode.SAFE
+        retry = {"mode": mode.value, "max_attempts": data["max_attempts"], **backoff}
     task = {"queue_id": data["queue"].pk, **{name: data[name] for name in _TASK_MEMBERS}, "retry": retry}
     schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
     rules = {name: data[name] for name in ("misfire", "catch_up_limit", "overlap")}

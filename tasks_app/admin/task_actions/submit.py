@@ -1,6 +1,7 @@
 """The page on which an operator submits a task by hand."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from django import forms
@@ -84,6 +85,7 @@ class SubmitForm(CreateForm):
         initial=RetryMode.NEVER.value,
         choices=[
             (RetryMode.NEVER.value, _("Do not retry.")),
+            (RetryMode.ON_REQUEST.value, _("Retry only when the handler requests it.")),
             (RetryMode.SAFE.value, _("Retry automatically. The handler is safe to run more than once.")),
         ],
     )
@@ -138,7 +140,7 @@ class SubmitForm(CreateForm):
     def clean(self) -> None:
         data = self.cleaned_data
         if data.get("retry") == RetryMode.NEVER and data.get("max_attempts") not in (None, 1):
-            self.add_error("max_attempts", _("More than one attempt needs the policy “Retry automatically”."))
+            self.add_error("max_attempts", _("More than one attempt needs a policy with retries."))
         if data.get("expires_in") and data["expires_in"] <= (data.get("delay") or data.get("debounce_wait") or 0):
             self.add_error("expires_in", _("The task would expire before its delay ends."))
         if not any(map(self.has_error, _DEBOUNCE_FIELDS)):
@@ -173,8 +175,9 @@ class SubmitForm(CreateForm):
 
 def _request(data: FormData) -> SubmitRequest:
     retry = NEVER
-    if data["retry"] == RetryMode.SAFE:
+    if data["retry"] != RetryMode.NEVER:
         retry = RetryPolicy.safe(max_attempts=data["max_attempts"] or limits.RETRY_ATTEMPTS_DEFAULT)
+        retry = replace(retry, mode=data["retry"])
     debounce = None
     if data["debounce_key"]:
         wait_ms = data["debounce_wait"] * _MS_PER_SECOND

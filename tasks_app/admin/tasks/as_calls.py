@@ -8,6 +8,7 @@ import shlex
 from typing import Any
 
 from tasks_app.models import Task
+from tasks_app.rules.retries import mode_of
 from tasks_app.states import RetryMode
 
 
@@ -25,8 +26,8 @@ def as_python(task: Task) -> str:
     retry = members.pop("retry", None)
     lines = [f"queue={members.pop('queue_id')!r}", *(f"{name}={value!r}" for name, value in members.items())]
     if retry is not None:
-        del retry["mode"]
-        lines.append(f"retry=RetryPolicy.safe({', '.join(f'{name}={value}' for name, value in retry.items())})")
+        method = retry.pop("mode").lower()
+        lines.append(f"retry=RetryPolicy.{method}({', '.join(f'{name}={value}' for name, value in retry.items())})")
     lines.append(f"payload=decode({task.payload!r}, numbers=Numbers.LITERAL)")
     return "\n".join(
         (
@@ -63,7 +64,7 @@ def _members(task: Task) -> dict[str, Any]:
         members["fairness_key"] = task.fairness_key
     if task.unique_key is not None:
         members["unique_key"] = task.unique_key
-    if task.retry_mode == RetryMode.SAFE:
+    if (mode := mode_of(task.retry_mode, task.retry_on_request)) != RetryMode.NEVER:
         numbers = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
-        members["retry"] = {"mode": RetryMode.SAFE.value, **{name: getattr(task, name) for name in numbers}}
+        members["retry"] = {"mode": str(mode), **{name: getattr(task, name) for name in numbers}}
     return members

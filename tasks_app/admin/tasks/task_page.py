@@ -65,6 +65,11 @@ class TaskPage(OrbitModelAdmin):
     class Media:
         css = {"all": ("orbit/task.css",)}
 
+    def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
+        """The stored mode of a task that retries on request is NEVER, which would mislead."""
+        unused = "retry_mode" if obj is not None and obj.retry_on_request else "retry_on_request"
+        return [name for name in super().get_fields(request, obj) if name != unused]
+
     def routes(self) -> list[Route]:
         return [*super().routes(), ("<str:object_id>/json/<slug:name>/", self.document_view, "tasks_app_task_json")]
 

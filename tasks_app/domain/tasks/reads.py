@@ -19,7 +19,7 @@ from tasks_app.errors import NotFound
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SCAN_ROWS, LIST_SECONDS_MAX
 from tasks_app.models import Handler, ResourceKey
-from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.retries import RetryPolicy, mode_of
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.states import TaskState
 
@@ -69,11 +69,12 @@ _ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an id is rand
 _COLUMNS: Final = (
     "t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, {payload}, t.priority, t.state,"
     " t.available_at, t.deadline_at, t.attempt_timeout_ms, k.resource_key, t.plan_id, t.parent_task_id, t.created_at,"
-    " t.updated_at, t.retry_mode, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, t.fairness_key,"
+    " t.updated_at, t.retry_mode, t.retry_on_request, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms,"
+    " t.multiplier, t.fairness_key,"
     " t.unique_key, t.is_sensitive, t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
     " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at"
 )
-_RETRY_COLUMNS: Final = slice(16, 21)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
+_RETRY_COLUMNS: Final = slice(16, 22)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
 _ALL_COLUMNS: Final = _COLUMNS.format(payload="t.payload", result="t.result")
 _JOINS: Final = (
     " JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
@@ -83,7 +84,8 @@ _JOINS: Final = (
 
 def _view(row: Sequence[Any]) -> TaskView:
     values = list(row)
-    values[_RETRY_COLUMNS] = [RetryPolicy(*row[_RETRY_COLUMNS])]
+    mode, on_request, *numbers = row[_RETRY_COLUMNS]
+    values[_RETRY_COLUMNS] = [RetryPolicy(mode_of(mode, on_request), *numbers)]
     return TaskView(*values)
 
 

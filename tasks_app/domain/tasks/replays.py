@@ -50,7 +50,7 @@ from tasks_app.limits import (
 )
 from tasks_app.models import Child, Handler, IdempotencyRecord, Operation, Task, Wait
 from tasks_app.observability import telemetry
-from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
@@ -138,12 +138,12 @@ def replay(
 
 def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payload: str | None) -> SubmitRequest:
     retry = NEVER
-    if task.retry_mode == RetryMode.SAFE:
+    if (mode := mode_of(task.retry_mode, task.retry_on_request)) != RetryMode.NEVER:
         with reading() as tx:
             added_by_waits = waits.count(tx, task.task_id)
         attempts = max(task.max_attempts - added_by_waits, 1)  # A task that is still running may have waited again.
         attempts = min(attempts, RETRY_ATTEMPTS_MAX)  # An operator's RETRY may have raised it past the limit.
-        retry = RetryPolicy(RetryMode.SAFE, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
+        retry = RetryPolicy(mode, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
     unique_key = task.unique_key if payload is None else unique_key_after_edit(task.unique_key, task.payload, payload)
     return SubmitRequest(
         queue_id=task.queue_id,

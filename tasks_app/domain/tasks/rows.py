@@ -13,7 +13,7 @@ from tasks_app.instants import US_PER_MS
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
 from tasks_app.rules.endings import Running
-from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.retries import RetryPolicy, mode_of
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.states import Lane, Steps, TaskState
 
@@ -60,6 +60,7 @@ class TaskRow:
     replayed_from: str | None
     origin: str | None
     is_sensitive: bool | None
+    retry_on_request: bool | None
 
     @property
     def attempt_timeout_at(self) -> int | None:
@@ -85,10 +86,9 @@ class TaskRow:
         return self.attempt_id == held.attempt_id and self.fencing_token == held.fencing_token
 
     def as_running(self) -> Running:
+        mode = mode_of(self.retry_mode, self.retry_on_request)
         return Running(
-            retry=RetryPolicy(
-                self.retry_mode, self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier
-            ),
+            retry=RetryPolicy(mode, self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier),
             attempts=self.attempts,
             max_attempts=self.max_attempts,
             losses=self.losses,

@@ -83,3 +83,14 @@ def test_a_lease_that_expires_before_the_timeout_is_logged_as_lost(caplog: pytes
 
     (line,) = logged(session, caplog, "lease_lost")
     assert "lost its lease" in line
+
+
+@pytest.mark.parametrize("is_supported", [True, False])
+def test_a_retry_request_is_sent_only_to_a_node_that_supports_it(is_supported: bool) -> None:
+    session = Session()
+    session.protocol.connection.accepts_retry_requests &= is_supported
+    session.occupy_slot()
+
+    session.protocol.report(session.executed[0], Report("FAILED", code="RETRY", retry_requested=True))
+
+    assert ("retry_requested" in session.sent()[0]["items"][0]) == is_supported

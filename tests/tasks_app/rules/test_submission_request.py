@@ -201,7 +201,11 @@ def test_members_of_a_retry_have_their_ranges(retry: dict[str, object], name: st
 
 @pytest.mark.parametrize("mode", ["", "safe", "ALWAYS", "never"])
 def test_another_retry_mode_is_a_semantic_fault(mode: str):
-    assert semantic_fault(request_of(retry={"mode": mode}), Policy.AGED).details[0]["allowed"] == ["NEVER", "SAFE"]
+    assert semantic_fault(request_of(retry={"mode": mode}), Policy.AGED).details[0]["allowed"] == [
+        "NEVER",
+        "SAFE",
+        "ON_REQUEST",
+    ]
 
 
 @pytest.mark.parametrize(

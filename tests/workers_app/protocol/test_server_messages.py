@@ -48,6 +48,7 @@ def test_welcome_reports_the_session_and_its_times() -> None:
         "max_message_bytes": 1_048_576,
         "namespace_policy": "STRICT",
         "start_next": True,
+        "retry_requests": True,
         "held": [held(task_id=TASK_ID, state="RUNNING", lease_until=NOON_TEXT)],
     }
 

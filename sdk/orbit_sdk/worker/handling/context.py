@@ -102,6 +102,7 @@ class Context:
         self.args: list[Any] = []  # of a Django task or an App task; middleware can change them
         self.kwargs: dict[str, Any] = {}
         self._may_retry = True  # false after an exception that the task's `retry_on` does not list
+        self._retry_requested = False  # true after one that it lists, or after Retry
         self._publisher = publisher
         self._report_progress = on_progress
         self._write_log = on_log
@@ -526,6 +527,10 @@ class AttemptState:
     @property
     def may_retry(self) -> bool:
         return self._context._may_retry
+
+    @property
+    def retry_requested(self) -> bool:
+        return self._context._retry_requested
 
     def forbid_retry(self) -> None:
         self._context._may_retry = False

@@ -100,6 +100,8 @@ class _Ending:
         report = outcomes.report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=self.with_traceback)
         if not self.context._may_retry:
             report = replace(report, retryable=False)
+        elif self.context._retry_requested and report.outcome == "FAILED":
+            report = replace(report, retry_requested=True)
         self.announce(lambda: report)
         return report
 

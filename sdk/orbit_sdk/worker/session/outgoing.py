@@ -1,6 +1,7 @@
 """Queues what a worker has to send, and packs it into frames."""
 
 from collections import deque
+from functools import partial
 from typing import TypeVar
 
 from orbit_sdk.limits import MESSAGE_ITEMS_MAX
@@ -39,8 +40,9 @@ class Outgoing:
             frames.append(self._requests.batch("step", self.steps, lambda one: one.item(node_inquires=node_inquires)))
         return frames
 
-    def finish_frames(self, now: float, *, node_starts_next: bool) -> list[str]:
-        item_of = finish_and_next_item if node_starts_next else finish_item
+    def finish_frames(self, now: float, *, node_starts_next: bool, with_retry_request: bool) -> list[str]:
+        encode = finish_and_next_item if node_starts_next else finish_item
+        item_of = partial(encode, with_retry_request=with_retry_request)
         frames = []
         while self.finishes and self._requests.has_room:
             frames.append(self._requests.batch("finish", self.finishes, item_of, sent_at=now))

@@ -146,7 +146,9 @@ class WorkerProtocol:
         frames += self._progress_frames(now)
         frames += outgoing.step_frames(node_inquires=connection.inquires)
         frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
-        frames += outgoing.finish_frames(now, node_starts_next=connection.starts_next)
+        frames += outgoing.finish_frames(
+            now, node_starts_next=connection.starts_next, with_retry_request=connection.accepts_retry_requests
+        )
         frames += outgoing.release_frames()
         frames += outgoing.start_frames()
         if connection.inquires:
@@ -309,6 +311,7 @@ class WorkerProtocol:
         self.connection.accepts_logs = "log_bytes_max" in message
         self.connection.starts_next = message.get("start_next", False)
         self.connection.inquires = message.get("inquiries", False)
+        self.connection.accepts_retry_requests = message.get("retry_requests", False)
         self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
         if self.profile.reconcilers:
             self._warn_if_node_is_too_old([name for name, _ in self.profile.reconcilers])

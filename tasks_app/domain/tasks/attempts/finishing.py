@@ -67,7 +67,13 @@ def _finish_running(
 ) -> Result:
     tx, attempt_id = ledger.tx, item.held.attempt_id
     ending = _decide_ending(
-        tx, row, item.outcome, declarations, retryable=item.retryable, retry_after_ms=item.retry_after_ms
+        tx,
+        row,
+        item.outcome,
+        declarations,
+        retryable=item.retryable,
+        retry_requested=item.retry_requested,
+        retry_after_ms=item.retry_after_ms,
     )
     if message := _validation_error(tx, item, ending):
         return Result(attempt_id, Answer.INVALID, message=message)
@@ -143,6 +149,8 @@ def _decide_ending(tx: Tx, row: TaskRow, report: Report, declarations: Declarati
     ending = look_up(running=running)
     if ending.state is not TaskState.UNKNOWN and ending.retry_at is None and report is not Report.LEASE_ENDED:
         return ending
+    if ending.retry_at is not None and row.retry_on_request:
+        return ending  # The task asked for this retry, so its outcome is known.
     declared = declarations.of(row)
     inquiry_rows.open_if_declared(tx, row, declared)
     has_reconcile = declared.kind is InquiryKind.TASK

@@ -26,10 +26,10 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Operation
 from tasks_app.observability import tallies
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, Steps, TaskState
+from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
 
 _Row = Sequence[Any]
-_TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive")
+_TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive", "retry_on_request")
 
 
 class _Rows(NamedTuple):
@@ -200,6 +200,7 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
 def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References, origin: str) -> dict[str, Any]:
     submission, task, _ = new
     retry = task.retry
+    is_on_request = retry.mode == RetryMode.ON_REQUEST
     resource_ref = _resource_ref(task, references)
     waits_for_key = resource_ref is not None and task.state is TaskState.READY
     return {
@@ -221,7 +222,8 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "fencing_token": submission.fencing_token,
         "yields": 0,
         "yieldable": True,
-        "retry_mode": retry.mode,
+        "retry_mode": RetryMode.NEVER if is_on_request else retry.mode,
+        "retry_on_request": is_on_request or None,
         "max_attempts": retry.max_attempts,
         "multiplier": retry.multiplier,
         "initial_backoff_ms": retry.initial_backoff_ms,

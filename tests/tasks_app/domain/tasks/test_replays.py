@@ -3,6 +3,7 @@
 import itertools
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -309,3 +310,9 @@ def test_a_replay_is_taken_back_until_the_new_task_starts(tenant: Tenant):
     with f.refused(FailedPrecondition, match="has started"):
         replays.undo(tenant.principal, source, actor=SYSTEM)
     assert row(source).replayed_as == second
+
+
+def test_a_replay_retries_only_on_request_like_its_source(tenant: Tenant) -> None:
+    new = row(replay(tenant, failed(tenant, retry=replace(SAFE_AT_ONCE, mode="ON_REQUEST"))))
+
+    assert (new.retry_mode, new.retry_on_request, new.max_attempts) == ("NEVER", True, 5)

@@ -7,6 +7,7 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import NAMES, TaskOptions
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
         usable.pop("atomic", None)
     if options.reconcile is None:
         usable.pop("reconcile_after", None)
-    else:
+    elif not _retries_on_request(defaults):
         usable.pop("retry", None)  # With retries, a crash would repeat the task without asking.
     if options.unique:
         usable.pop("debounce", None)
@@ -85,11 +86,17 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
         usable.pop("unique", None)
     if not (merged.get("retry") or has_steps or merged.get("atomic")):
         usable.pop("retry_on", None)
+    if _retries_on_request(options) and not _retries_on_request(defaults):
+        usable.pop("retry_on", None)  # That list is for tasks that are safe to repeat.
     if options.schedule is None:
         usable.pop("timezone", None)
     if has_steps or is_async:
         usable.pop("process", None)
     return TaskOptions(**merged)
+
+
+def _retries_on_request(options: TaskOptions) -> bool:
+    return options.retry is not None and options.retry.mode == RetryMode.ON_REQUEST
 
 
 def _matching_patterns(settings: Mapping[str, Any], path: str) -> list[str]:

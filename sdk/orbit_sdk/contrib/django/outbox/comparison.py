@@ -52,7 +52,7 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
 def _complete_retry(retry: Any) -> Any:
     if not isinstance(retry, dict):
         return retry
-    if retry.get("mode") != RetryMode.SAFE:
+    if retry.get("mode") not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
         return {"max_attempts": 1, **retry}
     initial = retry.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
     is_long = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT

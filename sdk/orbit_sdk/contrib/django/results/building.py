@@ -29,7 +29,7 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_resu
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import NotFound, OrbitError
-from orbit_sdk.models.tasks import Attempt, Task, TaskError
+from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task, TaskError
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import EventType, RetryMode, TaskState
 from orbit_sdk.tasks.reading import TaskReader
@@ -279,7 +279,7 @@ def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
         "enqueued_at": entry.created_at,
         "queue_name": request["queue"],
         "run_after": run_after and project_time(parse_instant(run_after)),
-        "retry": request.get("retry", {}).get("max_attempts"),
+        "retry": _retry_option(request.get("retry", {})),
         "resource_key": request.get("resource_key"),
         "fairness_key": request.get("fairness_key"),
         "key": None if entry.key.startswith(GENERATED_KEY_PREFIX) else entry.key,
@@ -297,10 +297,18 @@ def _enqueue_of_submission(task: DjangoTask, client: OrbitClient, row: Task) -> 
         "enqueued_at": project_time(row.created_at),
         "queue_name": task.queue_name if queue_name == row.queue_id else queue_name,
         "run_after": project_time(row.available_at) if is_deferred else None,
-        "retry": row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else None,
+        "retry": _retry_option({**row.retry, "max_attempts": row.max_attempts}),
         "resource_key": row.resource_key,
         "fairness_key": row.fairness_key,
     }
+
+
+def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
+    """A result's task can be enqueued again, and a number would declare it safe to repeat."""
+    if retry.get("mode") == RetryMode.ON_REQUEST:
+        backoff = {name: retry.get(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
+        return RetryPolicy.on_request(retry.get("max_attempts"), **backoff)
+    return retry.get("max_attempts") if retry.get("mode") == RetryMode.SAFE else None
 
 
 def _apply_enqueue(result: OrbitTaskResult, values: dict[str, Any]) -> None:

@@ -27,7 +27,8 @@ _TASK = """
         t.revision, t.attempts, t.max_attempts, t.losses, t.available_at, t.deadline_at, t.attempt_timeout_ms,
         k.resource_key, t.fairness_key, t.unique_key, t.created_at, t.updated_at, t.finished_at, t.result, t.error,
         t.cancel_requested_at, t.replayed_from, t.replayed_as, t.superseded_by, t.plan_id, t.parent_task_id, t.yields,
-        t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy, t.is_sensitive, t.erased_at
+        t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy, t.is_sensitive, t.erased_at,
+        t.retry_on_request
     FROM {orbit}orbit_task t
     LEFT JOIN {orbit}orbit_namespace n ON n.namespace_id = t.namespace_id
     LEFT JOIN {orbit}orbit_handler h ON h.handler_ref = t.handler_ref
@@ -97,7 +98,9 @@ def _task_document(row: Row) -> dict[str, Any]:
     columns = dict(row)
     backoff = {name: columns.pop(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
     retry = {"mode": columns.pop("retry_mode")}
-    if retry["mode"] == RetryMode.SAFE:
+    if columns.pop("retry_on_request"):
+        retry["mode"] = RetryMode.ON_REQUEST.value
+    if retry["mode"] != RetryMode.NEVER:
         retry |= {"max_attempts": row["max_attempts"], **backoff}
     shows_priority = columns.pop("policy") == Policy.STRICT or row["priority"]
     computed = {

@@ -290,10 +290,10 @@ def _record_exception(result: OrbitTaskResult, ctx: Context, error: BaseExceptio
 
 def _will_retry(result: OrbitTaskResult, ctx: Context, report: Report) -> bool:
     is_retryable = report.retryable and AttemptState(ctx).may_retry and ctx.cancel_reason not in _STOPPED
-    return is_retryable and ctx.attempt < _attempts_max(result, ctx)
+    return is_retryable and ctx.attempt < _attempts_max(result, ctx, report)
 
 
-def _attempts_max(result: OrbitTaskResult, ctx: Context) -> int:
+def _attempts_max(result: OrbitTaskResult, ctx: Context, report: Report) -> int:
     """Only Orbit knows the limit if the policy leaves it out, or if waits have added attempts."""
     retry = getattr(result.task, "retry", None)
     if isinstance(retry, int) and (ctx.attempt == 1 or ctx.attempt < retry):
@@ -303,4 +303,6 @@ def _attempts_max(result: OrbitTaskResult, ctx: Context) -> int:
     except OrbitError as error:
         _log.warning("will_retry of task %s may be wrong, because reading the task failed: %s", result.id, error)
         return retry if isinstance(retry, int) else 1
+    if row.retry.get("mode") == RetryMode.ON_REQUEST and report.outcome == "FAILED":
+        return row.max_attempts if report.retry_requested or AttemptState(ctx).retry_requested else 1
     return row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else 1

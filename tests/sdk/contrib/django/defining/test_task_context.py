@@ -12,7 +12,7 @@ from django.contrib.auth.models import Group
 from django.db import transaction
 from django.test import override_settings
 
-from orbit_sdk import App, Config, ConfigError, FailedPrecondition, Retry, SubmitTask, Unknown
+from orbit_sdk import App, Config, ConfigError, Fail, FailedPrecondition, Retry, RetryPolicy, SubmitTask, Unknown
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.checks import check_tasks
@@ -207,6 +207,58 @@ def test_waits_do_not_use_up_the_retries(memory):
 
     assert [will_retry for _, _, will_retry in memory.finished] == [True, False]
     assert [error.exception_class for error in result.errors] == [ConnectionError] * 2
+
+
+ON_REQUEST = RetryPolicy.on_request(2, initial_backoff_ms=0)
+
+
+def throw():
+    raise defined["error"]
+
+
+@pytest.mark.parametrize(
+    ("error", "retry_on", "attempts"),
+    [
+        (Retry(), None, 2),
+        (OSError(), None, 1),
+        (ConnectionError(), OSError, 2),
+        (ValueError(), OSError, 1),
+        (Fail("BUSY", retryable=True), Exception, 1),
+        (ExceptionGroup("", [Retry(), OSError()]), OSError, 2),
+        (ExceptionGroup("", [Retry(), ValueError()]), OSError, 1),
+    ],
+)
+def test_on_request_retries_only_what_the_task_asks_for(memory, error, retry_on, attempts):
+    defined["error"] = error
+    options = {"retry": ON_REQUEST, "retry_on": retry_on, "reconcile": lambda: None}
+    plain = App(Config(default_queue="plain"))
+
+    result = memory.run(task(throw, **options).enqueue())
+    plain.task(name="throw", **options)(throw).delay()
+
+    assert (result.status, result.attempts, memory.orbit.run_pending(plain)) == ("FAILED", attempts, attempts)
+    assert [will_retry for _, _, will_retry in memory.finished] == [True, False][-attempts:]
+    assert result.task.get_result(result.id).task.retry.mode == "ON_REQUEST"
+
+
+def send_mail():
+    return "sent"
+
+
+def test_on_request_does_not_repeat_finished_work_for_a_broken_middleware():
+    with project(middleware=["break_on_exit"]) as memory:
+        result = memory.run(task(send_mail, retry=ON_REQUEST, retry_on=RuntimeError).enqueue())
+
+        assert (result.status, result.attempts) == ("FAILED", 1)
+
+
+@pytest.mark.parametrize(("default", "own", "attempts"), [(3, ON_REQUEST, 1), (ON_REQUEST, None, 2)])
+def test_a_default_retry_on_needs_on_request_as_the_default(memory, default, own, attempts):
+    defined["error"] = OSError()
+    options = {"DEFAULTS": {"retry": default, "retry_on": OSError}}
+
+    with override_settings(TASKS={"default": {"BACKEND": ORBIT, "QUEUES": [], "OPTIONS": options}}):
+        assert memory.run(task(throw, retry=own, reconcile=lambda: None).enqueue()).attempts == attempts
 
 
 def test_the_immediate_backend_skips_sleeps_and_does_not_retry():

@@ -230,7 +230,7 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
     running.start()
     running.finish(result=None)
     start(child).finish("FAILED", error=ERROR)
-    lost = submit(orbit, unique_key=TEXT)
+    lost = submit(orbit, unique_key=TEXT, retry=RetryPolicy.on_request(2))
     late = start(lost)
     expire_leases(site.database_url, orbit.credentials.queue_id("documents"))
     late.finish(result=[TEXT])

@@ -4,6 +4,12 @@ Each has its own thread, so that a long retention run never delays a sweep. The 
 happens to it. The frequent ones run only while `idle_poll` finds work for them.
 """
 
+import threading
+import time
+from collections.abc import Callable
+
+from django.db import connections
+
 from orbit_project.serving import idle_poll
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.domain.alerts.sending import Alerts
@@ -17,7 +23,8 @@ from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.retention import Retention
-from tasks_app.domain.webhooks.deliveries import Deliveries
+from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
+from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from workers_app import sessions
@@ -51,6 +58,42 @@ def counting(load: Load = UNLOADED) -> Loop:
     Stop it after everything that changes tasks, because it stores the remaining counts when it stops.
     """
     return Loop("throughput", throughput.STORE_SECONDS, throughput.store, load=load, runs_at_stop=True)
+
+
+def catch_up(seconds: float) -> None:
+    """Runs the loops that a short-lived node may not have reached, until they have no work or the time is up."""
+    ends_at = time.monotonic() + seconds
+    jobs: dict[str, Callable[[], bool | None]] = {
+        "erasure": erase_due,
+        "webhooks": _deliver_webhooks,
+        "alerts": Alerts().step,
+        "bulk operations": bulk_runner.step,
+        "fairness keys": KeyUpkeep().step,
+        "observation": _observe,
+        "statistics": StatisticsRefresh().step,
+        "sessions": lambda: sessions.prune() >= sessions.PRUNE_BATCH,
+        "retention": Retention().step,
+    }
+
+    def run(name: str) -> None:
+        try:
+            while time.monotonic() < ends_at and jobs[name]():
+                pass
+        except Exception as error:  # As in a loop, it is logged, and the next run may succeed.
+            telemetry.loop_failing(name, error)
+        finally:
+            connections.close_all()
+
+    threads = [threading.Thread(target=run, args=[name], name=f"orbit-{name}", daemon=True) for name in jobs]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, ends_at - time.monotonic()))
+
+
+def _deliver_webhooks() -> None:
+    for webhook in due():
+        deliver(webhook)
 
 
 def _observe() -> None:

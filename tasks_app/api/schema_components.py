@@ -559,6 +559,18 @@ COMPONENTS: Final[dict[str, Schema]] = {
             described(response_object(task_id=ref("Id"), **_WAITING), "Why the first due task has not been claimed.")
         ),
     ),
+    "DueWorkRequest": request_object(
+        ["worker_name", "queue_ids", "handlers"],
+        worker_name=ref("Name"),
+        queue_ids={**array_of(ref("Id")), "maxItems": limits.HELLO_QUEUES_MAX},
+        handlers={
+            **array_of(
+                request_object(["handler", "handler_version"], handler=ref("Name"), handler_version=ref("Name"))
+            ),
+            "maxItems": limits.HELLO_HANDLERS_MAX,
+        },
+        resource_keys=described(BOOLEAN, "Whether the worker takes tasks with a resource key. True by default."),
+    ),
     "OutboxKeys": request_object(["keys"], keys={**array_of(STRING), "maxItems": KEYS_MAX}),
     "AlertClaim": request_object(
         kind=one_of(map(str, relaying.KINDS), default="INCIDENTS"),

@@ -215,23 +215,40 @@ def test_an_aged_namespace_knows_no_weights_and_no_negative_priorities() -> None
         App(Config(credentials=credentials, default_priority=-1))
 
 
-def test_a_child_inherits_its_parents_priority_not_its_tasks_default(app: App, orbit: InMemoryOrbit) -> None:
+def test_a_child_inherits_its_parents_priority_unless_it_has_its_own(app: App, orbit: InMemoryOrbit) -> None:
     seen: list[tuple[int, str]] = []
 
     @app.task(name="child", queue="email", priority=Priority.LOW, retry=3)
     def child(ctx: Context, n: int) -> None:
         seen.append((ctx.priority, ctx.task.queue_id))
 
+    plain = app.task(name="plain", queue="email")(child.function)
+
     @app.task(name="parent")
     def parent(ctx: Context) -> None:
         ctx.publish(child, args=(1,))
+        ctx.publish(plain, args=(1,))
         ctx.publish(child, args=(2,), priority=Priority.CRITICAL)
 
     parent.delay(priority=7)
     orbit.run_pending(app.worker())
 
     email = orbit.credentials.queue_id("email")
-    assert sorted(seen) == [(7, email), (9, email)]
+    assert sorted(seen) == [(Priority.LOW, email), (7, email), (9, email)]
+
+
+def test_a_child_that_an_earlier_release_published_without_its_priority_is_recognized(app, orbit) -> None:
+    child = app.task(name="child", priority=Priority.LOW)(lambda: None)
+
+    @app.task(name="parent")
+    def parent(ctx: Context) -> bool:
+        earlier = ctx.publish("child", child.payload(), version=child.version, key="one")
+        return ctx.publish(child, key="one").task_id == earlier.task_id
+
+    handle = parent.delay()
+    orbit.run_pending(app.worker())
+
+    assert handle.get(1) is True
 
 
 # -- Sending

@@ -72,7 +72,7 @@ SHOWN_BY = {
     ],
     "no aging": ["test_waiting_makes_nothing_more_urgent"],
     "retry keeps": ["test_a_strict_retry_keeps_or_lowers_its_priority"],
-    "children inherit": ["test_a_child_inherits_its_parents_priority_not_its_tasks_default"],
+    "children inherit": ["test_a_child_inherits_its_parents_priority_unless_it_has_its_own"],
     "replay keeps, --priority overrides": ["test_a_day_with_the_command_line"],
     "budgets are first come first served": ["test_an_urgent_task_gets_no_start_budget_ahead_of_others"],
     "late tasks compete without a bonus": ["test_what_came_due_late_competes_without_a_bonus"],

@@ -13,6 +13,7 @@ the parent sends one line of JSON:
     reports     whether the parent understands the lines `alive` and `database`
     progress    whether the parent understands the lines `migrating` and `migrated`
     old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
+    burst       whether the node must catch up on its maintenance before it stops
     last_sent   the id of the newest task in the outbox, if the parent understands the line `restored`
 
 The node sends these lines. It stops when the socket is shut down or the parent dies.
@@ -52,6 +53,7 @@ from orbit_project.config.configuration import EMBEDDED_DATABASE_CONNECTIONS
 from orbit_project.config.login_keys import LoginKey
 from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.management.commands.migrate import Command as Migrate
+from orbit_project.serving.maintenance import catch_up
 from orbit_project.serving.roles import ROLES, compose
 from tasks_app.databases.pool import pooling
 from tasks_app.domain import audit
@@ -67,6 +69,7 @@ POLL_SECONDS = 0.2
 HEARTBEAT_SECONDS = 1.0
 DRAIN_SECONDS = 5.0  # The parent's worker has already drained, so this is only for the requests of other processes.
 EXIT_SECONDS = 10.0
+CATCH_UP_SECONDS = 20.0  # The parent kills a node that takes 45 seconds to stop.
 
 
 class Command(BaseCommand):
@@ -83,7 +86,9 @@ class Command(BaseCommand):
         if not line:
             return  # The parent has already stopped.
         setup = json.loads(line)
-        parent = Parent(setup["parent"], shows_progress=setup.get("progress", False))
+        parent = Parent(
+            setup["parent"], shows_progress=setup.get("progress", False), is_burst=setup.get("burst", False)
+        )
         threading.Thread(target=parent.watch, name="orbit-parent", daemon=True).start()
         if setup.get("reports"):
             threading.Thread(target=parent.send_heartbeats, name="orbit-heartbeat", daemon=True).start()
@@ -158,10 +163,11 @@ def _trust_project(setup: dict[str, Any]) -> None:
 class Parent:
     """Reports to the parent. Ends this process when the parent asks or dies, but not while `uninterrupted` is held."""
 
-    def __init__(self, pid: int, *, shows_progress: bool) -> None:
+    def __init__(self, pid: int, *, shows_progress: bool, is_burst: bool = False) -> None:
         self.uninterrupted = threading.Lock()
         self.has_disconnected = False
         self._pid = pid
+        self._is_burst = is_burst
         self._shows_progress = shows_progress
         self._admitted = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None  # set once the node serves
@@ -207,6 +213,8 @@ class Parent:
                     self._admitted.set()
         self.has_disconnected = True
         if self._loop is not None:
+            if self._is_burst:
+                catch_up(CATCH_UP_SECONDS)
             os.kill(os.getpid(), signal.SIGINT)
             time.sleep(DRAIN_SECONDS + EXIT_SECONDS)
         with self.uninterrupted:

@@ -30,7 +30,7 @@ from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.call_types import CallTypes
 from orbit_sdk.tasks.database_waits import arun_or_wait, may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.named_schedules import Schedulable
-from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
+from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions, cleared_by
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.worker.handling.atomic import run_atomic_task
@@ -156,7 +156,8 @@ class AppTask(Schedulable, Generic[P, R]):
         `delay` (seconds or a timedelta) or `run_after` (a datetime with a time zone) postpones the start.
 
         `retry`, `timeout`, `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`
-        replace the task's own options for this call.
+        replace the task's own options for this call. None turns off a time limit, a resource key, a fairness key or
+        `debounce`.
 
         `key` is the idempotency key: submitting the same key and content again returns the same task. A submission with
         an unknown outcome is retried for up to `Config.submit_seconds`.
@@ -243,7 +244,8 @@ class AppTask(Schedulable, Generic[P, R]):
         return self._options_for_call(options).apply(submission, args, kwargs or {}, self._parameters)
 
     def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
-        return TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue")).over(self.options)
+        own = TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue"))
+        return own.over(self.options).without(cleared_by(given))
 
     def _default_priority(self, queue: str) -> int | None:
         config = self.app.config

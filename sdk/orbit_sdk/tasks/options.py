@@ -132,6 +132,10 @@ class TaskOptions:
         """These options, with the values of `lower` for those that are not set."""
         return replace(lower, **self.given())
 
+    def without(self, names: Collection[str]) -> "TaskOptions":
+        unset: dict[str, Any] = dict.fromkeys(names)
+        return replace(self, **unset) if unset else self
+
     @property
     def retry_policy(self) -> RetryPolicy | None:
         """The policy to submit. `steps` and `atomic` imply retries, because such a task must be safe to repeat."""
@@ -312,6 +316,12 @@ class TaskOptions:
 
 NAMES = tuple(member.name for member in fields(TaskOptions))
 CALL_NAMES = tuple(CallOptions.__annotations__)
+
+
+def cleared_by(given: Mapping[str, object]) -> tuple[str, ...]:
+    """The options that a call turns off with None. A stray None must not repeat work or reveal arguments."""
+    names = ("timeout", "expires_in", "resource_key", "fairness_key", "debounce")
+    return tuple(name for name in names if name in given and given[name] is None)
 
 
 def refuse_unknown(given: Iterable[object], known: Sequence[str]) -> None:

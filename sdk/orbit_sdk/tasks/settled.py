@@ -46,6 +46,12 @@ def pause_after(events: int) -> float:
     return CAUGHT_UP_SECONDS if 0 < events < PAGE_LIMIT_MAX else 0.0
 
 
+def read_to_end(read_page: Callable[[], int]) -> None:
+    """Call `read_page`, which returns its number of events, until it has reached the end of the feed."""
+    while read_page() >= PAGE_LIMIT_MAX:
+        pass
+
+
 def settled_task(client: OrbitClient, event: Event) -> Task | None:
     """The task that an operator has settled with this event. None for any other event, or if the task was pruned."""
     # The operator may instead have chosen to retry the task.

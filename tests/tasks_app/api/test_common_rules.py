@@ -75,6 +75,7 @@ CASES = [
     Case("POST", "/v1/tasks:cancel", Action.TASKS_CANCEL, 200, {"all": True}, further_actions=(Action.TASKS_READ,)),
     Case("POST", "/v1/tasks/{task}:reconcile", Action.TASKS_RECONCILE, 409, {**LOOKED, "decision": "RETRY"}),
     Case("POST", "/v1/tasks:reconcile", Action.TASKS_RECONCILE, 200, DECIDED),
+    Case("POST", "/v1/tasks:due", Action.WORKERS_CONSUME, 200, {"worker_name": "w", "queue_ids": [], "handlers": []}),
     Case("GET", "/v1/unknown-tasks", Action.TASKS_READ, 200),
     Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, {}, key="k"),
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),

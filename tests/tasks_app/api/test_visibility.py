@@ -96,6 +96,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         change(running, "cancel"),
         Request("POST", f"/v1/tasks/{f.id_of(unknown)}:signal", {"name": "go"}, f"{queue}-signal"),
         Request("POST", f"/v1/tasks/{f.id_of(running)}:signal", {"name": "go"}, f"{queue}-signal-2"),
+        Request("POST", "/v1/tasks:due", {"worker_name": "w", "queue_ids": [queue], "handlers": []}),
         Request("GET", "/v1/unknown-tasks"),
         Request("POST", "/v1/outbox:release", {"keys": ["k"]}),
         # The open step makes this skip the task, which is left for the next request.

@@ -2,23 +2,30 @@
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 from typer import Argument, BadParameter, Exit, Option
 
 from orbit_sdk.app import App
+from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.worker_logging import set_up_logging
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.reloading import run_reloading
+from orbit_sdk.tasks.settled import read_to_end
 from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.json_output import use_json_output
-from orbit_sdk.worker.supervision.health import serving_health
+from orbit_sdk.worker.supervision.burst import Burst, share_name, take_shared_name
+from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
-from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS
+from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS, Worker
 
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
 
@@ -41,8 +48,11 @@ def worker(
         str | None, Option(metavar="[HOST:]PORT", help="Answer /livez and /readyz on this address.")
     ] = None,
     reload: Annotated[bool, Option("--reload", help="Restart when a Python file in this directory changes.")] = False,
+    burst: Annotated[bool, Option("--burst", help="Run what is due, then exit.")] = False,
 ) -> None:
     """Run a worker until SIGTERM or Ctrl-C, then drain. Exits with 1 if any attempts were left unfinished."""
+    if burst and reload:
+        raise BadParameter("--burst cannot be combined with --reload")
     options = ProcessOptions(processes, max_tasks, max_memory)
     command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
     if reload and RELOADED not in os.environ:
@@ -52,6 +62,7 @@ def worker(
         use_json_output()
     found = load_worker_target(target)
     set_up_logging(as_json=session.json)
+    app = found if isinstance(found, App) else None
     if isinstance(found, App):
         found = found.worker(
             queues=list(dict.fromkeys(queue)) if queue else None,
@@ -64,21 +75,36 @@ def worker(
         raise BadParameter(f"{target} is a Worker: set its options where it is created")
     unfinished = 0
     if supervised is not None:
+        if burst:
+            take_shared_name(found)
         unfinished = supervised.run(found, json=session.json)
     else:
         with (
             restarting_when_stuck(command),
             serving_health(health_addr) as health,
             health.watching(worker=True, relay=False),
+            _burst_of(found, app, health) if burst else nullcontext() as ending,
         ):
             if options.need_supervisor:
                 log = EventLog(quiet=False, as_json=session.json)
                 supervisor = Supervisor(command, options.processes or 1, log, found, health.record_beat)
+                if ending is not None:
+                    share_name(found)
+                    found.background.append(partial(ending.run, drain=supervisor.drain))
                 with in_background(
                     *found.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=supervisor.drain
                 ):
                     supervisor.run()
             else:
                 found.on_beat = health.record_beat
-                unfinished = run_unsupervised(found, json=session.json)
+                if ending is not None:
+                    found.background.append(partial(ending.run, drain=found.drain))
+                unfinished = run_unsupervised(found, json=session.json, is_done=lambda: bool(ending and ending.is_done))
     raise Exit(ExitCode.REFUSED if unfinished else ExitCode.OK)
+
+
+@contextmanager
+def _burst_of(worker: Worker, app: App | None, health: Health) -> Iterator[Burst]:
+    with OrbitClient.from_credentials(worker.credentials) as client:
+        chores = [] if app is None else [partial(read_to_end, partial(SettledAppTasks(app).run_once, app.client))]
+        yield Burst(client, worker, health, chores=chores)

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 
 TaskDefinition: TypeAlias = Any  # an App task or a Django task
+_CLEARED_BY_NONE = ("attempt_timeout_ms", "expires_in_ms", "resource_key", "fairness_key", "debounce")
 
 
 class ChildOptions(TypedDict, total=False):
@@ -58,7 +59,7 @@ def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, op
     overrides: dict[str, Any] = {
         "handler_version" if name == "version" else name: value
         for name, value in options.items()
-        if name not in ("args", "kwargs") and value is not None
+        if name not in ("args", "kwargs") and (value is not None or name in _CLEARED_BY_NONE)
     }
     if "delay_ms" in overrides:
         overrides["available_at"] = None
@@ -74,7 +75,9 @@ def submission_of_child(
         kinds = "a name or a task of an App or of Django"
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
     submission: SubmitTask = task.request(args, kwargs)
-    return replace(submission, priority=None)  # A child inherits its parent's priority.
+    if task.priority is not None:
+        publisher.declared_priorities.add((submission.handler, task.priority))
+    return replace(submission, priority=task.priority)  # The parent's priority comes before the App's defaults.
 
 
 @singledispatch

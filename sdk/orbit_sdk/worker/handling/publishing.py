@@ -63,6 +63,7 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
+        self.declared_priorities: set[tuple[str, int | None]] = set()  # of App tasks that became children, by name
         self._lock = threading.Lock()
 
     @property
@@ -90,6 +91,15 @@ class ChildPublisher:
         """Called with each App task or Django task that becomes a child. A publisher that runs children needs it."""
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
+        try:
+            return self._publish(key, task)
+        except IdempotencyConflict:
+            if (task.handler, task.priority) not in self.declared_priorities:
+                raise
+            # An earlier attempt may have run under a release before 1.6.0, which left out an App task's priority.
+            return self._publish(key, replace(task, priority=None))
+
+    def _publish(self, key: str, task: SubmitTask) -> Accepted:
         try:
             return _until_known(lambda: self.client.submit_task(key, task))
         except IdempotencyConflict:

@@ -51,6 +51,11 @@ class Health:
         if not isinstance(outcome, Exception):
             self._round_due_at = time.monotonic() + interval
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether a worker process has recently been connected to a node."""
+        return self._connected_at >= time.monotonic() - READY_SECONDS
+
     def liveness_problems(self) -> list[str]:
         """What a restart can fix. A background job that is beyond recovery ends the command instead."""
         is_silent = self._is_running and time.monotonic() - self._beat_at > LIVE_SECONDS
@@ -60,7 +65,7 @@ class Health:
         if not self._is_running:
             return ["the command is starting or stopping"]
         problems, oldest = self.liveness_problems(), time.monotonic() - READY_SECONDS
-        if self._connected_at < oldest:
+        if not self.is_connected:
             problems.append("the worker is not connected to a node")
         if self._round_due_at < oldest:
             problems.append("the relay cannot send the outbox")

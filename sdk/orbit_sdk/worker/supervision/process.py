@@ -6,7 +6,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from typing import Self
@@ -112,7 +112,7 @@ def _inherited_socket(variable: str) -> socket.socket | None:
     return inherited
 
 
-def run_unsupervised(worker: Worker, *, json: bool) -> int:
+def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] = lambda: False) -> int:
     """Like `worker.run`, but raises WorkerStuck only if no signal has asked the process to stop."""
     unfinished: int | None = None
     with stop_signals(worker.stop) as signals:
@@ -124,8 +124,10 @@ def run_unsupervised(worker: Worker, *, json: bool) -> int:
             raise
         finally:
             if threading.current_thread() is threading.main_thread():
-                # A command that stops without a signal has failed, for example in a background job.
-                abandon_leftovers(at=worker._drain_ends_at, status=0 if signals and unfinished == 0 else 1)
+                # A command that stops without a signal before it is done has failed, as in a background job.
+                abandon_leftovers(
+                    at=worker._drain_ends_at, status=0 if (signals or is_done()) and unfinished == 0 else 1
+                )
     if unfinished or worker._left_stuck_handlers:
         # Python would wait forever for an executor's thread that such a handler uses.
         limit_exit_time(status=0 if unfinished == 0 else 1)

@@ -39,6 +39,7 @@ def test_the_typed_options_are_the_real_ones(typed, function, shared):
 def test_each_typed_option_is_a_field_of_a_django_task():
     assert {one.name for one in fields(Task)} == {
         *DecoratorOptions.__annotations__,
+        "_cleared",
         "func",
         "run_after",
         "takes_context",

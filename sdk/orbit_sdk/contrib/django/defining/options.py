@@ -31,7 +31,7 @@ def options_of(task: "DjangoTask", backend: "DjangoBackend | None" = None) -> Ta
     options = own_options(task)
     for pattern in _matching_patterns(settings, task.module_path):
         options = options.over(_options_for_pattern(settings, pattern))
-    return _with_defaults(options, _defaults(settings), task)
+    return _with_defaults(options, _defaults(settings), task).without(getattr(task, "_cleared", ()))
 
 
 def own_options(task: "DjangoTask") -> TaskOptions:

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from numbers import Number
 from typing import TYPE_CHECKING, Any, Self, SupportsIndex, TypeVar, Unpack, cast
@@ -26,16 +26,16 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
 from orbit_sdk.tasks.named_schedules import Schedulable
-from orbit_sdk.tasks.options import CALL_NAMES, CallOptions, TaskOptions, UnknownOption, refuse_unknown
+from orbit_sdk.tasks.options import CALL_NAMES, CallOptions, TaskOptions, UnknownOption, cleared_by, refuse_unknown
 from orbit_sdk.tasks.schedule_option import Schedule
 
 T = TypeVar("T", bound=DjangoTask)
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
-_SET_BY_DECORATOR = ("func", "run_after")
 TEST_BACKEND_MODULES = frozenset(
     f"{package}.backends.{module}" for package in ("django.tasks", BACKPORT) for module in ("immediate", "dummy")
 )
+_SET_BY_DECORATOR = ("func", "run_after", "_cleared")
 
 
 class UsingOptions(CallOptions, total=False):
@@ -91,6 +91,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
     unique: Any = None
     ignore_in_keys: Any = None
     sensitive: bool | None = None
+    _cleared: tuple[str, ...] = field(default=(), repr=False)  # turned off by `using`, whatever the settings say
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
         # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
@@ -122,8 +123,9 @@ class OrbitTask(_DeferrableTask, Schedulable):
         """Return a copy of the task with other options for its calls.
 
         It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
-        `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`. None keeps the task's
-        value. Raises InvalidTaskError, or TypeError for an unknown option.
+        `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`. None turns off a
+        time limit, a resource key, a fairness key or `debounce`, and keeps the task's value of any other option.
+        Raises InvalidTaskError, or TypeError for an unknown option.
         """
         changes: dict[str, Any] = dict(options)
         for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}
@@ -132,6 +134,8 @@ class OrbitTask(_DeferrableTask, Schedulable):
             if not isinstance(run_after := for_django.get("run_after"), datetime | None):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
         own = {name: changes[name] for name in CALL_NAMES if changes.get(name) is not None}
+        cleared = cleared_by(dict.fromkeys(self._cleared) | changes)
+        own |= {**dict.fromkeys(cleared), "_cleared": cleared}
         return cast(Self, replace(Task.using(self, **for_django), **own))
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:

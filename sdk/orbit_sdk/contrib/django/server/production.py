@@ -22,7 +22,9 @@ PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes 
 
 
 @contextmanager
-def production_node(alias: str, report: Callable[[str], None], *, starts: bool = True) -> Iterator[None]:
+def production_node(
+    alias: str, report: Callable[[str], None], *, starts: bool = True, is_burst: bool = False
+) -> Iterator[None]:
     """Run a node for the duration of the block, if the backend's NODE has a database. Raises ConfigError.
 
     The node is ready when the block begins. This process and its children then connect to it.
@@ -53,6 +55,7 @@ def production_node(alias: str, report: Callable[[str], None], *, starts: bool =
             "old_keys": node.old_server_secret_keys,
             "last_sent": guard.last_sent(),
             "outbox": guard.outbox(),
+            "burst": is_burst,
         }
         process = stack.enter_context(NodeProcess(server, environ, listener, setup, admit=guard.admit, report=report))
         guard.end_confirmation()

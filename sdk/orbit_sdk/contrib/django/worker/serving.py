@@ -1,5 +1,6 @@
 """Assembles what `manage.py orbit` runs: the worker, and the background jobs that run once per command."""
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
 from orbit_sdk.contrib.django.server.guards import guard_for
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
+from orbit_sdk.contrib.django.worker.burst import BurstOutbox, with_database
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
@@ -23,9 +25,11 @@ from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
 from orbit_sdk.contrib.django.worker.unserved import UnservedTasks
 from orbit_sdk.credentials import LookupDenied
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
+from orbit_sdk.tasks.settled import read_to_end
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
+from orbit_sdk.worker.supervision.burst import Burst
 from orbit_sdk.worker.supervision.health import Health
 
 CONNECT_SECONDS = 2.0
@@ -59,7 +63,12 @@ class ProjectService:
         )
 
     def background_jobs(
-        self, health: Health, *, has_relay: bool, is_saturated: Callable[[], bool] = lambda: False
+        self,
+        health: Health,
+        *,
+        has_relay: bool,
+        is_burst: bool = False,
+        is_saturated: Callable[[], bool] = lambda: False,
     ) -> list[Job]:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
@@ -71,11 +80,30 @@ class ProjectService:
             RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]
-        if has_relay:
-            guard = guard_for(self.client.credentials)
-            relay = Relay(self.client, backend=self._alias, before_round=guard.require_original)
-            jobs.append(partial(relay.run, report=health.record_round, is_saturated=is_saturated))
+        if has_relay and not is_burst:
+            jobs.append(partial(self._relay().run, report=health.record_round, is_saturated=is_saturated))
         return jobs
+
+    def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
+        """What ends the command under `--burst`. It also sends the outbox and discovers tasks."""
+        mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
+        chores: list[Callable[[], object]] = [
+            UnservedTasks(self.client, worker, self._alias).check_all,
+            mail.send_next,
+            mail.send_failures,
+            lambda: sum(RecordPruner(self.client).delete_batches()),
+        ]
+        if self._tasks.uses_on_settled:
+            settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
+            chores.append(partial(read_to_end, settled.run_once))
+        burst = Burst(self.client, worker, health, chores=[partial(with_database, chore) for chore in chores])
+        if has_relay:
+            burst.send = partial(with_database, BurstOutbox(self._relay(), self._alias).send)
+        return burst
+
+    def _relay(self) -> Relay:
+        guard = guard_for(self.client.credentials)
+        return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
     def may_relay(self) -> bool:
         """Orbit would refuse the outbox entries if the credential cannot submit."""
@@ -85,20 +113,22 @@ class ProjectService:
             return False
         return True
 
-    def create_worker(self, only_queues: Sequence[str], **options: Any) -> ExtensibleWorker:
+    def create_worker(
+        self, only_queues: Sequence[str], *, wait_seconds: float = math.inf, **options: Any
+    ) -> ExtensibleWorker:
         """Create a worker for `only_queues`, or for all queues if it is empty. Raises ConfigError.
 
-        This waits until Orbit is reachable, because a worker needs the ids of its queues.
+        This waits up to `wait_seconds` until Orbit is reachable, because a worker needs the ids of its queues.
         """
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
-        has_warned = False
+        has_warned, gives_up_at = False, time.monotonic() + wait_seconds
         while True:
             try:
                 queues = self._checked(only_queues) or self._tasks.queues or ["default"]
                 worker = ExtensibleWorker.from_credentials(self.client.credentials, queues=queues, **options)
                 break
             except OrbitError as error:
-                if not error.outcome_unknown:
+                if not error.outcome_unknown or time.monotonic() >= gives_up_at:
                     raise
                 if not has_warned:
                     self._warn(f"{error}; trying again")

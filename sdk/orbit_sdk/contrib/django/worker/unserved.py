@@ -65,6 +65,16 @@ class UnservedTasks:
         """Examine the next part of the backlog, and return the seconds until the next check."""
         if not self._worker.connected:
             return CONNECT_SECONDS
+        self._check_next()
+        return CHECK_SECONDS
+
+    def check_all(self) -> None:
+        """Examine the whole backlog, even if the worker only stands for supervised processes."""
+        self._check_next()
+        while self._backlog is not None:
+            self._check_next()
+
+    def _check_next(self) -> None:
         for summary in self._next_tasks():
             kind = (summary.handler, summary.handler_version, summary.queue_id)
             if self._is_served(summary) or not self._worker.may_serve(summary.queue_id):
@@ -74,7 +84,6 @@ class UnservedTasks:
                 samples.append(summary.task_id)
                 if summary.task_id not in self._reported:
                     self._examine(task_with_payload(self._client, summary.task_id), kind)
-        return CHECK_SECONDS
 
     def _next_tasks(self) -> list[TaskSummary]:
         backlog, self._backlog = self._backlog, None  # After an error, the next check starts a new pass.

@@ -3,11 +3,13 @@
 It can also start an Orbit node. With DEBUG, it then restarts the worker when the code changes.
 """
 
+import os
 import signal
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 from django.conf import settings
@@ -32,6 +34,7 @@ from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.json_output import use_json_output
+from orbit_sdk.worker.supervision.burst import PATIENCE_SECONDS, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
@@ -61,6 +64,7 @@ class Command(BaseCommand):
         parser.add_argument("--prefetch", type=int, help="attempts to hold at once (default: automatic)")
         parser.add_argument("--drain-timeout", type=float, default=DEFAULT_DRAIN_SECONDS, metavar="SECONDS")
         parser.add_argument("--health-addr", metavar="[HOST:]PORT", help="answer /livez and /readyz on this address")
+        parser.add_argument("--burst", action="store_true", help="run what is due, then exit")
         parser.add_argument("--json", action="store_true", help="print each line as JSON")
         parser.add_argument(
             "--no-relay", action="store_true", help="do not relay the outbox; another process or the node does it"
@@ -78,9 +82,10 @@ class Command(BaseCommand):
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
             supervised = SupervisedProcess.attach(processes)
             needs_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
+            is_development = self.starts_node and settings.DEBUG and needs_node
             if supervised is not None:
                 self._run_supervised(supervised, options)
-            elif self.starts_node and settings.DEBUG and needs_node:
+            elif is_development and not options["burst"]:
                 self._run_development(options["backend"])
             elif self._reloads(options):
                 self._run_reloading(options["backend"], self._warn if options["json"] else self._report)
@@ -88,17 +93,23 @@ class Command(BaseCommand):
                 # After call_command(), the calling program decides what happens to its process.
                 is_program = self._called_from_command_line  # type: ignore[attr-defined]
                 report = self._warn if options["json"] else self._report
+                if is_development:
+                    node = self._using_development_node(options["backend"])
+                else:
+                    node = production_node(
+                        options["backend"], report, starts=self.starts_node, is_burst=options["burst"]
+                    )
                 with (
                     restarting_when_stuck(_command_line()) if is_program else nullcontext(),
                     serving_health(options["health_addr"]) as health,
-                    production_node(options["backend"], report, starts=self.starts_node),
+                    node,
                 ):
                     self._serve(processes, health, options)
 
     def _reloads(self, options: dict[str, Any]) -> bool:
         """Health checks mark a deployment, and must be answered by the process that starts the node."""
         is_program = self._called_from_command_line  # type: ignore[attr-defined]
-        is_development = settings.DEBUG and is_program and not options["health_addr"]
+        is_development = settings.DEBUG and is_program and not options["health_addr"] and not options["burst"]
         return is_development and self.starts_node and node_to_start(options["backend"]) is not None
 
     def _run_reloading(self, alias: str, report: Callable[[str], None]) -> None:
@@ -112,6 +123,25 @@ class Command(BaseCommand):
 
     def _run_development(self, alias: str) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
+        with self._development_node(alias) as environ:
+            run_reloading(_command_line(), connection.development_folder().parent, environ)
+
+    @contextmanager
+    def _using_development_node(self, alias: str) -> Iterator[None]:
+        """Start a node, and give its credentials to this process and its children."""
+        with self._development_node(alias) as environ:
+            previous = {name: os.environ[name] for name in environ if name in os.environ}
+            os.environ.update(environ)
+            try:
+                yield
+            finally:
+                for name in environ:
+                    del os.environ[name]
+                os.environ.update(previous)
+
+    @contextmanager
+    def _development_node(self, alias: str) -> Iterator[dict[str, str]]:
+        """Run a node during the block, which gets the environment variables that lead to it."""
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
         admit_worker(DevelopmentGuard())
@@ -130,7 +160,7 @@ class Command(BaseCommand):
                 self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
             if mounted := mounted_path(alias):
                 self._report(f"admin site: {mounted} in your project, with your project's login")
-            run_reloading(_command_line(), folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
+            yield {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url}
 
     def _report(self, message: str) -> None:
         self.stdout.write(f"orbit: {message}")
@@ -149,14 +179,24 @@ class Command(BaseCommand):
             if connection.is_development_node(service.client.credentials):
                 self._list_queues(service)
             has_relay = not options["no_relay"] and service.may_relay()
-            jobs = service.background_jobs(health, has_relay=has_relay, is_saturated=worker.is_saturated)
+            burst = service.burst(worker, health, has_relay=has_relay) if options["burst"] else None
+            jobs = service.background_jobs(
+                health, has_relay=has_relay, is_burst=options["burst"], is_saturated=worker.is_saturated
+            )
             release_connections()
-            with health.watching(worker=True, relay=has_relay):
+            with health.watching(worker=True, relay=has_relay and burst is None):
                 if processes.need_supervisor:
                     log = EventLog(quiet=False, as_json=options["json"])
                     supervisor = Supervisor(_command_line(), processes.processes or 1, log, worker, health.record_beat)
+                    if burst is not None:
+                        share_name(worker)
+                        jobs.append(partial(burst.run, drain=supervisor.drain))
                     with in_background(*jobs, on_failure=supervisor.drain):
                         supervisor.run()
+                elif burst is not None:
+                    worker.on_beat = health.record_beat
+                    with in_background(*jobs, partial(burst.run, drain=worker.drain), on_failure=worker.drain):
+                        _require_finished(run_unsupervised(worker, json=options["json"], is_done=lambda: burst.is_done))
                 else:
                     worker.on_beat = health.record_beat
                     with in_background(*jobs, on_failure=worker.drain), service.discovering_tasks(worker):
@@ -173,6 +213,8 @@ class Command(BaseCommand):
         service = ProjectService(options["backend"], self._warn)
         with service.client:
             worker = _create_worker(service, options)
+            if options["burst"]:
+                take_shared_name(worker)
             release_connections()
             with service.discovering_tasks(worker):
                 _require_finished(supervised.run(worker, json=options["json"]))
@@ -180,6 +222,8 @@ class Command(BaseCommand):
 
 def _create_worker(service: ProjectService, options: dict[str, Any]) -> ExtensibleWorker:
     chosen = {name: options[name] for name in ("concurrency", "prefetch", "drain_timeout")}
+    if options["burst"]:
+        chosen["wait_seconds"] = PATIENCE_SECONDS
     try:
         return service.create_worker(options["queue"] or (), **chosen)
     except InvalidRequest as error:

@@ -173,6 +173,13 @@ class Relay:
                 else:
                     pacer.wait_for_work()
 
+    def catch_up(self) -> bool:
+        """Do one round of `run`, and return whether it achieved anything. Raises OrbitError, also in an outage."""
+        done = self.run_once()
+        if self._outage.is_detected and done.later and not done.sent:
+            raise OrbitError("the outbox cannot be sent, because Orbit is unavailable")
+        return self._prune_if_due(None) or done.has_more_to_erase or done.sent + done.refused > 0
+
     def _prune_if_due(self, kept: timedelta | None) -> bool:
         """Delete one batch of expired entries, and return whether there may be more."""
         if time.monotonic() < self._prune_at:

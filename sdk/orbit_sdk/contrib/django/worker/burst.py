@@ -1,0 +1,64 @@
+"""Sends a project's outbox for `manage.py orbit --burst`."""
+
+import time
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from typing import TypeVar
+
+from django.db import Error as DatabaseError
+from django.db import close_old_connections
+from django.db.models import Max
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.entries import database
+from orbit_sdk.contrib.django.outbox.relay.command_relay import LONGEST_DELAY_SECONDS
+from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.worker.databases.guard import guard_connections, own_statements
+
+T = TypeVar("T")
+TURN_SECONDS = 2.0
+POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
+
+
+class BurstOutbox:
+    """Entries that a full queue has postponed get one more try after the last task, which may have made room."""
+
+    def __init__(self, relay: Relay, alias: str) -> None:
+        self._relay = relay
+        entries = OutboxEntry.objects.using(database())
+        self._pending = entries.filter(destination=destination_of(alias), state=OutboxState.PENDING)
+        self._last_try_at: datetime | None = None
+
+    def send(self, has_tasks: bool) -> bool:
+        """Return whether anything was sent or still has a try to come."""
+        with_progress, ends_at = False, time.monotonic() + TURN_SECONDS
+        while time.monotonic() < ends_at and self._relay.catch_up():
+            with_progress = True
+        if with_progress or has_tasks:
+            self._last_try_at = None
+            return with_progress
+        now = timezone.now()
+        if self._last_try_at is None:
+            soon = self._pending.filter(next_attempt_at__lte=now + POSTPONED_MAX)
+            self._last_try_at = max(now, soon.aggregate(last=Max("next_attempt_at"))["last"] or now)
+        is_waiting = self._pending.filter(next_attempt_at__lte=self._last_try_at).exists()
+        if is_waiting and now > self._last_try_at + POSTPONED_MAX:
+            raise OrbitError("the outbox has entries that cannot be sent")
+        return is_waiting
+
+
+def with_database(function: Callable[..., T], *args: object) -> T:
+    """Call a function that uses the project's database. Raises OrbitError if that database fails."""
+    guard_connections()
+    try:
+        with own_statements():
+            return function(*args)
+    except DatabaseError as error:
+        close_old_connections()
+        raise OrbitError(f"the project's database cannot be used: {error}") from error
+    finally:
+        release_pooled_connections()

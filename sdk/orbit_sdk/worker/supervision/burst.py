@@ -1,0 +1,105 @@
+"""Ends a command that runs with `--burst` once nothing is due. See docs/internals/decisions/burst-mode.md."""
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.wire import post
+from orbit_sdk.errors import MethodNotAllowed, NotFound, OrbitError, PermissionDenied
+from orbit_sdk.limits import HELLO_HANDLERS_MAX
+from orbit_sdk.worker.background import JobFailed
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.supervision.health import Health
+from orbit_sdk.worker.worker import Worker
+
+_log = logging.getLogger("orbit_sdk.worker")
+POLL_SECONDS = 0.25
+PATIENCE_SECONDS = 60.0  # for anything but tasks
+QUIET_ROUNDS = 2  # The second finds what the chores of the first have enqueued, or another relay has sent.
+_NAME_VARIABLE = "_ORBIT_BURST_WORKER"
+
+
+@dataclass
+class Burst:
+    """Watches the work of `worker`, or of the supervised processes that share its name.
+
+    `send` relays the outbox, and returns whether it sent or still expects to send anything. `chores` run when no task
+    is left, and do what the background jobs may not have got to. Both raise OrbitError.
+    """
+
+    client: OrbitClient
+    worker: Worker
+    health: Health
+    send: Callable[[bool], bool] = lambda has_tasks: False
+    chores: Sequence[Callable[[], object]] = ()
+    is_done: bool = field(default=False, init=False)
+    _worked_at: float = field(default_factory=time.monotonic, init=False)
+
+    def run(self, stopping: threading.Event, *, drain: Callable[[], None]) -> None:
+        """A background job that calls `drain` at the end."""
+        checked_at = time.monotonic()
+        while not stopping.wait(POLL_SECONDS):
+            try:
+                self.is_done = self._has_finished()
+            except OrbitError as error:
+                if time.monotonic() - checked_at >= PATIENCE_SECONDS:
+                    raise JobFailed(f"--burst has given up after {PATIENCE_SECONDS:g} seconds: {error}") from error
+                continue
+            checked_at = time.monotonic()
+            if self.is_done:
+                drain()
+                return
+
+    def _has_finished(self) -> bool:
+        if not self.health.is_connected:
+            raise OrbitError("the worker is not connected to Orbit")
+        for _ in range(QUIET_ROUNDS):
+            # Orbit is asked first: if it says that no task runs, the outbox has everything that tasks have enqueued.
+            has_work = self._has_work()
+            if self.send(has_work) or has_work:
+                return False
+            self._do_chores()
+        return not self._has_work()
+
+    def _has_work(self) -> bool:
+        due = self._ask()
+        if due in ("TASKS", "NOTHING"):
+            self._worked_at = time.monotonic()
+            return due == "TASKS"
+        is_overdue = time.monotonic() - self._worked_at >= PATIENCE_SECONDS
+        if is_overdue and due == "MAINTENANCE":
+            raise JobFailed("Orbit does not queue due tasks or schedules; check the log of its maintenance role")
+        return not is_overdue  # This code may be unable to answer an inquiry, which is then left to an operator.
+
+    def _ask(self) -> str:
+        handlers = [*((one.name, one.version) for one in self.worker.handlers), (FLOW_HANDLER, FLOW_VERSION)]
+        request = {
+            "worker_name": self.worker.name,
+            "queue_ids": self.worker.queue_ids,
+            "handlers": [{"handler": name, "handler_version": own} for name, own in handlers[:HELLO_HANDLERS_MAX]],
+            "resource_keys": self.worker.resource_keys,
+        }
+        try:
+            return self.client.call(post("/v1/tasks:due", request, lambda answer: str(answer.member("due", str))))
+        except (NotFound, MethodNotAllowed):
+            raise JobFailed("the Orbit server is too old for --burst; upgrade it") from None
+
+    def _do_chores(self) -> None:
+        for chore in self.chores:
+            try:
+                chore()
+            except PermissionDenied as error:  # The background job with the same purpose has warned about it.
+                _log.debug("The credential does not allow a last check: %s", error)
+
+
+def share_name(worker: Worker) -> None:
+    """Offer the worker's name to supervised processes. Orbit recognizes the command's running tasks by it."""
+    os.environ[_NAME_VARIABLE] = worker.name
+
+
+def take_shared_name(worker: Worker) -> None:
+    worker.name = os.environ.pop(_NAME_VARIABLE, worker.name)

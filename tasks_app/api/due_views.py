@@ -1,0 +1,49 @@
+"""The view through which a worker with `--burst` learns whether it can exit."""
+
+from typing import Final
+
+from django.http import HttpResponse
+from rest_framework.request import Request
+
+from tasks_app import limits
+from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.openapi import Returns, operation
+from tasks_app.domain.tasks import due_work
+from tasks_app.errors import InvalidArgument
+from tasks_app.states import Action
+from tasks_app.wire.json_fields import Fields, read_identity, read_object
+from tasks_app.wire.json_schema import one_of, response_object
+from tasks_app.wire.printable import printable_fault
+
+_DUE: Final = response_object(due=one_of([kind.value for kind in due_work.Due]))
+
+
+class TasksDue(Endpoint):
+    @operation(
+        "find_due_work",
+        action=Action.WORKERS_CONSUME,
+        summary="Find out whether any work is left for a worker",
+        description="Future tasks, paused tasks and those that other workers run do not count. It changes nothing.",
+        body="DueWorkRequest",
+        responses={200: Returns(_DUE, "The first kind of work that is left.")},
+    )
+    def post(self, request: Request) -> HttpResponse:
+        fields = self.fields()
+        queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
+        nodes = fields.required_elements("handlers", at_most=limits.HELLO_HANDLERS_MAX)
+        handlers = [read_object(node, required=("handler", "handler_version")) for node in nodes]
+        due = due_work.find(
+            self.principal,
+            _name(fields, "worker_name"),
+            [read_identity(node) for node in queues],
+            [(_name(one, "handler"), _name(one, "handler_version")) for one in handlers],
+            resource_keys=fields.boolean("resource_keys") is not False,
+        )
+        return self.respond({"due": due.value})
+
+
+def _name(fields: Fields, member: str) -> str:
+    name = fields.required_string(member)
+    if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
+        raise InvalidArgument.field(fields.path(member), reason)
+    return name

@@ -1,0 +1,82 @@
+"""Tells a worker that runs with `--burst` whether anything is left for it.
+
+One statement reads every kind of work. With several, a task could move from one kind to another unseen.
+"""
+
+from collections.abc import Collection
+from enum import Enum
+
+from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, Value, When
+
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.models import Attempt, FairnessKey, Handler, HandlerPause, Inquiry, Namespace, Plan, Queue, Task, Wait
+from tasks_app.states import Lane, TaskState
+
+
+class Due(Enum):
+    """The kinds of work. The first one that exists is reported."""
+
+    TASKS = "TASKS"  # The worker runs a task, or can start one as soon as the limits allow.
+    MAINTENANCE = "MAINTENANCE"  # A node has yet to fire a plan, sweep a task or wake a parent.
+    INQUIRIES = "INQUIRIES"
+    NOTHING = "NOTHING"
+
+
+def find(
+    principal: Principal,
+    worker_name: str,
+    queue_ids: Collection[str],
+    handlers: Collection[tuple[str, str]],
+    *,
+    resource_keys: bool,
+) -> Due:
+    """Raises PermissionDenied for a queue outside the scope. One that does not exist counts as empty."""
+    for queue_id in queue_ids:
+        principal.require_queue(queue_id)
+    now_us = database_now_us()
+    namespace = Namespace.objects.get(pk=principal.namespace_id)
+    is_paused = dict(Queue.objects.filter(namespace=namespace, pk__in=queue_ids).values_list("pk", "paused"))
+    served = _served(namespace, handlers)
+    tasks = Task.objects.filter(queue_id__in=list(is_paused))
+
+    open_queues = [queue_id for queue_id, paused in is_paused.items() if not paused]
+    ready = _unblocked(namespace).filter(queue_id__in=open_queues, handler__in=served)
+    if not resource_keys:
+        ready = ready.filter(resource=None)
+    reserved = tasks.filter(state=TaskState.RESERVED, handler__in=served)
+    own_attempt = Attempt.objects.filter(pk=OuterRef("attempt_id"), worker_name=worker_name)
+    running = tasks.filter(Exists(own_attempt), state=TaskState.RUNNING)
+
+    unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
+    plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
+    live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
+    parents = Wait.objects.filter(~Exists(live_child), child_id__isnull=False, task__queue_id__in=list(is_paused))
+
+    is_being_asked = Q(asked_at__isnull=False, answered_at=None) | Q(asked_at__gt=F("answered_at"))
+    inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=list(is_paused), handler_ref__in=served)
+
+    kind = Case(
+        When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),
+        When(Exists(unswept) | Exists(plans) | Exists(parents), then=Value(Due.MAINTENANCE.value)),
+        When(Exists(inquiries.filter(Q(due_at__lte=now_us) | is_being_asked)), then=Value(Due.INQUIRIES.value)),
+        default=Value(Due.NOTHING.value),
+    )
+    return Due(Namespace.objects.annotate(due=kind).values_list("due", flat=True).get(pk=namespace.pk))
+
+
+def _served(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> QuerySet[Handler]:
+    """Those of the worker's handlers that are not paused."""
+    matches = Q(pk__in=[])
+    for version in {version for _, version in handlers}:
+        matches |= Q(handler_version=version, handler__in=[name for name, own in handlers if own == version])
+    paused = HandlerPause.objects.filter(namespace=namespace).values("handler")
+    return Handler.objects.filter(matches, namespace=namespace).exclude(handler__in=paused)
+
+
+def _unblocked(namespace: Namespace) -> QuerySet[Task]:
+    """READY tasks that none of their keys holds back. An UNKNOWN task can keep a resource key indefinitely."""
+    pause = FairnessKey.objects.filter(queue=OuterRef("queue"), fairness_key=OuterRef("fairness_key"), paused=True)
+    is_next = ~Q(lane=Lane.HELD) | Q(resource__recheck_at__isnull=False)
+    gets_key = Q(resource__held__lt=namespace.resource_limit) & is_next
+    return Task.objects.filter(~Exists(pause), Q(resource=None) | gets_key, state=TaskState.READY)

@@ -1,0 +1,40 @@
+"""None turns an option off for one call."""
+
+import pytest
+
+from orbit_sdk import App, Config, Debounce
+from orbit_sdk.contrib.django import task
+from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.testing import run_handler
+from tests.support.sdk.backend import orbit as orbit
+from tests.support.sdk.backend import settings_of
+
+pytestmark = pytest.mark.django_db
+OPTIONS = {"timeout": 5, "expires_in": 60, "resource_key": "r", "fairness_key": "f", "debounce": Debounce("d", 1)}
+
+
+def work():
+    return None
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+def test_it_overrides_the_decorator_and_the_settings_until_it_is_set_again(orbit, settings, monkeypatch, name):
+    monkeypatch.setattr(OrbitBackend, "known_tasks", OrbitBackend.known_tasks.copy())
+    settings.TASKS = settings_of(DEFAULTS=OPTIONS)
+    declared = task(**OPTIONS)(work)
+
+    cleared = declared.using(**{name: None}).using(priority=1)
+
+    assert options_of(cleared).given().keys() == OPTIONS.keys() - {name}
+    assert options_of(cleared.using(**{name: OPTIONS[name]})) == options_of(declared)
+
+
+def test_it_applies_to_an_app_task_and_to_a_child(orbit):
+    declared = App(Config(default_queue="default")).task(**OPTIONS)(work)
+    members = dict.fromkeys(["attempt_timeout_ms", "expires_in_ms", "resource_key", "fairness_key", "debounce"])
+    requests = [declared.request(**dict.fromkeys(OPTIONS))]
+
+    run_handler(lambda ctx, payload: requests.append(ctx.child(declared, **members)), None)
+
+    assert [{name: getattr(one, name) for name in members} for one in requests] == [members, members]

@@ -1,0 +1,51 @@
+"""`POST /v1/tasks:due`: what keeps a worker with `--burst` running."""
+
+import pytest
+
+from tasks_app.domain.tasks.workflows.children import ParentWaker
+from tests.tasks_app import factories as f
+
+pytestmark = pytest.mark.each_engine
+
+
+@pytest.fixture
+def due(tenant, caller):
+    handlers = [{"handler": "h", "handler_version": "1"}]
+    request = {"worker_name": "worker", "queue_ids": [tenant.queue_id], "handlers": handlers}
+    return lambda **changes: caller.post("/v1/tasks:due", request | changes).expect(200).data["due"]
+
+
+def test_tasks_that_the_worker_cannot_start_do_not_count(tenant, due):
+    f.lose(f.running(tenant, resource_key="held"))
+    f.set_key(tenant, "paused", paused=True)
+    f.submit(tenant, resource_key="held")
+    f.submit(tenant, fairness_key="paused")
+    f.submit(tenant, delay_ms=600_000)
+    f.submit(tenant, handler="other")
+    f.submit(tenant, handler_version="2")
+    assert due() == "NOTHING"
+
+    f.submit(tenant, resource_key="free")
+    assert (due(), due(resource_keys=False)) == ("TASKS", "NOTHING")
+
+    f.pause(tenant)
+    assert due() == "NOTHING"
+
+
+def test_another_workers_task_counts_only_when_its_lease_has_expired(tenant, due):
+    offer = f.running(tenant)
+    assert (due(), due(worker_name="other")) == ("TASKS", "NOTHING")
+
+    f.expire_lease(offer)
+    assert due(worker_name="other") == "MAINTENANCE"
+
+
+def test_a_parent_counts_before_it_is_woken(tenant, due):
+    parent = f.running(tenant, retry=f.SAFE)
+    f.submit_child(tenant, parent)
+    f.wait(parent, children=True)
+    f.finish(f.run_one(tenant))
+    assert due() == "MAINTENANCE"
+
+    ParentWaker().step()
+    assert due() == "TASKS"

@@ -156,8 +156,7 @@ class AppTask(Schedulable, Generic[P, R]):
         `delay` (seconds or a timedelta) or `run_after` (a datetime with a time zone) postpones the start.
 
         `retry`, `timeout`, `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`
-        replace the task's own options for this call. None turns off a time limit, a resource key, a fairness key or
-        `debounce`.
+        replace the task's own options for this call. `debounce=None` turns debouncing off.
 
         `key` is the idempotency key: submitting the same key and content again returns the same task. A submission with
         an unknown outcome is retried for up to `Config.submit_seconds`.

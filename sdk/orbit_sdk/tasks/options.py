@@ -319,9 +319,8 @@ CALL_NAMES = tuple(CallOptions.__annotations__)
 
 
 def cleared_by(given: Mapping[str, object]) -> tuple[str, ...]:
-    """The options that a call turns off with None. A stray None must not repeat work or reveal arguments."""
-    names = ("timeout", "expires_in", "resource_key", "fairness_key", "debounce")
-    return tuple(name for name in names if name in given and given[name] is None)
+    """The options that a call turns off with None. For all others, None keeps the task's value."""
+    return ("debounce",) if "debounce" in given and given["debounce"] is None else ()
 
 
 def refuse_unknown(given: Iterable[object], known: Sequence[str]) -> None:

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 
 TaskDefinition: TypeAlias = Any  # an App task or a Django task
-_CLEARED_BY_NONE = ("attempt_timeout_ms", "expires_in_ms", "resource_key", "fairness_key", "debounce")
 
 
 class ChildOptions(TypedDict, total=False):
@@ -59,7 +58,7 @@ def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, op
     overrides: dict[str, Any] = {
         "handler_version" if name == "version" else name: value
         for name, value in options.items()
-        if name not in ("args", "kwargs") and (value is not None or name in _CLEARED_BY_NONE)
+        if name not in ("args", "kwargs") and (value is not None or name == "debounce")
     }
     if "delay_ms" in overrides:
         overrides["available_at"] = None

@@ -123,8 +123,8 @@ class OrbitTask(_DeferrableTask, Schedulable):
         """Return a copy of the task with other options for its calls.
 
         It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
-        `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`. None turns off a
-        time limit, a resource key, a fairness key or `debounce`, and keeps the task's value of any other option.
+        `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`. None turns off
+        `debounce`, and keeps the task's value of any other option.
         Raises InvalidTaskError, or TypeError for an unknown option.
         """
         changes: dict[str, Any] = dict(options)

@@ -1,4 +1,4 @@
-"""None turns an option off for one call."""
+"""None turns debouncing off for one call, and keeps the value of any other option."""
 
 import pytest
 
@@ -18,16 +18,15 @@ def work():
     return None
 
 
-@pytest.mark.parametrize("name", OPTIONS)
-def test_it_overrides_the_decorator_and_the_settings_until_it_is_set_again(orbit, settings, monkeypatch, name):
+def test_it_overrides_the_decorator_and_the_settings_until_it_is_set_again(orbit, settings, monkeypatch):
     monkeypatch.setattr(OrbitBackend, "known_tasks", OrbitBackend.known_tasks.copy())
     settings.TASKS = settings_of(DEFAULTS=OPTIONS)
     declared = task(**OPTIONS)(work)
 
-    cleared = declared.using(**{name: None}).using(priority=1)
+    cleared = declared.using(**dict.fromkeys(OPTIONS)).using(priority=1)
 
-    assert options_of(cleared).given().keys() == OPTIONS.keys() - {name}
-    assert options_of(cleared.using(**{name: OPTIONS[name]})) == options_of(declared)
+    assert options_of(cleared).given().keys() == OPTIONS.keys() - {"debounce"}
+    assert options_of(cleared.using(debounce=OPTIONS["debounce"])) == options_of(declared)
 
 
 def test_it_applies_to_an_app_task_and_to_a_child(orbit):
@@ -37,4 +36,4 @@ def test_it_applies_to_an_app_task_and_to_a_child(orbit):
 
     run_handler(lambda ctx, payload: requests.append(ctx.child(declared, **members)), None)
 
-    assert [{name: getattr(one, name) for name in members} for one in requests] == [members, members]
+    assert [[name for name in members if getattr(one, name) is None] for one in requests] == [["debounce"]] * 2

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
@@ -107,7 +108,7 @@ class TaskHandle(Controls, Generic[R]):
         """
         task = self._reader().wait(self.task_id, timeout)
         if task.state is TaskState.SUCCEEDED:
-            return cast(R, task.result if self._restore is None else self._restore(task.result))
+            return cast(R, (self._restore or unwrapped)(task.result))
         if task.state is TaskState.CANCELED and task.superseded_by is not None:
             raise TaskSuperseded(task)
         if task.state is TaskState.CANCELED:

@@ -2,7 +2,7 @@
 
 import dataclasses
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from enum import Enum
 from types import NoneType
@@ -64,7 +64,8 @@ def _other_than_json(value: object) -> Iterator[object]:
 
 
 def _is_convertible(value: object) -> bool:
-    return isinstance(value, (Enum, *TEXT_TYPES)) or _is_dataclass(value)
+    """Django stores any sequence as a list, even one that is a dataclass."""
+    return isinstance(value, (Enum, *TEXT_TYPES)) or (_is_dataclass(value) and not isinstance(value, Sequence))
 
 
 def _is_dataclass(value: object) -> bool:

@@ -62,10 +62,10 @@ class CallTypes:
         except InvalidRequest as error:
             raise Fail("INVALID_RESULT", f"the result cannot be sent: {error.reason}") from None
 
-    def declares_decimals_of(self, result: Any) -> bool:
-        """For a result that is otherwise JSON: whether it has Decimals, and the annotation names them all."""
+    def declares_decimals_of(self, result: Any, name: str = "return") -> bool:
+        """For a result that is otherwise JSON: whether it has Decimals, and `name` is annotated with them all."""
         try:
-            return is_wrapped(self._stored(result, "return", "result", decimals_are_json=False))
+            return is_wrapped(self._stored(result, name, "result", decimals_are_json=False))
         except InvalidRequest:
             return False
 

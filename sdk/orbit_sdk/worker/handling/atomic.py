@@ -80,7 +80,6 @@ def run_atomic_task(
     database: bool | str,
     function: Callable[[], object],
     *,
-    numbers: Numbers = Numbers.LITERAL,
     may_repeat: Callable[[], bool] = lambda: True,
 ) -> object:
     """Return the task's result, and call `function` for it unless it is committed already.
@@ -102,7 +101,7 @@ def run_atomic_task(
         if has_begun and (cause := error.__cause__) is not None and not may_repeat():
             raise cause from cause.__cause__
         raise postponed(ctx, error) from error
-    return decode(text, numbers=numbers)
+    return decode(text, numbers=Numbers.LITERAL)
 
 
 def find_completion(database: bool | str, ctx: Context, payload: object) -> Done | NotDone:

@@ -29,7 +29,7 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_resu
 from orbit_sdk.contrib.django.results.return_values import storable
 from orbit_sdk.contrib.django.worker import children  # noqa: F401 (`children` registers itself)
 from orbit_sdk.contrib.django.worker.error_mail import without_error_mail
-from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.typed_marks import Arguments
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import ConfigError, OrbitError
@@ -155,7 +155,7 @@ def run_attempt(
         if options.atomic:
             may_repeat = partial(may_repeat_atomic, ctx, options)
             # The transaction includes the middleware, so that nothing can fail the task after its commit.
-            value = run_atomic_task(ctx, options.atomic, call, numbers=Numbers.EXACT, may_repeat=may_repeat)
+            value = run_atomic_task(ctx, options.atomic, call, may_repeat=may_repeat)
         else:
             value = run_or_wait(ctx, options, call) if can_wait else call()
     except BaseException as error:
@@ -169,7 +169,8 @@ def run_attempt(
             raise
         raise reported from error
     will_return(value)
-    _record_success(result, ctx, value)
+    # An atomic task's numbers are the text that it committed.
+    _record_success(result, ctx, decode(encode_text(value)) if options.atomic else value)
     _notify("task_finished", backend, result)
     return value
 

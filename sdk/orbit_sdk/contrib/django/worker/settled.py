@@ -30,6 +30,7 @@ from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, project_task
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.typed_marks import payload_of, wrapped_arguments
 from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.errors import ApplicationFull, IdempotencyConflict, InvalidRequest, OrbitError, QueueFull
@@ -125,7 +126,10 @@ class SettledTasks:
             return None
         follower = cast(OrbitTask, follower)
         args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
-        settled = replace(settled, result=stored(settled.result, "result", decimals_are_json=False))
+        result = settled.result
+        if not types_of(follower).declares_decimals_of(result, "result"):
+            result = decode(encode_text(result))  # Its Decimals become plain numbers.
+        settled = replace(settled, result=stored(result, "result", decimals_are_json=False))
         kwargs = follower_kwargs(follower.func, args, kwargs, settled, takes_context=follower.takes_context)
         as_json = payload_of(args, kwargs)
         args, kwargs = types_of(follower).readable_arguments(args, kwargs)

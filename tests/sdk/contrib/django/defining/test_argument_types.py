@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import uuid
+from collections import UserList
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
@@ -241,3 +242,44 @@ def test_the_dummy_backend_keeps_the_types(settings):
     defined = task(echo)
 
     assert defined.enqueue(ORDER).args == defined.get_backend().results[0].args == [ORDER]
+
+
+def test_an_atomic_task_returns_its_decimal(orbit):
+    assert repr(value_of(orbit, task(atomic=True)(double).enqueue(Decimal("1.10")))) == "Decimal('2.20')"
+
+
+def test_a_flow_that_is_found_by_its_id_returns_plain_json(orbit):
+    app = App()
+    same = app.task(same_key)
+    handle = chain(same.s(ID), same.s()).delay()
+    orbit.run_pending(app)
+
+    assert app.get_result(handle.id).get(0) == str(ID)
+
+
+def charge() -> Decimal:
+    raise Unknown("no answer")
+
+
+def book_number(outcome, result):
+    SEEN.append(result)
+
+
+def book_decimal(outcome, result: Decimal):
+    SEEN.append(result)
+
+
+@pytest.mark.parametrize(("follower", "expected"), [(book_number, 1.1), (book_decimal, Decimal("1.10"))])
+def test_on_settled_receives_a_decimal_result_as_a_number(orbit, follower, expected):
+    task(reconcile=lambda: Done(Decimal("1.10")), on_settled=task(follower))(charge).enqueue()
+    orbit.run_pending()
+
+    assert repr(SEEN) == repr([expected])
+
+
+def test_a_dataclass_that_is_a_sequence_arrives_as_a_list(orbit):
+    @dataclass
+    class Page(UserList):
+        data: list[int]
+
+    assert value_of(orbit, task(undeclared).enqueue(Page([1, 2]))) == [1, 2]

@@ -1,15 +1,41 @@
 """The name, navigation and theme of the admin site. Orbit serves all of the site's static files itself."""
 
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import parse_qsl
 
 from django.http import HttpRequest
 from django.templatetags.static import static
 from django.urls import reverse, reverse_lazy
+from django.utils.module_loading import import_string
 from django.utils.translation import gettext_lazy as _
 
 
-def _item(title: Any, icon: str, url_name: str, permission: str, *, query: str = "", **more: Any) -> dict[str, Any]:
+def _for_projects(request: HttpRequest) -> bool:
+    return hasattr(request.user, "is_project_user")
+
+
+def _for_accounts(request: HttpRequest) -> bool:
+    return not _for_projects(request)
+
+
+def _if_used(feature: str) -> Callable[[HttpRequest], bool]:
+    """Hides an item from the users of a project that does not use the feature."""
+    # The settings import this module before the models can be loaded.
+    finder = "orbit_project.operators_site.used_features.used_features"
+    return lambda request: _for_accounts(request) or feature in import_string(finder)(request)
+
+
+def _item(
+    title: Any,
+    icon: str,
+    url_name: str,
+    permission: str,
+    *,
+    query: str = "",
+    shown: Callable[[HttpRequest], bool] = lambda request: True,
+    **more: Any,
+) -> dict[str, Any]:
     def link(request: HttpRequest) -> str:
         return reverse(url_name) + query
 
@@ -17,8 +43,8 @@ def _item(title: Any, icon: str, url_name: str, permission: str, *, query: str =
         "title": title,
         "icon": icon,
         "link": link,
-        "active": lambda request: _selected_link(request) == link(request),
-        "permission": lambda request: request.user.has_perm(permission),
+        "active": lambda request: _selected_link(request) == link(request) and shown(request),
+        "permission": lambda request: request.user.has_perm(permission) and shown(request),
         **more,
     }
 
@@ -58,31 +84,56 @@ _OVERVIEW = [
 _SCHEDULING = [
     _page(_("Queues"), "line_weight", "tasks_app.queue"),
     _item(_("Backlog"), "grid_on", "admin:tasks_app_queue_backlog", "tasks_app.view_queue"),
-    _item(_("Share per application"), "balance", "admin:tasks_app_fairness", "tasks_app.view_application"),
-    _item(_("Fairness keys"), "groups", "admin:tasks_app_fairnesskey_changelist", "tasks_app.view_queue"),
+    _item(
+        _("Share per application"),
+        "balance",
+        "admin:tasks_app_fairness",
+        "tasks_app.view_application",
+        shown=_for_accounts,
+    ),
+    _item(
+        _("Fairness keys"),
+        "groups",
+        "admin:tasks_app_fairnesskey_changelist",
+        "tasks_app.view_queue",
+        shown=_if_used("fairness keys"),
+    ),
     _page(_("Schedules (plans)"), "event_repeat", "tasks_app.plan"),
-    _page(_("Resource keys"), "lock", "tasks_app.resourcekey"),
+    _page(_("Resource keys"), "lock", "tasks_app.resourcekey", shown=_if_used("resource keys")),
 ]
 _CLUSTER = [
     _page(_("Workers"), "engineering", "workers_app.workersession"),
     _page(_("Nodes"), "dns", "tasks_app.node"),
 ]
 _TENANTS = [
-    _page(_("Applications"), "apartment", "tasks_app.application"),
-    _page(_("Namespaces"), "folder", "tasks_app.namespace"),
+    _page(_("Applications"), "apartment", "tasks_app.application", shown=_for_accounts),
+    _page(_("Namespaces"), "folder", "tasks_app.namespace", shown=_if_used("namespaces")),
     _page(_("Credentials"), "key", "tasks_app.credential"),
-    _page(_("Webhooks"), "webhook", "tasks_app.webhook"),
+    _page(_("Webhooks"), "webhook", "tasks_app.webhook", shown=_if_used("webhooks")),
     _page(_("Users"), "person", "auth.user"),
 ]
 _HISTORY = [
     _page(_("Audit log"), "policy", "tasks_app.auditentry"),
-    _page(_("Bulk operations"), "checklist", "tasks_app.bulkoperation"),
+    _page(_("Bulk operations"), "checklist", "tasks_app.bulkoperation", shown=_if_used("bulk operations")),
     _page(_("Attempts"), "directions_run", "tasks_app.attempt"),
     _page(_("Events"), "timeline", "tasks_app.event"),
+    _item(
+        _("Data retention"),
+        "auto_delete",
+        "admin:tasks_app_fairness",
+        "tasks_app.view_application",
+        shown=_for_projects,
+    ),
 ]
 _STORAGE = [
-    _page(_("Operation intents"), "cloud_sync", "lifecycle_app.operationintent", badge=_OPERATIONS_BADGE),
-    _page(_("Storage nodes"), "storage", "lifecycle_app.storagenode"),
+    _page(
+        _("Operation intents"),
+        "cloud_sync",
+        "lifecycle_app.operationintent",
+        badge=_OPERATIONS_BADGE,
+        shown=_if_used("intents"),
+    ),
+    _page(_("Storage nodes"), "storage", "lifecycle_app.storagenode", shown=_if_used("storage nodes")),
 ]
 _MENU: list[dict[str, Any]] = [
     {"items": _OVERVIEW},

@@ -14,6 +14,7 @@ from django.urls import reverse
 
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.login_keys import LoginKey
+from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.paging import SEARCH_MODE
 from tasks_app.ids import new_id
 from tasks_app.models import Application, AuditEntry, BulkOperation, Task
@@ -194,6 +195,40 @@ class TestUsers:
         assert not world.queue().paused
         client.post(path, form, headers=own)
         assert world.queue().paused
+
+
+class TestMenu:
+    OPTIONAL = {"Fairness keys", "Resource keys", "Webhooks", "Bulk operations"}
+    HIDDEN = {"Share per application", "Applications", "Namespaces", "Operation intents", "Storage nodes"}
+
+    def menu(self, client: Client) -> set[str]:
+        groups = client.get(TASKS).context["sidebar_navigation"]
+        return {str(item["title"]) for group in groups for item in group["items"] if item["has_permission"]}
+
+    def test_it_leaves_out_what_the_project_does_not_use(self, administrator):
+        other = World(make_tenant())
+        other.webhook(), other.ready(resource_key="r"), other.fairness_key(paused=True)
+        assert self.menu(administrator) - self.menu(Project()) == self.OPTIONAL | self.HIDDEN | {"Nodes"}
+
+    @pytest.mark.each_engine
+    def test_a_feature_appears_once_it_is_used(self, world: World):
+        world.webhook(), world.failed(resource_key="r"), world.fairness_key(paused=True)
+        kept(Project(), confirmation())
+        run_operations()
+        clear_attention_cache()
+        assert self.menu(Project()) >= self.OPTIONAL
+
+    def test_the_dashboard_links_to_hidden_pages(self):
+        dashboard = text(Project().get(START))
+        for model in ("application", "namespace", "webhook", "resourcekey", "fairnesskey", "bulkoperation"):
+            path = url(f"{model}_changelist")
+            assert f'href="{path}"' in dashboard and Project().get(path).status_code == 200, model
+
+    def test_it_leads_to_the_retention_periods(self):
+        make_tenant()
+        client = Project(role=Role.VIEWER)
+        assert "Data retention" in self.menu(client)
+        assert re.search(r"Dead letters</th><td[^>]*>90<", text(client.get(url("fairness"))))
 
 
 class TestBulkOperations:

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from django.core.cache import cache
 from django.http import HttpRequest
@@ -25,6 +25,8 @@ from tasks_app.instants import to_datetime
 CACHE_SECONDS: Final = 2
 NAMES_SHOWN: Final = 2
 _CACHE_KEY: Final = "orbit.needs"
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -142,7 +144,7 @@ def badge_of(name: str, find: Callable[[Tenants], AttentionSummary] | None = Non
     """
 
     def count(request: HttpRequest) -> str:
-        need = tile_result(name, request) if find is None else _cached(f"{name} badge", find, request)
+        need = tile_result(name, request) if find is None else cached_for_tenants(f"{name} badge", find, request)
         return need.count_text if need.count else ""
 
     return count
@@ -159,12 +161,12 @@ def clear_attention_cache() -> None:
 
 def tile_result(name: str, request: HttpRequest) -> AttentionSummary:
     """Returns what the named tile finds in the user's applications. The result is cached for `CACHE_SECONDS`."""
-    return _cached(name, _tiles[name].find, request)
+    return cached_for_tenants(name, _tiles[name].find, request)
 
 
-def _cached(name: str, find: Callable[[Tenants], AttentionSummary], request: HttpRequest) -> AttentionSummary:
+def cached_for_tenants(name: str, find: Callable[[Tenants], T], request: HttpRequest) -> T:
     tenants = application_ids(request)
-    cached = cache.get(_CACHE_KEY) or {}
+    cached: dict[tuple[str, Tenants], tuple[float, T | None]] = cache.get(_CACHE_KEY) or {}
     found_at, need = cached.get((name, tenants), (0.0, None))
     if need is None or time.monotonic() - found_at > CACHE_SECONDS:
         need = find(tenants)

@@ -37,6 +37,16 @@ _RETAINED: Final = {
 }
 
 
+def _retention_rows(*, shows_cleanup: bool) -> list[tuple[object, int, bool]]:
+    rows: list[tuple[object, int, bool]] = []
+    for kind in retention.kinds():
+        is_behind = shows_cleanup and retention.is_behind(kind)
+        rows.append((_RETAINED.get(kind.name, kind.name), kind.days(), is_behind))
+        if kind.name == "tasks":  # The same cleanup deletes dead letters, after a period of their own.
+            rows.append((_("Dead letters"), retention.dead_letters_days(), is_behind))
+    return rows
+
+
 def _waited(tier: attention.Tier) -> str:
     return short_duration(tier.oldest_seconds * 1000)
 
@@ -82,9 +92,7 @@ class FairnessPage(OrbitModelAdmin):
             "shares": [(one, wait_text(one.hour.waited_ms(50)), wait_text(one.hour.waited_ms(95))) for one in shares],
             "check": checks.last_run(),
             "database_retries": telemetry.database_retries(),
-            "retention": [
-                (_RETAINED.get(kind.name, kind.name), kind.days(), shows_cleanup and retention.is_behind(kind))
-                for kind in retention.kinds()
-            ],
+            "retention": _retention_rows(shows_cleanup=shows_cleanup),
         }
-        return self.render(request, "fairness.html", _("Share per application"), opts=None, **context)
+        title = _("Data retention") if hasattr(request.user, "is_project_user") else _("Share per application")
+        return self.render(request, "fairness.html", title, opts=None, **context)

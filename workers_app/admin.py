@@ -16,12 +16,13 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 from unfold.contrib.filters.admin import DropdownFilter
 
-from tasks_app.admin import columns, filters
+from tasks_app.admin import calls, columns, filters
 from tasks_app.admin.actions import AdminAction, Outcome
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard.index import add_tile
 from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import credentials
+from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
 from tasks_app.domain.tasks.incidents import unknown_tasks
@@ -292,7 +293,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "handlers": [(name, version, self._workers_url(name, version)) for name, version in _handlers(target)],
             "flow_handler": FLOW_HANDLER,
             "flow_note": _FLOW_NOTE,
-            "held": list(shown),
+            "held": calls.with_calls(calls.with_payload_start(shown, may_read=operator.may(rights.Right.READ_PAYLOAD))),
             "unknown_count": sum(task.session_id == target.pk for task in unknown_tasks(target.namespace_id)),
             "held_count": len(held_ids),
             "last_sign": self.last_sign(target),

@@ -125,6 +125,10 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         all_rows = self.model._default_manager.all()
         return Scanned(all_rows, PRIMARY, has_other_tenants=application_ids(request) is not None)
 
+    def page_rows(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
+        """Chooses the columns that a page loads. Exports and bulk actions are not affected."""
+        return rows
+
     def complete(self, rows: list[Any]) -> None:
         """Adds data from other tables to the rows of one page."""
 

@@ -66,6 +66,10 @@ def _rounded_down(seconds: int) -> str:
     return gettext("%(count)d days") % {"count": seconds // 86_400}
 
 
+def shortened(text: str, characters: int) -> str:
+    return text if len(text) <= characters else text[: characters - 1] + "…"
+
+
 def clipped(text: object) -> SafeString:
     """Renders text on one line that ends in an ellipsis if it is too wide. The tooltip has the whole text."""
     if text is None or text == "":

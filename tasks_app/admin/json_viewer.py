@@ -15,7 +15,7 @@ from django.utils.safestring import SafeString, mark_safe
 SHOWN_CHARACTERS_MAX: Final = 20_000
 HIDDEN: Final = "***"
 # The last string of a shortened document has no closing quote.
-_TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*(?:"|\\?\Z)|[{}\[\],:]|[^\s{}\[\],:"]+')
+TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*(?:"|\\?\Z)|[{}\[\],:]|[^\s{}\[\],:"]+')
 _INDENT: Final = "  "
 
 
@@ -44,7 +44,7 @@ def pretty_print(text: str) -> str:
     """Return the same tokens with one member per line."""
     parts: list[str] = []
     depth = 0
-    for previous, piece in pairwise(["", *_TOKEN.findall(text), ""]):
+    for previous, piece in pairwise(["", *TOKEN.findall(text), ""]):
         has_opened, closes = previous in ("{", "["), piece in ("}", "]")
         depth += has_opened - closes
         if previous == "," or has_opened != closes:  # An empty object or array stays on one line.
@@ -55,7 +55,7 @@ def pretty_print(text: str) -> str:
 
 def highlighted(text: str) -> SafeString:
     """Return the indented text as HTML with syntax highlighting."""
-    return mark_safe(_TOKEN.sub(_colored, pretty_print(text)))  # noqa: S308 - everything but whitespace is escaped
+    return mark_safe(TOKEN.sub(_colored, pretty_print(text)))  # noqa: S308 - everything but whitespace is escaped
 
 
 def with_member_hidden(text: str | None, member: str) -> str | None:

@@ -8,11 +8,11 @@ from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import models
-from tasks_app.admin import columns, filters
+from tasks_app.admin import calls, columns, filters
 from tasks_app.admin.actions import AdminActions
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenant_scope import NO_TENANT
-from tasks_app.domain.operators.rights import Operator
+from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.states import HOLDS_RESOURCE_KEY
@@ -46,8 +46,9 @@ class ResourceKeyAdmin(OrbitModelAdmin):
 
     def panel(self, target: models.ResourceKey, operator: Operator) -> dict[str, Any]:
         holders = models.Task.objects.filter(resource=target, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
-        shown = holders.select_related("queue", "handler")[:HOLDERS_SHOWN_MAX]
-        return {"holders": list(shown), "holder_count": holders.count()}
+        listed = calls.with_payload_start(holders, may_read=operator.may(Right.READ_PAYLOAD))
+        shown = listed.select_related("queue", "handler")[:HOLDERS_SHOWN_MAX]
+        return {"holders": calls.with_calls(shown), "holder_count": holders.count()}
 
 
 @admin.register(models.EventHead)

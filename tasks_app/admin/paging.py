@@ -173,7 +173,7 @@ class KeysetChangeList(ChangeList):
         backwards = before is not None
         cursor = before if backwards else after
         found, boundary = self._window(request, cursor, ascending=self.is_oldest_first != backwards)
-        rows = list(found[: size + 1])
+        rows = list(self.model_admin.page_rows(request, found)[: size + 1])
         is_incomplete = boundary is not None and len(rows) <= size
         resume_at = getattr(rows[size - 1], key) if len(rows) > size else boundary
         rows = rows[:size]

@@ -75,13 +75,19 @@ def right_edge(page: Any, selector: str) -> float:
 
 
 def test_a_long_key_pushes_no_column_off_the_screen(world: World, log_in, picture):
-    world.failed(key="k" * 128)
+    world.failed(key="k" * 128, payload=json.dumps({"args": ["w" * 99] * 9, "kwargs": {}}))
     page = log_in("operator", TASKS + "?attention=DEAD")
     for width in (1280, 390):
         page.set_viewport_size({"width": width, "height": 900})
         page.reload()
         picture(page, f"task-list-long-key-{width}")
         assert overflow(page) == 0
-        for cell in (".field-handler_and_key a", ".field-error_with_message", ".field-updated"):
+        for cell in (
+            ".field-handler_and_key a",
+            ".orbit-arguments",
+            ".orbit-state",
+            ".field-error_with_message",
+            ".field-updated",
+        ):
             assert right_edge(page, cell) <= width, cell
     assert page.get_attribute(".field-handler_and_key .orbit-line-more [title]", "title") == "k" * 128

@@ -11,14 +11,14 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import gettext_noop
 
-from tasks_app.admin import columns, error_messages
+from tasks_app.admin import calls, columns, error_messages
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.tenant_scope import NO_TENANT, application_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
-from tasks_app.domain.operators.rights import Operator
+from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import NotFound
 from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 from tasks_app.ids import is_id
@@ -165,8 +165,10 @@ def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, An
     page = Paginator(range(total), RESULTS_PER_PAGE).get_page(request.GET.get("page"))
     offset = page.start_index() - 1
     results = bulk.results_of(progress, only_refused=only_refused, offset=offset, limit=RESULTS_PER_PAGE)
-    handlers = dict(bulk.columns_of(list(results), "task_id", "handler__handler"))
-    rows = [(task_id, handlers.get(task_id), _translated(result)) for task_id, result in results.items()]
+    start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD))
+    tasks = bulk.columns_of(list(results), "task_id", "handler__handler", start)
+    shown = {task_id: calls.call(handler, payload) for task_id, handler, payload in tasks}
+    rows = [(task_id, shown.get(task_id), _translated(result)) for task_id, result in results.items()]
     return {"only_refused": only_refused, "page": page, "rows": rows}
 
 

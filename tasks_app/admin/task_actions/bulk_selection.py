@@ -19,7 +19,7 @@ from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
-from tasks_app.admin import error_messages, fields
+from tasks_app.admin import calls, error_messages, fields
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.labels import state_label
@@ -41,7 +41,7 @@ from tasks_app.states import REPLAYABLE, Steps, TaskState
 FORM_TASKS_MAX: Final = 5000  # the most task IDs that a form carries
 FORM_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
 SALT: Final = "orbit.admin.bulk"
-SAMPLES_SHOWN: Final = 5
+SAMPLES_SHOWN: Final = 25
 GROUPS_SHOWN_MAX: Final = 20
 _CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
 
@@ -216,8 +216,9 @@ class BulkSelectionPages(OrbitModelAdmin):
         is_cancel = form.verb is BulkVerb.CANCEL
         columns = ("queue_id", "handler_id", "state", *(() if is_cancel else ("error_code", "steps")))
         task_ids = [task_id for task_id, _revision in selection.revisions]
+        rows, samples = read_selected(request, task_ids, *columns)
         if selection.query is None:
-            counts = Counter(bulk.columns_of(task_ids, *columns))
+            counts = Counter(rows)
         else:
             # The time limit is left out here, so that an index alone can count a backlog.
             counted = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
@@ -232,13 +233,30 @@ class BulkSelectionPages(OrbitModelAdmin):
             "left_out": max(0, groups.total() - bulk.SELECTED_MAX),
             "groups": _named(shown),
             "in_other_groups": groups.total() - sum(tasks for _group, tasks in shown),
-            "samples": task_ids[:SAMPLES_SHOWN],
+            "samples": samples,
             "other_children": _count_other_children(task_ids) if is_cancel else 0,
             "interrupted": interrupted if form.verb is BulkVerb.REPLAY else 0,
             "listing": listing,
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
         }
         return self.render(request, "select.html", TITLES[form.verb], **context)
+
+
+def read_selected(
+    request: HttpRequest, task_ids: list[str], *columns: str
+) -> tuple[list[tuple[Any, ...]], list[tuple[str, str]]]:
+    """Returns `columns` of every task, and the IDs and calls of the first ones. The same statements read both."""
+    first_ids = task_ids[:SAMPLES_SHOWN]
+    start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD), among=first_ids)
+    rows: list[tuple[Any, ...]] = []
+    samples: list[tuple[str, str]] = []
+    names = sorted({"task_id", "handler__handler", *columns})
+    for *values, payload in bulk.columns_of(task_ids, *names, start):
+        task = dict(zip(names, values, strict=True))
+        rows.append(tuple(task[name] for name in columns))
+        if task["task_id"] in first_ids:
+            samples.append((task["task_id"], calls.call(task["handler__handler"], payload)))
+    return rows, sorted(samples)
 
 
 def _queue_ids(request: HttpRequest) -> list[str]:

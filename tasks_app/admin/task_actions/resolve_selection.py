@@ -23,7 +23,7 @@ from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
-from tasks_app.admin.task_actions.bulk_selection import FORM_SECONDS_MAX, FORM_TASKS_MAX, to_confirmation
+from tasks_app.admin.task_actions.bulk_selection import FORM_SECONDS_MAX, FORM_TASKS_MAX, read_selected, to_confirmation
 from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
@@ -67,10 +67,12 @@ class ResolveManyForm(forms.Form):
     automatic = forms.BooleanField(widget=UnfoldBooleanWidget)
     reason = fields.reason(rows=2)
 
-    def __init__(self, *args: Any, selection: Selection, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, request: HttpRequest, selection: Selection, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.selection = selection
-        self.groups = _groups([*selection.waiting, *selection.automatic])
+        task_ids = [*selection.waiting, *selection.automatic]
+        rows, self.samples = read_selected(request, task_ids, "task_id", "handler__handler", "queue_id")
+        self.groups = _groups(task_ids, rows)
         if selection.automatic:
             label = _("Also decide the tasks that Orbit is still resolving automatically (%(count)d)")
             self.fields["automatic"].label = label % {"count": len(selection.automatic)}
@@ -134,7 +136,9 @@ def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyFor
     is_full = len(waiting) + len(automatic) == FORM_TASKS_MAX
     left_out = max(0, unknown.count() - FORM_TASKS_MAX) if is_full else 0
     selection = Selection(operator_of_request(request).name, str(uuid.uuid4()), waiting, automatic, left_out)
-    return ResolveManyForm(initial={"drawn": signing.dumps(selection, salt=SALT, compress=True)}, selection=selection)
+    return ResolveManyForm(
+        initial={"drawn": signing.dumps(selection, salt=SALT, compress=True)}, request=request, selection=selection
+    )
 
 
 def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
@@ -148,7 +152,7 @@ def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
         raise PermissionDenied from None
     if selection.user != operator_of_request(request).name:
         raise PermissionDenied
-    return ResolveManyForm(request.POST, selection=selection)
+    return ResolveManyForm(request.POST, request=request, selection=selection)
 
 
 def _store(request: HttpRequest, form: ResolveManyForm) -> str:
@@ -164,9 +168,8 @@ def _store(request: HttpRequest, form: ResolveManyForm) -> str:
     )
 
 
-def _groups(task_ids: list[str]) -> list[_Group]:
+def _groups(task_ids: list[str], rows: list[tuple[Any, ...]]) -> list[_Group]:
     open_steps = dict(Step.objects.filter(task_id__in=task_ids, state=StepState.OPEN).values_list("task_id", "name"))
-    rows = bulk.columns_of(task_ids, "task_id", "handler__handler", "queue_id")
     counts = Counter((handler, queue_id, open_steps.get(task_id)) for task_id, handler, queue_id in rows)
     queue_ids = {queue_id for _handler, queue_id, _step in counts}
     queues = Queue.objects.select_related("namespace__application").in_bulk(queue_ids)

@@ -7,15 +7,15 @@ from typing import Any, Final
 
 from django.core.paginator import Paginator
 from django.db.models import Count
-from django.db.models.functions import Left
 
-from tasks_app.admin.tasks.task_summary import shortened, task_address
+from tasks_app.admin import calls
+from tasks_app.admin.tasks.run_times import with_run_time
+from tasks_app.admin.tasks.task_summary import task_address
 from tasks_app.databases.transactions import reading
 from tasks_app.models import Child, Task
 from tasks_app.states import TaskState
 
 CHILDREN_PER_PAGE: Final = 50
-_CAPTION_MAX: Final = 60
 # Children are listed in this order, so that the ones an operator must look at are on the first page.
 _BY_URGENCY: Final = (
     *(TaskState.UNKNOWN, TaskState.FAILED, TaskState.EXPIRED, TaskState.RUNNING, TaskState.RESERVED),
@@ -27,16 +27,14 @@ def children_address(task_id: str) -> str:
     return f"{task_address(task_id)}?tab=children"
 
 
-def child_caption(child: Any, *, may_read: bool) -> str:
-    """Tell siblings apart: by the start of the payload, or by ID. Their idempotency keys are usually generated."""
-    if not may_read or child.is_sensitive or child.payload_start in ("null", "{}"):
-        return str(child.task_id)
-    return shortened(child.payload_start, _CAPTION_MAX)
+def child_caption(child: Any) -> str:
+    """Tell siblings apart: by their arguments, or by ID. Their idempotency keys are usually generated."""
+    return calls.arguments_text(child.payload_start) or str(child.task_id)
 
 
 class Children:
-    def __init__(self, parent: Task, now: datetime) -> None:
-        self.parent, self.now = parent, now
+    def __init__(self, parent: Task, now: datetime, *, may_read: bool) -> None:
+        self.parent, self.now, self._may_read = parent, now, may_read
 
     @cached_property
     def counts(self) -> dict[TaskState, int]:
@@ -83,7 +81,7 @@ class Children:
                 rest = "AND t.state = %s ORDER BY c.child_id LIMIT %s OFFSET %s"
                 task_ids += [task_id for (task_id,) in self._select("c.child_id", rest, state.value, wanted, offset)]
             offset = max(0, offset - count)
-        tasks = Task.objects.defer("payload", "result").annotate(payload_start=Left("payload", _CAPTION_MAX + 1))
+        tasks = with_run_time(calls.with_payload_start(Task.objects.all(), may_read=self._may_read))
         found = tasks.prefetch_related("handler").in_bulk(task_ids)
         return [found[task_id] for task_id in dict.fromkeys(task_ids) if task_id in found]
 

@@ -7,20 +7,22 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import reverse
+from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import columns, filters
+from tasks_app.admin import calls, columns, filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.paging import KeysetChangeList, Scanned
 from tasks_app.admin.search import SearchMode
-from tasks_app.admin.tasks import reasons, task_filters, task_search
+from tasks_app.admin.tasks import reasons, run_times, task_filters, task_search
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Right
 from tasks_app.models import Task
+from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, TaskState
 
 _TOOLTIP_CHARACTERS_MAX: Final = 500
@@ -109,7 +111,20 @@ class TaskList(OrbitModelAdmin):
             time = "updated"
         elif states <= LEASED:
             time = "started"
-        return ("handler_and_key", "shown_state", details, "queue_and_owner", "attempt_count", "priority", time)
+        return (
+            "handler_and_key",
+            "shown_state",
+            details,
+            "queue_and_owner",
+            "attempt_count",
+            "priority",
+            "run_time",
+            time,
+        )
+
+    def page_rows(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
+        may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
+        return run_times.with_run_time(calls.with_payload_start(rows, may_read=may_read))
 
     def complete(self, rows: list[Any]) -> None:
         keys = task_search.idempotency_keys([task.task_id for task in rows])
@@ -122,7 +137,17 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("task"))
     def handler_and_key(self, task: Any) -> SafeString:
-        return columns.two_lines(task.handler.handler, task.submitted_key or task.task_id)
+        """A random key or ID is shown only in place of hidden arguments."""
+        key = task.submitted_key
+        lines = format_html('<span class="orbit-call">{}</span>', calls.call(task.handler.handler, task.payload_start))
+        is_random = not key or is_direct_key(key) or is_outbox_key(key)
+        if not (is_random and task.payload_start):
+            lines += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(key or task.task_id))
+        return format_html('<span class="orbit-lines">{}</span>', lines)
+
+    @admin.display(description=_("Run time"))
+    def run_time(self, task: Any) -> str:
+        return run_times.run_time_text(task, task.listed_at_us)
 
     @admin.display(description=_("state"))
     def shown_state(self, task: Any) -> SafeString:

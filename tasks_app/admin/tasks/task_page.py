@@ -10,6 +10,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import key_links
 from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.columns import shortened
 from tasks_app.admin.json_viewer import SHOWN_CHARACTERS_MAX, Excerpt, excerpt, highlighted
 from tasks_app.admin.task_actions.available import (
     RETRY_OR_REPLAY,
@@ -23,7 +24,7 @@ from tasks_app.admin.tasks.as_calls import as_curl, as_python
 from tasks_app.admin.tasks.inquiry_notice import inquiry_notice
 from tasks_app.admin.tasks.task_children import Children
 from tasks_app.admin.tasks.task_search import idempotency_keys
-from tasks_app.admin.tasks.task_summary import document_address, error_message, shortened, state_badge
+from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge
 from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
@@ -84,7 +85,7 @@ class TaskPage(OrbitModelAdmin):
         why, may_read = wait_reasons.explain(target.task_id), operator.may(Right.READ_PAYLOAD)
         is_unknown, has_ended = target.state == TaskState.UNKNOWN, target.state in FINAL_STATES
         now = to_datetime(database_now_us())
-        children = Children(target, now)
+        children = Children(target, now, may_read=may_read)
         unresolved_step = open_step(target) if is_unknown else None
         is_suspended = bool(reasons.suspended_ids([target]))
         blocker_ids = [] if why is None else [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]

@@ -7,6 +7,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin.columns import shortened
 from tasks_app.admin.task_actions.available import is_dead_letter
 from tasks_app.models import Task
 from tasks_app.states import TaskState
@@ -43,10 +44,6 @@ def document_address(task_id: str, name: str, row_id: str | None = None) -> str:
     """Return the URL of a whole JSON document of the task, or of its step or attempt with the ID `row_id`."""
     address = reverse("admin:tasks_app_task_json", args=[task_id, name])
     return address if row_id is None else f"{address}?id={row_id}"
-
-
-def shortened(text: str, characters: int) -> str:
-    return text if len(text) <= characters else text[: characters - 1] + "…"
 
 
 def error_summary(task: Task) -> str:

@@ -11,10 +11,12 @@ from django.utils.translation import gettext_lazy
 
 from tasks_app.admin.labels import state_label
 from tasks_app.admin.tasks.reasons import suspended_ids, waiting_for
+from tasks_app.admin.tasks.run_times import run_time_text
 from tasks_app.admin.tasks.task_children import Children, child_caption
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
 from tasks_app.domain.tasks.workflows import step_records
 from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
+from tasks_app.instants import from_datetime
 from tasks_app.models import Attempt, Event, Task, TaskLog
 from tasks_app.states import EventType, TaskState
 
@@ -51,7 +53,8 @@ def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool
     rows = [
         {
             "task": task,
-            "caption": child_caption(task, may_read=may_read),
+            "caption": child_caption(task),
+            "run_time": run_time_text(task, from_datetime(children.now)),
             "state": state_badge(task, is_suspended=task.task_id in suspended),
             "waiting_for": waits.get(task.task_id),
             "error": task.error_code and (error_summary(task) if may_read else task.error_code),

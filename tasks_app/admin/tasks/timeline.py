@@ -11,6 +11,7 @@ from django.core.paginator import Paginator
 from django.db.models import Count, Max, Q
 from django.utils.translation import gettext as _
 
+from tasks_app.admin.columns import shortened
 from tasks_app.admin.json_viewer import Excerpt, excerpt
 from tasks_app.admin.tasks.reasons import suspended_ids, utc_text
 from tasks_app.admin.tasks.task_children import Children, child_caption, children_address
@@ -18,7 +19,6 @@ from tasks_app.admin.tasks.task_summary import (
     ERROR_SHOWN_MAX,
     document_address,
     error_message,
-    shortened,
     state_text,
     task_address,
 )
@@ -327,7 +327,7 @@ class Timeline:
         status = state_text(child, is_suspended=child.task_id in self._suspended_children)
         row = Row("child", child.handler.handler, status, tone, child.created_at)
         row.end, row.address = child.finished_at or self.children.now, task_address(child.task_id)
-        row.notes.append(child_caption(child, may_read=self.may_read))
+        row.notes.append(child_caption(child))
         if child.error_code and child.state != TaskState.SUCCEEDED:
             message = error_message(child.error) if self.may_read else ""
             row.error = shortened(message, ERROR_SHOWN_MAX) or child.error_code

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from django.db.models import F, Q
+from django.db.models import Expression, F, Q
 
 from tasks_app import ids
 from tasks_app.databases.index_hints import with_ids
@@ -209,7 +209,7 @@ def resume(operator: Operator, bulk_id: str) -> None:
         run_idempotent_transaction(run)
 
 
-def columns_of(task_ids: Sequence[str], *columns: str) -> Iterator[tuple[Any, ...]]:
+def columns_of(task_ids: Sequence[str], *columns: str | Expression) -> Iterator[tuple[Any, ...]]:
     """Reads the tasks that still exist, 500 per statement."""
     for start in range(0, len(task_ids), 500):
         yield from with_ids(Task, task_ids[start : start + 500]).values_list(*columns)

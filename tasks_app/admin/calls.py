@@ -1,0 +1,111 @@
+"""Shows a task in a list as a call, such as `send_receipt(order=4711)`.
+
+Lists read only the start of each payload. That need not be valid JSON, so it is split into tokens instead of parsed.
+"""
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from django.db.models import Case, Expression, Q, QuerySet, TextField, Value, When
+from django.db.models.functions import Substr
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+
+from tasks_app.admin.columns import shortened
+from tasks_app.admin.json_viewer import TOKEN
+from tasks_app.models import Task
+
+READ_CHARACTERS_MAX: Final = 2000
+VALUE_CHARACTERS_MAX: Final = 40  # A UUID fits.
+SHOWN_CHARACTERS_MAX: Final = 160
+_ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")
+_SPACED: Final = {",": ", ", ":": ": "}
+_CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}
+
+
+def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expression:
+    """Selects the start of a payload. It is empty if it must stay hidden, or if the task's ID is not `among` these."""
+    if not may_read:
+        return Value("")
+    is_shown = Q(is_sensitive=None) if among is None else Q(is_sensitive=None, pk__in=among)
+    # With LEFT, PostgreSQL would fetch the whole value.
+    start = Substr("payload", 1, READ_CHARACTERS_MAX + 1)
+    return Case(When(is_shown, then=start), default=Value(""), output_field=TextField())
+
+
+def with_payload_start(tasks: QuerySet[Task], *, may_read: bool) -> QuerySet[Any]:
+    return tasks.defer("payload", "result").annotate(payload_start=payload_start(may_read=may_read))
+
+
+def with_calls(tasks: Iterable[Any]) -> list[tuple[Task, SafeString]]:
+    """Pairs each task of `with_payload_start` with its call."""
+    return [(task, call(task.handler.handler, task.payload_start)) for task in tasks]
+
+
+def call(handler: str, start: str) -> SafeString:
+    """Renders only the handler if the payload is hidden, because `()` would claim that there are no arguments."""
+    if not start:
+        return format_html("{}", handler)
+    return format_html('{}<span class="orbit-arguments">({})</span>', handler, arguments_text(start))
+
+
+def arguments_text(start: str) -> str:
+    """Returns plain text, with an ellipsis wherever something is left out."""
+    is_cut = len(start) > READ_CHARACTERS_MAX
+    tokens = TOKEN.findall(start)
+    if tokens[:1] == ["{"]:
+        arguments, is_cut = _arguments(_members(tokens), is_cut=is_cut)
+    else:
+        arguments = [] if tokens == ["null"] else [_value(tokens)]
+    text = ", ".join(arguments)
+    return shortened(text.removesuffix("…") + "…" if is_cut else text, SHOWN_CHARACTERS_MAX)
+
+
+def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str], bool]:
+    """Returns the arguments, and whether there may be more. Any object but a call is shown as keyword arguments."""
+    found = [name for name, bracket in _CALL_BRACKETS.items() if members.get(name, [])[:1] == [bracket]]
+    has_both = len(found) == len(_CALL_BRACKETS)
+    positional: list[str] = []
+    if has_both or (found and is_cut):
+        is_cut = is_cut and (not has_both or list(members)[-1] in found)
+        positional = [_value(item) for item in _items(members.get("args", []))]
+        members = _members(members.get("kwargs", []))
+    return [*positional, *(f"{name}={_value(value)}" for name, value in members.items())], is_cut
+
+
+def _members(tokens: list[str]) -> dict[str, list[str]]:
+    return {_readable(item[0][1:-1]): item[2:] for item in _items(tokens) if item[2:]}
+
+
+def _items(tokens: list[str]) -> Iterator[list[str]]:
+    """Splits an array or object, whose end may be missing, at its own commas."""
+    item: list[str] = []
+    depth = 0
+    for piece in tokens[1:]:
+        depth += (piece in ("[", "{")) - (piece in ("]", "}"))
+        if depth < 0:
+            break
+        if piece == "," and depth == 0:
+            yield item
+            item = []
+        else:
+            item.append(piece)
+    if item:
+        yield item
+
+
+def _value(tokens: list[str]) -> str:
+    return shortened(_readable("".join(_SPACED.get(piece, piece) for piece in tokens)), VALUE_CHARACTERS_MAX)
+
+
+def _readable(text: str) -> str:
+    """Decodes escaped letters, and escapes invisible characters, some of which would reorder the text around them."""
+    text = _ESCAPES.sub(_decoded, text)
+    return text if text.isprintable() else "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+
+
+def _decoded(match: re.Match[str]) -> str:
+    escape = match.group()
+    return json.dumps(json.loads(f'"{escape}"'), ensure_ascii=False)[1:-1] if escape[2:] else escape

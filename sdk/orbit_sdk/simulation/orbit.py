@@ -7,7 +7,7 @@ can only be set and deleted by name, and operations are not supported. Call `run
 import re
 import secrets
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
@@ -221,6 +221,7 @@ class _MemoryTransport:
                 settings = decode(request.body or b"")
                 check_key_limits(settings, prefix="key_")
                 return 201, {"data": _queue(self._store.add_queue(**settings))}
+            serve: Callable[[str, str, Request], dict[str, Any] | None]
             serve = self._serve_queues if request.path.startswith("/v1/queues") else self._serve_tasks
             if request.path.startswith("/v1/plans"):
                 serve = self._serve_plans

@@ -1,4 +1,4 @@
-"""Delivers the cancels and signals that a Django project stores next to its outbox.
+"""Delivers the cancels, signals and changes of schedules that a Django project stores next to its outbox.
 
 The rules, including the placeholder for an entry that was canceled before it was sent, are those of
 `orbit_sdk.contrib.django.outbox.relay.command_relay`.
@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
+from orbit_project.serving.outboxes.schedules import apply_change
 from orbit_project.serving.outboxes.updates import COMMAND_TABLE, ENTRY_TABLE
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import cancellation, reads, references
@@ -31,6 +32,7 @@ from tasks_app.errors import (
 )
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.shared.messages import NO_SUCH_TASK
+from tasks_app.shared.outbox import schedules
 from tasks_app.shared.outbox.erasures import DUE_ERASURES, erase_due
 from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
@@ -82,7 +84,7 @@ class Commands:
             # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
             f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND {is_unsent}) IS NULL"
             f" ORDER BY c.next_attempt_at LIMIT {COMMANDS_PER_ROUND}) commands"
-            # A row without a reference says that erasures are due, which saves an idle outbox a statement.
+            # A row without a reference stands for erasures and changes of schedules. It saves a statement.
             f" UNION ALL SELECT NULL FROM (SELECT 1 {DUE_ERASURES} LIMIT 1) erasures",
             self._project.timestamp(),
             "",
@@ -90,6 +92,7 @@ class Commands:
         )
         for (reference,) in dict.fromkeys(due):
             if reference is None:
+                self._change_schedules(self._principal())
                 erase_due(self._project, "", partial(_has_ended, self._principal()))
             else:
                 self._deliver_in_order(self._principal(), reference)
@@ -98,6 +101,18 @@ class Commands:
     def prune_refused(self, before: Any) -> None:
         expired = "state = 'REFUSED' AND destination = '' AND next_attempt_at < %s"
         self._project.execute(f"DELETE FROM {COMMAND_TABLE} WHERE {expired}", before)
+
+    def _change_schedules(self, principal: Principal) -> None:
+        for change in schedules.claim_due(self._project, ""):
+            try:
+                apply_change(principal, change)
+            except _PERMANENT as error:
+                _log.error("The change of the schedule %s was refused: %s: %s", change.name, error.code, error.message)
+                schedules.record_refusal(self._project, change, error.code, error.message)
+            except OrbitError as error:
+                _log.warning("The schedule %s will be changed later: %s: %s", change.name, error.code, error.message)
+            else:
+                schedules.record_delivery(self._project, change)
 
     def _deliver_in_order(self, principal: Principal, reference: str) -> None:
         execute, pending = self._project.execute, "reference = %s AND state = 'PENDING' AND destination = ''"

@@ -42,10 +42,10 @@ def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | Non
     timezone = sys.modules["django.conf"].settings.TIME_ZONE if is_in_a_django_project() else None
     with task_name_in_errors(task.name):
         plan = None if schedule is None else plan_of(task, schedule, task.names, timezone or "UTC")
-        send = schedule_change(task.app.client, task.name, task.options, name, plan)
+        change = schedule_change(task.name, task.options, name, plan)
     if plan is not None:
         check_before_sending(task.app, plan.task)
-    send_schedule_change(task.app, send)
+    send_schedule_change(task.app, name, change)
 
 
 def plan_of(task: AppTask[Any, Any], schedule: Schedule, task_names: Sequence[str], timezone: str) -> TaskPlan:

@@ -15,6 +15,7 @@ from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import submit_many
+from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
 
@@ -38,7 +39,7 @@ class OutboxWriter(Protocol):
 
     def find(self, app: App, result_id: str) -> Found: ...
 
-    def send_on_commit(self, send: Callable[[], None]) -> None: ...
+    def write_schedule_change(self, name: str, change: ScheduleChange) -> None: ...
 
     def project_client(self) -> OrbitClient | None: ...
 
@@ -94,11 +95,11 @@ def send_many(app: App, submissions: Sequence[Submission], *, legacy_form: Legac
     return [TaskHandle(app, accepted) for accepted in receipts]
 
 
-def send_schedule_change(app: App, change: Callable[[], None]) -> None:
+def send_schedule_change(app: App, name: str, change: ScheduleChange) -> None:
     if app.config.outbox:
-        _registered_outbox().writer.send_on_commit(change)
+        _registered_outbox().writer.write_schedule_change(name, change)
     else:
-        change()
+        change.send(app.client)
 
 
 def check_before_sending(app: App, task: SubmitTask) -> None:

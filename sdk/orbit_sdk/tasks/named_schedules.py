@@ -3,15 +3,17 @@
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
+from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 from orbit_sdk.client.answers import any_object
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_lookup import looks_up_queues
+from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.wire import post
-from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.errors import ConfigError, InvalidRequest, NotFound
 from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
@@ -36,8 +38,8 @@ class Schedulable:
     ) -> None:
         """Create or replace this task's schedule `name`. The parameters are those of `Schedule`. Safe to repeat.
 
-        For a task that uses the outbox, the request is sent when the current transaction commits. It raises
-        ConnectionLost if Orbit does not respond, and FailedPrecondition at the namespace's limit of schedules.
+        With the outbox, the change commits with the current transaction, and a relay delivers it. Without it, the call
+        raises ConnectionLost if Orbit does not respond, and FailedPrecondition at the namespace's limit of schedules.
         """
         self._change_schedule(name, Schedule(name, when, args=args, kwargs=kwargs, timezone=timezone))
 
@@ -84,23 +86,30 @@ def named_plan(
     return TaskPlan(name, schedule.when, zone, submission, tuple(aliases))
 
 
-def schedule_change(
-    client: OrbitClient, task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None
-) -> Callable[[], None]:
-    """Return a function that stores `plan` as the schedule `name`, or deletes it for None. Raises ConfigError."""
+class ScheduleChange(NamedTuple):
+    """Sets the plan `name` if there is a `task`, and then deletes the plans in `deleted`."""
+
+    name: str
+    deleted: list[str]
+    times: dict[str, Any]
+    task: SubmitTask | None
+
+    def send(self, client: OrbitClient) -> None:
+        if self.task is not None:
+            _set_plan(client, self.name, self.times, self.task)
+        for name in self.deleted:
+            _delete_plan(client, name)
+
+
+def schedule_change(task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None) -> ScheduleChange:
+    """The change that stores `plan` as the schedule `name`, or deletes it for None. Raises ConfigError."""
     if any(declared.name == name for declared in options.named_schedules):
         raise ConfigError(f"the schedule {name!r} is declared in code, so change it there")
     current, *former = _plan_names([task_name, *(options.aliases or ())], name)
-
-    def send() -> None:
-        if plan is None:
-            _delete_plan(client, current)
-        else:
-            _set_plan(client, plan)
-        for plan_name in former:  # A plan from before the task was renamed would keep firing.
-            _delete_plan(client, plan_name)
-
-    return send
+    # A plan from before the task was renamed would keep firing.
+    if plan is None:
+        return ScheduleChange(current, [current, *former], {}, None)
+    return ScheduleChange(current, former, plan.times, plan.run)
 
 
 def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
@@ -110,8 +119,14 @@ def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
 
 
 @looks_up_queues
-def _set_plan(client: OrbitClient, plan: TaskPlan) -> None:
-    client.call(post("/v1/plans:set", {"name": plan.name, "definition": plan.definition(client)}, any_object))
+def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: SubmitTask) -> None:
+    call = post("/v1/plans:set", {"name": name, "definition": client.plan_definition(task, **times)}, any_object)
+    try:
+        client.call(call)
+    except NotFound as error:  # A relay creates a deleted queue again, as it does for a task.
+        if not (any("deleted" in detail for detail in error.details) and look_up_again(client, task.queue)):
+            raise
+        client.call(call)
 
 
 def _delete_plan(client: OrbitClient, name: str) -> None:

@@ -43,16 +43,23 @@ class TaskPlan:
     task: SubmitTask
     aliases: tuple[str, ...] = ()  # names that its plan may have had
 
+    @property
+    def times(self) -> dict[str, Any]:
+        if isinstance(self.when, timedelta):
+            return {"interval_ms": round(self.when.total_seconds() * 1000)}
+        return {"cron": self.when, "timezone": self.timezone}
+
+    @property
+    def run(self) -> SubmitTask:
+        """Scheduled runs are not debounced, and have no arguments to hide."""
+        return replace(self.task, debounce=None, sensitive=False)
+
     def definition(self, client: OrbitClient) -> dict[str, Any]:
         """The definition of its plan.
 
         Runs may overlap, because with SKIP one task with an unknown outcome would stop the schedule indefinitely.
-        Scheduled runs are not debounced, and have no arguments to hide.
         """
-        task = replace(self.task, debounce=None, sensitive=False)
-        if isinstance(self.when, timedelta):
-            return client.plan_definition(task, interval_ms=round(self.when.total_seconds() * 1000))
-        return client.plan_definition(task, cron=self.when, timezone=self.timezone)
+        return client.plan_definition(self.run, **self.times)
 
 
 @contextmanager

@@ -7,7 +7,6 @@ from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.contrib.django.outbox.schedule_changes import send_uncommitted
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
@@ -43,9 +42,8 @@ def relay_outbox(orbit: OrbitClient) -> None:
 
 def _relays(orbit: OrbitClient) -> list[Relay]:
     in_memory.with_outbox_entries.discard(orbit)
-    send_uncommitted()
     return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]
 
 
 def _relay_batch(relays: list[Relay]) -> int:
-    return sum(done.seen - done.later for done in map(Relay.run_once, relays))
+    return sum(done.seen - done.later + done.has_more_to_erase for done in map(Relay.run_once, relays))

@@ -316,19 +316,19 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
 
     def change_schedule(self, task: OrbitTask, name: str, schedule: Schedule | None) -> None:
         """Set the task's schedule `name`, or delete it for None. See `OrbitTask.set_schedule`."""
-        client, plan = self.client, None
+        plan = None
         with as_invalid_task(task):
             if schedule is not None:
                 scheduled = copy_task(task)  # The time zone in DEFAULTS applies only to a task with a schedule.
                 object.__setattr__(scheduled, "schedule", (schedule,))
                 plan = self.plan_of(scheduled, schedule, self.known_policy())
-            send = schedule_change(client, task.module_path, options_of(task, self), name, plan)
+            change = schedule_change(task.module_path, options_of(task, self), name, plan)
         if self.uses_outbox:
-            from orbit_sdk.contrib.django.outbox.schedule_changes import send_on_commit
+            from orbit_sdk.contrib.django.outbox import schedule_changes
 
-            send_on_commit(send)
+            schedule_changes.store(name, change, backend=self.alias)
         else:
-            send()
+            change.send(self.client)
 
     def plan_of(self, task: DjangoTask, schedule: Schedule, policy: Policy | None) -> TaskPlan:
         """The plan whose runs equal an `enqueue` with the schedule's arguments. Raises TypeError or ValueError."""

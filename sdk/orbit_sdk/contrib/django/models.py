@@ -103,7 +103,7 @@ class OutboxEntry(models.Model):
 class OutboxCommand(models.Model):
     """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row.
 
-    The table also holds the pending erasures of `orbit_sdk.shared.outbox.erasures`, in a state of their own.
+    The table also holds erasures and changes of schedules (see `orbit_sdk.shared.outbox`), in a state of their own.
     """
 
     class Action(models.TextChoices):

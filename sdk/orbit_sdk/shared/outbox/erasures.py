@@ -30,6 +30,7 @@ class Database(Protocol):
 
 class _Erasure(NamedTuple):
     id: int
+    action: str
     entry_id: int
     created_at: datetime
     next_attempt_at: datetime
@@ -40,6 +41,8 @@ def erase_due(database: Database, destination: str, has_ended: Callable[[str], b
     due = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
     rows = database.execute(due, destination, database.timestamp())
     for erasure in map(_Erasure._make, rows):
+        if erasure.action != ACTION:  # See `schedules`.
+            continue
         if _erase_entry(database, erasure.entry_id, has_ended):
             database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure.id)
         else:

@@ -25,6 +25,17 @@ def submission_of(principal: Principal, known: dict[str, str], key: str, request
 
 
 def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRequest:
+    return read_task(parse_document(_as_object(_members(request, queue_id_of))))
+
+
+def plan_task_of(principal: Principal, request: str) -> str:
+    """The request as the `task` of a plan's definition. Raises OrbitError."""
+    members = _members(request, partial(_queue_id, principal, queues_by_name(principal.namespace_id)))
+    members.pop("restore_token", None)  # The runs of a new definition are all in the future.
+    return _as_object({"queue_id": members["queue_id"], **members})  # in the order of the SDK, so the texts are equal
+
+
+def _members(request: str, queue_id_of: Callable[[str], str]) -> dict[str, str]:
     document = parse_document(request)
     members = {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
     if ERASED in members:
@@ -33,8 +44,11 @@ def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRe
     if not isinstance(queue, str):
         raise InvalidArgument.about("queue", "must be the name or the id of a queue")
     members["queue_id"] = json.dumps(queue_id_of(queue))
-    text = ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items())
-    return read_task(parse_document(f"{{{text}}}"))
+    return members
+
+
+def _as_object(members: dict[str, str]) -> str:
+    return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"
 
 
 def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:

@@ -25,6 +25,7 @@ from orbit_sdk.shared.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.batches import prefix_call_index
 from orbit_sdk.tasks.controls import Control, DirectControl
+from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.reading import TaskReader
 
 T = TypeVar("T")
@@ -89,8 +90,8 @@ class OutboxHandle(TaskHandle[Any]):
         return None if main_backend is None else main_backend.client
 
     @staticmethod
-    def send_on_commit(send: Callable[[], None]) -> None:
-        schedule_changes.send_on_commit(send)
+    def write_schedule_change(name: str, change: ScheduleChange) -> None:
+        schedule_changes.store(name, change)
 
     @staticmethod
     async def in_database_thread(function: Callable[[], T]) -> T:

@@ -1,33 +1,29 @@
-"""Holds back the change of a schedule until the transaction of the outbox's database commits."""
+"""Stores the change of a schedule in the current transaction, as a command that a relay delivers."""
 
-from collections.abc import Callable
-from functools import partial
+import json
 
-from django.db import connections
+from django.utils import timezone
 
-from orbit_sdk import in_memory
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.shared.outbox import erasures, schedules
+from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 
-def send_on_commit(send: Callable[[], None]) -> None:
-    in_memory.note_outbox_entry()
-    connections[entries.database()].on_commit(_Change(send).send_once)
-
-
-def send_uncommitted() -> None:
-    """Send the changes that were not rolled back. The in-memory Orbit needs this, because a TestCase never commits."""
-    for _, callback, *_ in connections[entries.database()].run_on_commit:
-        # An atomic task passes each of its callbacks to a wrapper.
-        for function in callback.args if isinstance(callback, partial) else [callback]:
-            if isinstance(change := getattr(function, "__self__", None), _Change):
-                change.send_once()
-
-
-class _Change:
-    def __init__(self, send: Callable[[], None]) -> None:
-        self._send: Callable[[], None] | None = send
-
-    def send_once(self) -> None:
-        send, self._send = self._send, None
-        if send is not None:
-            send()
+def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> None:
+    """`name` lacks the task's name, so changes stay in order when the task is renamed. Raises InvalidRequest."""
+    alias, destination, now = entries.database(), destination_of(backend), timezone.now()
+    request = None if change.task is None else entries.encode_request(change.task)
+    OutboxCommand.objects.using(alias).create(
+        reference=entries.digest_of(f"schedule\0{name}")[:32],
+        destination=destination,
+        action=schedules.ACTION,
+        state=erasures.STATE,
+        name=change.name,
+        payload=json.dumps({"deleted": change.deleted, "times": change.times, "request": request}),
+        next_attempt_at=now,
+        created_at=now,
+    )
+    wake_relay_on_commit(alias, destination)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request
 from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.shared.outbox import schedules
 
 
 class Refusals(NamedTuple):
@@ -20,6 +21,7 @@ class Refusals(NamedTuple):
 def find_refusals(destination: str) -> Refusals | None:
     refused = {"state": OutboxState.REFUSED, "destination": destination}
     commands = OutboxCommand.objects.using(database()).filter(**refused)
+    changes, commands = commands.filter(action=schedules.ACTION), commands.exclude(action=schedules.ACTION)
     entries = OutboxEntry.objects.using(database()).filter(**refused)
     entries = entries.exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
     paragraphs, times = [], []
@@ -30,6 +32,10 @@ def find_refusals(destination: str) -> Refusals | None:
         latest = f"a {command.action.lower()} for the task {command.reference} ({command.error_code})"
         paragraphs.append(f"Cancels and signals: {commands.count()}\nLatest: {latest}")
         times.append(command.next_attempt_at)
+    if change := changes.order_by("next_attempt_at").last():
+        task_name = change.name.partition(":")[0]  # The rest often identifies a customer.
+        paragraphs.append(f"Changes of schedules: {changes.count()}\nLatest: {task_name} ({change.error_code})")
+        times.append(change.next_attempt_at)
     return Refusals("\n\n".join(paragraphs), max(times).astimezone(UTC), entry is not None) if times else None
 
 

@@ -1,6 +1,7 @@
 """Schedules with arguments, of Django tasks and App tasks, declared in code or set at run time."""
 
 from datetime import UTC, datetime, timedelta
+from uuid import UUID
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -22,6 +23,10 @@ INVALID = (ConfigError, InvalidTaskError)
 
 def report(customer):
     return customer
+
+
+def typed_report(customer: UUID):
+    return customer.int
 
 
 def renamed_report(customer):
@@ -78,6 +83,13 @@ def test_a_schedule_is_replaced_and_deleted_and_repeated_calls_are_harmless(task
     defined.delete_schedule("a")
     async_to_sync(defined.adelete_schedule)("a")
     assert tasks.results_after(5) == [1, 2]
+
+
+def test_runs_get_typed_arguments(tasks):
+    defined = tasks.define(typed_report, schedule=Schedule("a", HOUR, args=[UUID(int=1)]))
+    defined.set_schedule("b", HOUR, args=[UUID(int=2)])
+    defined.set_schedule("c", HOUR, kwargs={"customer": UUID(int=3)})
+    assert tasks.results_after(1) == [1, 2, 3]
 
 
 def test_a_rollback_discards_changes(tasks):

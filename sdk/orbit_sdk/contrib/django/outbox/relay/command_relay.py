@@ -1,4 +1,4 @@
-"""Delivers the cancels and signals that are stored next to the outbox.
+"""Delivers the cancels, signals and changes of schedules that are stored next to the outbox.
 
 The commands of one task are delivered in the order in which they were written, after the task's entry. Each is
 idempotent, so several relays can deliver the same one. `orbit_project.serving.outboxes.commands` has the same rules.
@@ -24,6 +24,7 @@ from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING,
 from orbit_sdk.contrib.django.outbox.entries import decode_request
 from orbit_sdk.contrib.django.outbox.relay.outages import Outage
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
 from orbit_sdk.errors import (
     ApiError,
@@ -38,7 +39,9 @@ from orbit_sdk.errors import (
 )
 from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.shared.outbox import schedules
 from orbit_sdk.tasks.controls import DirectControl
+from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 _log = logging.getLogger("orbit_sdk.outbox")
 FIRST_DELAY_SECONDS = 1.0
@@ -48,6 +51,10 @@ _INVALID = (InvalidRequest, InvalidArgument, PayloadTooLarge, NotFound)
 PERMANENT = (*_INVALID, PermissionDenied, Conflict)  # errors that a retry would not fix
 
 
+def _refusal_of(error: OrbitError) -> tuple[str, str]:
+    return (error.code, error.message) if isinstance(error, ApiError) else ("INVALID_ARGUMENT", str(error))
+
+
 class CommandRelay:
     """Delivers the commands of one database and destination."""
 
@@ -55,6 +62,7 @@ class CommandRelay:
         self._client = client
         self._entries = OutboxEntry.objects.using(using)
         self._commands = OutboxCommand.objects.using(using).filter(destination=destination)
+        self._destination = destination
         self._table = OutboxTable(using, destination)
 
     def deliver_due(self, outage: Outage) -> Counter[str]:
@@ -64,6 +72,28 @@ class CommandRelay:
             self._deliver_in_order(reference, outcomes, outage)
             if outage.is_detected:
                 break
+        return outcomes
+
+    def change_schedules(self, outage: Outage) -> Counter[str]:
+        """Like `deliver_due`, for the changes of schedules."""
+        outcomes: Counter[str] = Counter()
+        for change in schedules.claim_due(self._table, self._destination):
+            release_pooled_connections()
+            try:
+                task = None if change.request is None else decode_request(change.request)
+                ScheduleChange(change.name, change.deleted, change.times, task).send(self._client)
+            except PERMANENT as error:
+                _log.error("Orbit refused the change of the schedule %s: %s: %s", change.name, *_refusal_of(error))
+                schedules.record_refusal(self._table, change, *_refusal_of(error))
+                outcomes[OutboxState.REFUSED] += 1
+            except OrbitError as error:
+                _log.warning("The schedule %s will be changed later: %s", change.name, error)
+                outcomes[OutboxState.PENDING] += 1
+                if outage.explains(error, attempts=0):
+                    break
+            else:
+                schedules.record_delivery(self._table, change)
+                outcomes[OutboxState.SENT] += 1
         return outcomes
 
     def pending(self, reference: str) -> QuerySet[OutboxCommand]:
@@ -145,7 +175,7 @@ class CommandRelay:
             return None if same_call is None else same_call.task_id
 
     def _refuse(self, command: OutboxCommand, error: OrbitError) -> None:
-        code, message = (error.code, error.message) if isinstance(error, ApiError) else ("INVALID_ARGUMENT", str(error))
+        code, message = _refusal_of(error)
         what = f"signal {command.name!r}" if command.name else "cancel"
         _log.error("Orbit refused the %s for the task %s: %s: %s", what, command.reference, code, message)
         self._commands.filter(pk=command.pk).update(

@@ -69,7 +69,7 @@ class Work(NamedTuple):
     entries: list[DueEntry]
     has_commands: bool
     has_keys: bool
-    has_erasures: bool
+    has_erasures: bool  # or changes of schedules
 
 
 class OutboxTable(Table[DueEntry]):

@@ -14,6 +14,7 @@ import itertools
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -85,6 +86,12 @@ class RoundResult:
     later: int = 0
     may_have_more: bool = field(default=False, compare=False, repr=False)  # that was already due in this round
     has_more_to_erase: bool = field(default=False, compare=False, repr=False)
+
+    def _count(self, outcomes: Counter[str]) -> None:
+        self.seen += outcomes.total()
+        self.sent += outcomes[OutboxState.SENT]
+        self.refused += outcomes[OutboxState.REFUSED]
+        self.later += outcomes[OutboxState.PENDING]
 
 
 class Relay:
@@ -223,11 +230,9 @@ class Relay:
         done.seen = max(done.seen, recorded)
         done.may_have_more = work.has_commands or bool(choice.waiting) or recorded < len(work.entries)
         if work.has_commands:
-            outcomes = self._commands.deliver_due(self._outage)
-            done.seen += outcomes.total()
-            done.sent += outcomes[OutboxState.SENT]
-            done.refused += outcomes[OutboxState.REFUSED]
-            done.later += outcomes[OutboxState.PENDING]
+            done._count(self._commands.deliver_due(self._outage))
+        if work.has_erasures and not self._outage.is_detected:
+            done._count(self._commands.change_schedules(self._outage))
         if work.has_erasures and not self._outage.is_detected:
             done.has_more_to_erase = self._erase_due()
         return done

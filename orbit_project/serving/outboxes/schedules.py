@@ -1,0 +1,23 @@
+"""Applies the change of a schedule that a Django project has stored next to its outbox."""
+
+import json
+
+from tasks_app.domain import deletion
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.plans import editing
+from tasks_app.domain.plans.definitions import read_definition
+from tasks_app.domain.tasks.submission.outbox_requests import plan_task_of
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.shared.outbox.schedules import Change
+from tasks_app.wire.strict_json import parse_document
+
+
+def apply_change(principal: Principal, change: Change) -> None:
+    """Has the effect of the SDK's `ScheduleChange.send`. Raises OrbitError."""
+    if change.request is not None:
+        times, task = json.dumps(change.times, separators=(",", ":")), plan_task_of(principal, change.request)
+        text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{task}}}'
+        editing.set_by_name(principal, change.name, read_definition(parse_document(text)), actor=SYSTEM)
+    for name in change.deleted:
+        if (plan_id := editing.id_of(principal, name)) is not None:
+            deletion.delete_plan(principal, plan_id, actor=SYSTEM)

@@ -1,0 +1,65 @@
+"""Keeps the stored changes of each schedule in order, for any number of relays.
+
+They share the state of erasures, so the same poll finds them, and the relays of earlier releases ignore them.
+
+A late copy of a change would undo the next one. So a relay claims a change before sending it, and the next one waits
+until it is delivered or refused. A failed attempt keeps its claim, because its request may still arrive.
+"""
+
+import json
+import secrets
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from .erasures import DUE_ERASURES, ERASURES_PER_ROUND, STATE, Database
+
+ACTION = "SCHEDULE"
+CLAIM_SECONDS = 60.0
+WAIT_SECONDS = 1.0  # between two checks of a change that is behind another one
+_COMMANDS = "orbit_outbox_outboxcommand"
+
+
+class Change(NamedTuple):
+    """The command's payload has the fields after `name`. Without a `request`, the change only deletes plans."""
+
+    id: int
+    name: str
+    deleted: list[str]
+    times: dict[str, Any]
+    request: str | None
+
+
+def claim_due(database: Database, destination: str) -> Iterator[Change]:
+    """Claim some of the due changes, each when the caller asks for it."""
+    due = f"SELECT id, action, reference {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
+    for change_id, action, reference in sorted(database.execute(due, destination, database.timestamp())):
+        if action != ACTION:
+            continue
+        # CASE keeps the planner from choosing the index on the state, which can match many rows.
+        waiting = f"CASE WHEN state = '{STATE}' AND destination = %s AND id < %s THEN 1 ELSE 0 END = 1"
+        earlier = f"SELECT 1 FROM {_COMMANDS} WHERE reference = %s AND {waiting} LIMIT 1"
+        if database.execute(earlier, reference, destination, change_id):
+            _hold(database, change_id, WAIT_SECONDS, claim="")
+            continue
+        claim = secrets.token_hex(16)
+        _hold(database, change_id, CLAIM_SECONDS, claim=claim)
+        claimed = f"SELECT name, payload FROM {_COMMANDS} WHERE id = %s AND error_code = %s"
+        for name, payload in database.execute(claimed, change_id, claim):
+            members = json.loads(payload)
+            yield Change(change_id, name, members["deleted"], members["times"], members["request"])
+
+
+def _hold(database: Database, change_id: int, seconds: float, *, claim: str) -> None:
+    """Does nothing if another relay was faster."""
+    is_due = f"CASE WHEN state = '{STATE}' AND next_attempt_at <= %s THEN 1 ELSE 0 END = 1"
+    statement = f"UPDATE {_COMMANDS} SET next_attempt_at = %s, error_code = %s WHERE id = %s AND {is_due}"
+    database.execute(statement, database.timestamp(seconds=seconds), claim, change_id, database.timestamp())
+
+
+def record_delivery(database: Database, change: Change) -> None:
+    database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", change.id)
+
+
+def record_refusal(database: Database, change: Change, code: str, message: str) -> None:
+    refused = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
+    database.execute(f"UPDATE {_COMMANDS} SET {refused} WHERE id = %s", code, message, database.timestamp(), change.id)

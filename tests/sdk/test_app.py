@@ -418,3 +418,8 @@ def test_one_attempt_of_a_task_can_be_run_as_a_handler(app: App) -> None:
     done = run_handler(export.handler(), export.payload(args=(3,)), cancel_reason="ATTEMPT_TIMEOUT")
 
     assert (done.outcome, cleaned) == ("CANCELED", [3])
+
+
+def test_a_retry_delay_that_is_text_is_refused_by_name() -> None:
+    with pytest.raises(TypeError, match="after must be a number of seconds or a timedelta, not str"):
+        Retry(after="1")

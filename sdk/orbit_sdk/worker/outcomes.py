@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, SupportsFloat
 
 from orbit_sdk import attempt_scope, limits
 from orbit_sdk.encoding.instants import seconds_of
@@ -36,6 +36,8 @@ class Retry(HandlerExit):
     """Retry the task if its policy allows. `after` (seconds or a timedelta) overrides the policy's backoff."""
 
     def __init__(self, message: object = "", *, after: float | timedelta | None = None, code: str = "RETRY") -> None:
+        if not isinstance(after, SupportsFloat | timedelta | None):  # such as the text of a Retry-After header
+            raise TypeError(f"Retry: after must be a number of seconds or a timedelta, not {type(after).__name__}")
         seconds = None if after is None else seconds_of(after)
         if seconds is not None and not 0 <= seconds * 1000 <= limits.HORIZON_MS_MAX:
             raise ConfigError(f"Retry: after must be 0 to {limits.HORIZON_MS_MAX // 1000} seconds")

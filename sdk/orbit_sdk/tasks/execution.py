@@ -80,6 +80,11 @@ class _Unsuppressed:
         self.manager.__exit__(*exception)
 
 
+def require_explicit_retry(ctx: Context, error: BaseException) -> None:
+    """Withdraw a request for a retry that is due only to `retry_on`. Only the mode ON_REQUEST is affected."""
+    ctx._retry_requested &= _requests_retry(error, ())
+
+
 def is_suspension(error: BaseException) -> bool:
     """Whether the exception only means that the task waits."""
     return all(isinstance(leaf, Suspended) for leaf in _leaves(error))

@@ -28,10 +28,21 @@ def options_of(task: "DjangoTask", backend: "DjangoBackend | None" = None) -> Ta
     The settings are those of `backend`, by default the task's own. Raises ConfigError.
     """
     settings = (backend or task.get_backend()).options
+    options = _before_defaults(task, settings)
+    return _with_defaults(options, _defaults(settings), task).without(getattr(task, "_cleared", ()))
+
+
+def retry_on_applies_on_request(task: "DjangoTask", backend: "DjangoBackend") -> bool:
+    """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`."""
+    settings = backend.options
+    return _before_defaults(task, settings).retry_on is not None or _retries_on_request(_defaults(settings))
+
+
+def _before_defaults(task: "DjangoTask", settings: Mapping[str, Any]) -> TaskOptions:
     options = own_options(task)
     for pattern in _matching_patterns(settings, task.module_path):
         options = options.over(_options_for_pattern(settings, pattern))
-    return _with_defaults(options, _defaults(settings), task).without(getattr(task, "_cleared", ()))
+    return options
 
 
 def own_options(task: "DjangoTask") -> TaskOptions:

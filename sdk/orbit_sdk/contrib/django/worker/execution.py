@@ -21,7 +21,7 @@ from orbit_sdk.contrib.django import compat, signals
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask, TaskResultStatus, task_backends
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext, open_atomic_blocks
-from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of
+from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of, retry_on_applies_on_request
 from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, known_task, read_payload
 from orbit_sdk.contrib.django.defining.task import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.contrib.django.results.building import class_path, running_result
@@ -45,6 +45,7 @@ from orbit_sdk.tasks.execution import (
     load_middleware,
     reconciler,
     register,
+    require_explicit_retry,
 )
 from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
@@ -161,6 +162,8 @@ def run_attempt(
     except BaseException as error:
         if is_suspension(error) or is_simulated_crash(error):
             raise
+        if options.retry_on and not retry_on_applies_on_request(task, backend):
+            require_explicit_retry(ctx, error)  # The options lack a policy that `using()` has set.
         reported = _exception_to_report(error, ctx)
         will_raise(reported)
         _record_exception(result, ctx, error, reported)

@@ -261,6 +261,23 @@ def test_a_default_retry_on_needs_on_request_as_the_default(memory, default, own
         assert memory.run(task(throw, retry=own, reconcile=lambda: None).enqueue()).attempts == attempts
 
 
+@pytest.mark.parametrize(
+    ("retry", "retry_on", "error", "attempts"),
+    [
+        (ON_REQUEST, None, OSError, 1),
+        (ON_REQUEST, None, Retry, 2),
+        (ON_REQUEST, OSError, OSError, 2),
+        (None, None, OSError, 3),
+    ],
+)
+def test_on_request_for_one_call_ignores_an_ordinary_default_retry_on(memory, retry, retry_on, error, attempts):
+    defined["error"] = error()
+    options = {"DEFAULTS": {"retry": RetryPolicy.safe(3, initial_backoff_ms=0), "retry_on": OSError}}
+
+    with override_settings(TASKS={"default": {"BACKEND": ORBIT, "QUEUES": [], "OPTIONS": options}}):
+        assert memory.run(task(throw, retry_on=retry_on).using(retry=retry).enqueue()).attempts == attempts
+
+
 def test_the_immediate_backend_skips_sleeps_and_does_not_retry():
     with project(IMMEDIATE):
         result = task(sleep_and_fail, takes_context=True, steps=True, retry=2).enqueue()

@@ -127,3 +127,23 @@ def test_a_refusal_is_reported_and_blocks_nothing(send, report, caplog):
     report.set_schedule("b", "@daily", args=[CUSTOMER])
     send()
     assert set(plans(send)) == {"b"}
+
+
+@pytest.mark.parametrize("send", ["sdk"], indirect=True)
+@pytest.mark.parametrize(
+    ("error", "is_kept"),
+    [
+        (orbit_sdk.PermissionDenied(code="PERMISSION_DENIED", status=403, message="plans:manage"), True),
+        (orbit_sdk.NotFound(code="NOT_FOUND", status=404, message="no such path"), True),
+        (orbit_sdk.NotFound(code="NOT_FOUND", status=404, message="no such queue"), False),
+    ],
+)
+def test_a_change_waits_for_a_permission_or_an_upgrade(send, report, caplog, error, is_kept):
+    report.set_schedule("a", "@daily", args=[CUSTOMER])
+    with delivery(send, error):
+        send()
+    assert caplog.records[-1].levelname == ("WARNING" if is_kept else "ERROR")
+
+    OutboxCommand.objects.update(next_attempt_at=timezone.now())
+    send()
+    assert ("a" in plans(send)) == is_kept

@@ -55,6 +55,11 @@ def _refusal_of(error: OrbitError) -> tuple[str, str]:
     return (error.code, error.message) if isinstance(error, ApiError) else ("INVALID_ARGUMENT", str(error))
 
 
+def _needs_permission_or_upgrade(error: OrbitError) -> bool:
+    """Only the message tells a missing route from a missing queue."""
+    return isinstance(error, PermissionDenied) or (isinstance(error, NotFound) and "no such path" in error.message)
+
+
 class CommandRelay:
     """Delivers the commands of one database and destination."""
 
@@ -83,6 +88,10 @@ class CommandRelay:
                 task = None if change.request is None else decode_request(change.request)
                 ScheduleChange(change.name, change.deleted, change.times, task).send(self._client)
             except PERMANENT as error:
+                if _needs_permission_or_upgrade(error):  # Not an outage, which would hold up the relay's other work.
+                    _log.warning("The schedule %s waits for a permission or a newer server: %s", change.name, error)
+                    outcomes[OutboxState.PENDING] += 1
+                    continue
                 _log.error("Orbit refused the change of the schedule %s: %s: %s", change.name, *_refusal_of(error))
                 schedules.record_refusal(self._table, change, *_refusal_of(error))
                 outcomes[OutboxState.REFUSED] += 1

@@ -6,7 +6,7 @@ One statement reads every kind of work. With several, a task could move from one
 from collections.abc import Collection
 from enum import Enum
 
-from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, Value, When
+from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, Subquery, Value, When
 
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tenants.credentials import Principal
@@ -37,11 +37,13 @@ def find(
     now_us = database_now_us()
     namespace = Namespace.objects.get(pk=principal.namespace_id)
     is_paused = dict(Queue.objects.filter(namespace=namespace, pk__in=queue_ids).values_list("pk", "paused"))
-    served = _served(namespace, handlers)
+    served = list(_served(namespace, handlers).values_list("pk", flat=True))
     tasks = Task.objects.filter(queue_id__in=list(is_paused))
 
     open_queues = [queue_id for queue_id, paused in is_paused.items() if not paused]
-    ready = _unblocked(namespace).filter(queue_id__in=open_queues, handler__in=served)
+    # The lane precedes the handler in the claim index. Without it, the backlogs of other handlers would be read.
+    ready = _unblocked(namespace).filter(queue_id__in=open_queues, lane__in=Lane.values, handler__in=served)
+    ready = ready.filter(dispatch_at__isnull=False)  # Always true. PostgreSQL needs it to use that index.
     if not resource_keys:
         ready = ready.filter(resource=None)
     reserved = tasks.filter(state=TaskState.RESERVED, handler__in=served)
@@ -51,7 +53,9 @@ def find(
     unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
     plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
     live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
-    parents = Wait.objects.filter(~Exists(live_child), child_id__isnull=False, task__queue_id__in=list(is_paused))
+    # Not a join, which could begin by reading every task of the queues.
+    waits = Wait.objects.alias(queue=Subquery(Task.objects.filter(pk=OuterRef("task_id")).values("queue_id")))
+    parents = waits.filter(~Exists(live_child), child_id__isnull=False, queue__in=list(is_paused))
 
     is_being_asked = Q(asked_at__isnull=False, answered_at=None) | Q(asked_at__gt=F("answered_at"))
     inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=list(is_paused), handler_ref__in=served)

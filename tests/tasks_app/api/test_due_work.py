@@ -1,8 +1,11 @@
 """`POST /v1/tasks:due`: what keeps a worker with `--burst` running."""
 
 import pytest
+from django.utils import timezone
 
 from tasks_app.domain.tasks.workflows.children import ParentWaker
+from tasks_app.models import HandlerPause
+from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.tasks_app import factories as f
 
 pytestmark = pytest.mark.each_engine
@@ -49,3 +52,18 @@ def test_a_parent_counts_before_it_is_woken(tenant, due):
 
     ParentWaker().step()
     assert due() == "TASKS"
+
+
+def test_the_backlog_of_a_paused_handler_is_not_read(tenant, due):
+    f.submit(tenant, delay_ms=600_000)
+    paused = f.submit(tenant, handler="paused")
+    HandlerPause.objects.create(
+        namespace_id=tenant.namespace_id, handler="paused", reason="r", paused_at=timezone.now()
+    )
+
+    def ask():
+        assert due(handlers=[{"handler": name, "handler_version": "1"} for name in ("h", "paused")]) == "NOTHING"
+
+    alone = work_of(ask)
+    f.backlog(paused, BACKLOG)
+    assert_not_more(work_of(ask), alone)

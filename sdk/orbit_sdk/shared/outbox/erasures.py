@@ -51,6 +51,14 @@ def erase_due(database: Database, destination: str, has_ended: Callable[[str], b
     return len(rows) == ERASURES_PER_ROUND
 
 
+def erase_ended(database: Database, destination: str, has_ended: Callable[[str], bool]) -> None:
+    """Check every erasure once, whether or not it is due."""
+    waiting = f"SELECT id, entry_id FROM {_COMMANDS} WHERE state = '{STATE}' AND destination = %s AND action = %s"
+    for erasure_id, entry_id in database.execute(waiting, destination, ACTION):
+        if _erase_entry(database, entry_id, has_ended):
+            database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure_id)
+
+
 def _erase_entry(database: Database, entry_id: int, has_ended: Callable[[str], bool]) -> bool:
     """Return False if the entry needs its arguments. Only a sent or canceled entry can never be sent again."""
     entries = database.execute(f"SELECT request, task_id, error_code FROM {_ENTRIES} WHERE id = %s", entry_id)

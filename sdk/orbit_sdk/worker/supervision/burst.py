@@ -28,7 +28,7 @@ class Burst:
     """Watches the work of `worker`, or of the supervised processes that share its name.
 
     `send` relays the outbox, and returns whether it sent or still expects to send anything. `chores` run when no task
-    is left, and do what the background jobs may not have got to. Both raise OrbitError.
+    is left, and do what the background jobs may not have got to. `finish` runs once, last. All raise OrbitError.
     """
 
     client: OrbitClient
@@ -36,6 +36,7 @@ class Burst:
     health: Health
     send: Callable[[bool], bool] = lambda has_tasks: False
     chores: Sequence[Callable[[], object]] = ()
+    finish: Callable[[], None] = lambda: None
     is_done: bool = field(default=False, init=False)
     _worked_at: float = field(default_factory=time.monotonic, init=False)
 
@@ -63,7 +64,10 @@ class Burst:
             if self.send(has_work) or has_work:
                 return False
             self._do_chores()
-        return not self._has_work()
+        if self._has_work():
+            return False
+        self.finish()
+        return True
 
     def _has_work(self) -> bool:
         due = self._ask()

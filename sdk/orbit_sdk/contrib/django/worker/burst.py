@@ -7,16 +7,17 @@ from typing import TypeVar
 
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
-from django.db.models import Max
+from django.db.models import Exists, Max, OuterRef, Q
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database
 from orbit_sdk.contrib.django.outbox.relay.command_relay import LONGEST_DELAY_SECONDS
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.errors import OrbitError
+from orbit_sdk.shared.outbox import erasures, schedules
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 T = TypeVar("T")
@@ -25,12 +26,20 @@ POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 
 class BurstOutbox:
-    """Entries that a full queue has postponed get one more try after the last task, which may have made room."""
+    """Entries that a full queue has postponed get one more try after the last task, which may have made room.
+
+    Cancels, signals and changes of schedules must be delivered, unless they wait for an entry that stays unsent.
+    """
 
     def __init__(self, relay: Relay, alias: str) -> None:
         self._relay = relay
         entries = OutboxEntry.objects.using(database())
         self._pending = entries.filter(destination=destination_of(alias), state=OutboxState.PENDING)
+        unsent = entries.exclude(state=OutboxState.SENT).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
+        is_for_task = Q(~Exists(unsent.filter(pk=OuterRef("entry_id"))), state=OutboxState.PENDING)
+        self._commands = OutboxCommand.objects.using(database()).filter(
+            is_for_task | Q(state=erasures.STATE, action=schedules.ACTION), destination=destination_of(alias)
+        )
         self._last_try_at: datetime | None = None
 
     def send(self, has_tasks: bool) -> bool:
@@ -45,9 +54,9 @@ class BurstOutbox:
         if self._last_try_at is None:
             soon = self._pending.filter(next_attempt_at__lte=now + POSTPONED_MAX)
             self._last_try_at = max(now, soon.aggregate(last=Max("next_attempt_at"))["last"] or now)
-        is_waiting = self._pending.filter(next_attempt_at__lte=self._last_try_at).exists()
+        is_waiting = self._pending.filter(next_attempt_at__lte=self._last_try_at).exists() or self._commands.exists()
         if is_waiting and now > self._last_try_at + POSTPONED_MAX:
-            raise OrbitError("the outbox has entries that cannot be sent")
+            raise OrbitError("the outbox has tasks, cancels, signals or changes of schedules that cannot be sent")
         return is_waiting
 
 

@@ -98,7 +98,9 @@ class ProjectService:
             chores.append(partial(read_to_end, settled.run_once))
         burst = Burst(self.client, worker, health, chores=[partial(with_database, chore) for chore in chores])
         if has_relay:
-            burst.send = partial(with_database, BurstOutbox(self._relay(), self._alias).send)
+            relay = self._relay()
+            burst.send = partial(with_database, BurstOutbox(relay, self._alias).send)
+            burst.finish = partial(with_database, relay.erase_ended)
         return burst
 
     def _relay(self) -> Relay:

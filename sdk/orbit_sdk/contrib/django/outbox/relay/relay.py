@@ -52,7 +52,7 @@ from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
 from orbit_sdk.shared.outbox.cancels import not_behind_cancels
-from orbit_sdk.shared.outbox.erasures import erase_due
+from orbit_sdk.shared.outbox.erasures import erase_due, erase_ended
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation
 from orbit_sdk.shared.outbox.pruning import Pruner, Release
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
@@ -181,11 +181,15 @@ class Relay:
                     pacer.wait_for_work()
 
     def catch_up(self) -> bool:
-        """Do one round of `run`, and return whether it achieved anything. Raises OrbitError, also in an outage."""
+        """Do one round of `run`, and return whether it sent or pruned. Raises OrbitError, also in an outage."""
         done = self.run_once()
         if self._outage.is_detected and done.later and not done.sent:
             raise OrbitError("the outbox cannot be sent, because Orbit is unavailable")
-        return self._prune_if_due(None) or done.has_more_to_erase or done.sent + done.refused > 0
+        return self._prune_if_due(None) or done.sent + done.refused > 0
+
+    def erase_ended(self) -> None:
+        """Erase the arguments of every sensitive task that has ended, without waiting. Raises OrbitError."""
+        erase_ended(self._table, self._destination, self._has_ended)
 
     def _prune_if_due(self, kept: timedelta | None) -> bool:
         """Delete one batch of expired entries, and return whether there may be more."""

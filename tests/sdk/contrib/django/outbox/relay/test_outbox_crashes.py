@@ -42,7 +42,7 @@ def test_each_committed_row_is_submitted_exactly_once_wherever_the_relay_dies(
 
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
-    assert result["deaths"] >= 2 * (5 + 2 + 2), "before and after five reads, two requests and two updates"
+    assert result["deaths"] >= 2 * (4 + 2 + 2), "before and after four reads, two requests and two updates"
     assert len(tasks) == (result["deaths"] + 1) * ENTRIES
     assert sorted(result["entries"]) == sorted([task.task_id, "SENT"] for task in tasks)
 

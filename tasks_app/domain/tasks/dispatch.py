@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, run_verified_transaction
+from tasks_app.domain.limits.queue_limits import of_queues_query
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.attempts import attempts, starting
 from tasks_app.domain.tasks.attempts.starting import StartBatch
@@ -54,7 +55,8 @@ def _is_mixed(items: Sequence[Item]) -> bool:
 def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> Cycle:
     def run(tx: Tx) -> Cycle:
         ledger = Ledger(tx)
-        batch = attempts.lock(tx, items, wait=False)
+        limits = [] if request is None else [of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)]
+        batch = attempts.lock(tx, items, wait=False, claim_limits=limits)
         results = attempts.move_in(ledger, batch, items)
         claimed = None if request is None else _claim(ledger, batch, request, items, results)
         starting.flush_and_spend(ledger, batch)

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from tasks_app.databases import crash_points
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.fairness.backlogs import KeyLimit
 from tasks_app.domain.tasks.attempts import finishing, releasing, renewing, starting
@@ -53,11 +54,12 @@ def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
     return results
 
 
-def lock(tx: Tx, items: Sequence[Item], *, wait: bool) -> StartBatch:
+def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_limits: Sequence[Query] = ()) -> StartBatch:
     """Locks the tasks of the items and of their successors with one statement."""
     starts = [item for item in items if isinstance(item, StartItem)]
     starts += filter(None, (item.next_start for item in items if isinstance(item, FinishItem)))
-    return starting.lock_and_authorize(tx, starts, wait=wait, also_lock={item.held.task_id for item in items})
+    task_ids = {item.held.task_id for item in items}
+    return starting.lock_and_authorize(tx, starts, wait=wait, also_lock=task_ids, claim_limits=claim_limits)
 
 
 def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Result]:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import key_gates, queue_limits
 from tasks_app.domain.limits.gates import Gate
@@ -80,14 +81,22 @@ class StartBatch:
 
 
 def lock_and_authorize(
-    tx: Tx, items: Sequence[StartItem], *, wait: bool, also_lock: Collection[str] = ()
+    tx: Tx,
+    items: Sequence[StartItem],
+    *,
+    wait: bool,
+    also_lock: Collection[str] = (),
+    claim_limits: Sequence[Query] = (),
 ) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
 
-    If fairness keys have limits, those take another one.
+    If fairness keys have limits, those take another one. Without starts, the query in `claim_limits` replaces the
+    clock's, so that the transaction's claim need not run it.
     """
     if not items:
-        return StartBatch(LockedTasks(tx, also_lock, wait=wait), Grants(), queues={}, applications={}, keys={})
+        tasks = LockedTasks(tx, also_lock, wait=wait, with_clock=claim_limits)
+        limits = queue_limits.by_queue(tx, tasks.also_read[0]) if claim_limits else {}
+        return StartBatch(tasks, Grants(limits), queues={}, applications={}, keys={})
     task_ids = sorted({item.held.task_id for item in items})
     credential_ids = sorted({item.starter.credential_id for item in items})
     queries = [queue_limits.of_tasks_query(tx, task_ids), *(principal_query(tx, one) for one in credential_ids)]

@@ -1,4 +1,4 @@
-"""Installs the Debian packages that the tests need: MariaDB, PostgreSQL, PgBouncer and headers for mysqlclient."""
+"""Installs the Debian packages that the tests need: database servers, PgBouncer, Redis and mysqlclient's headers."""
 
 import contextlib
 import os
@@ -28,6 +28,8 @@ def missing() -> list[str]:
         names.append("postgresql")
     if find_program("pgbouncer") is None:
         names.append("pgbouncer")
+    if find_program("redis-server") is None:  # Celery on Redis is the reference for Celery on Orbit.
+        names.append("redis-server")
     if not environment.is_installed("mysql"):
         names += _missing_for_the_driver()
     return names

@@ -8,6 +8,7 @@ import secrets
 
 _DIRECT = "orbit-direct:"
 _OUTBOX = "django:orbit-outbox:"  # SDKs of every release take a key that begins with "django:" for a generated one.
+_LABEL = "[!-~]{1,85}"
 _RANDOM = "[A-Za-z0-9_-]{22}"
 
 
@@ -15,8 +16,10 @@ def new_direct_key() -> str:
     return _DIRECT + secrets.token_urlsafe(16)
 
 
-def new_outbox_key() -> str:
-    return _OUTBOX + secrets.token_urlsafe(16)
+def new_outbox_key(label: str = "") -> str:
+    """A search for the keys that start with `label` finds the task, if a key can hold that text."""
+    prefix = f"{label}:" if re.fullmatch(_LABEL, label) else ""
+    return prefix + _OUTBOX + secrets.token_urlsafe(16)
 
 
 def is_direct_key(key: str) -> bool:
@@ -24,4 +27,4 @@ def is_direct_key(key: str) -> bool:
 
 
 def is_outbox_key(key: str) -> bool:
-    return re.fullmatch(_OUTBOX + _RANDOM, key) is not None
+    return re.fullmatch(f"(?:{_LABEL}:)?{_OUTBOX}{_RANDOM}", key) is not None

@@ -29,6 +29,11 @@ class ExtensibleWorker(Worker):
             self.queue_ids = [*self.queue_ids, queue_id]
         self._call_soon(Runtime.announce, self._profile())
 
+    @property
+    def is_draining(self) -> bool:
+        runtime = self._runtime
+        return runtime is not None and runtime.protocol.draining
+
     def is_saturated(self) -> bool:
         """Whether the worker runs in this process and has no free slot. Any thread may ask."""
         runtime = self._runtime

@@ -104,6 +104,7 @@ _OPTIONS = (
     "NODE",
     "LOGIN_KEY",
     "SCHEDULE_SOURCE",
+    "CELERY_APP",
 )
 
 

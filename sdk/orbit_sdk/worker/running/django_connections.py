@@ -34,11 +34,11 @@ _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would en
 @contextmanager
 def fresh_connections() -> Iterator[None]:
     """Reset this thread's connections before and after the block. A failure to do so is printed, not raised."""
-    _reset_connections()
+    reset_connections()
     try:
         yield
     finally:
-        _reset_connections()
+        reset_connections()
 
 
 @contextmanager
@@ -138,11 +138,11 @@ class DatabaseThreads:
         context = sync.ThreadSensitiveContext()
         sync.SyncToAsync.thread_sensitive_context.set(context)
         sync.SyncToAsync.context_to_thread_executor[context] = executor
-        executor.submit(_reset_connections)
+        executor.submit(reset_connections)
         try:
             yield executor
         finally:
-            reset = asyncio.wrap_future(executor.submit(_reset_connections))
+            reset = asyncio.wrap_future(executor.submit(reset_connections))
             while not reset.done():
                 with suppress(asyncio.CancelledError):  # the handler has ended, and its outcome is final
                     await asyncio.shield(reset)
@@ -200,7 +200,7 @@ def _remember_new_connections(signals: ModuleType) -> None:
     signals.connection_created.connect(_remember, dispatch_uid=__name__)
 
 
-def _reset_connections() -> None:
+def reset_connections() -> None:
     if (connections := _connections()) is None:
         return
     _watch_new_connections()

@@ -17,7 +17,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -36,6 +36,7 @@ from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.running.django_connections import fresh_connections
 from orbit_sdk.worker.running.execution import KnownOutcome, OnOutcome, execute
 from orbit_sdk.worker.running.forks import detach_on_fork, guarded_forks, stop_signals_blocked
+from orbit_sdk.worker.running.overseers import Overseer, SetOverseer, to_worker
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, elapsed
 
@@ -102,6 +103,13 @@ class _NotStarted(Exception):
     """The child failed to start, so no handler ran."""
 
 
+class _Stopped(Exception):
+    """The child was killed for its overseer."""
+
+    def __init__(self, report: Report) -> None:
+        self.report = report
+
+
 class _Child:
     def __init__(self, credentials: Credentials) -> None:
         context = multiprocessing.get_context("spawn")
@@ -139,6 +147,21 @@ class _Child:
         if sys.platform != "win32" and self.process.pid is not None:
             with suppress(ProcessLookupError, PermissionError):  # the group is empty, or does not exist yet
                 os.killpg(self.process.pid, signal.SIGKILL)
+
+    def oversee(self, overseer: Overseer, context: Context) -> None:
+        """Kill the child if `overseer` says so, and then raise _Stopped or EOFError."""
+        if self.process.pid is None or (report := overseer(context, self.process.pid)) is None:
+            return
+        self.kill()
+        self.process.join()
+        if any(isinstance(message, SetOverseer) for message in self._last_messages()):
+            raise EOFError("it had just dismissed its overseer, so its outcome is unknown")
+        raise _Stopped(report)
+
+    def _last_messages(self) -> Iterator[object]:
+        with suppress(EOFError, OSError):  # the end of the pipe, perhaps within a message
+            while self.pipe.poll():
+                yield self.pipe.recv()
 
     def ask_to_exit(self) -> None:
         with suppress(OSError):  # It has died already.
@@ -194,6 +217,9 @@ class ProcessHandlers:
         try:
             # It may have been cancelled while the child was starting.
             report = Report("CANCELED") if context.cancelled else self._supervise(child, job, context, attempt, note)
+        except _Stopped as stopped:
+            self._discard(child)
+            return stopped.report
         except (EOFError, OSError):
             self._discard(child)
             note(known)
@@ -269,6 +295,7 @@ class ProcessHandlers:
         child.pipe.send(job)
         sent: tuple[str | None, float, Credentials] = (None, job.lease_ends_at, job.credentials)
         kill_at = attempt.hard_deadline + OVERDUE_SECONDS
+        overseer: Overseer | None = None
         while elapsed() < kill_at:
             status = (context.cancel_reason, attempt.lease_ends_at, self.credentials)
             if status != sent:
@@ -281,10 +308,14 @@ class ProcessHandlers:
                         return report
                     case _Outcome(known):
                         note(known)
+                    case SetOverseer() as change:
+                        overseer = change.overseer
                     case str(text):
                         context._write_log(text)
                     case progress:
                         context.progress(*progress)
+            if overseer is not None:
+                child.oversee(overseer, context)
         child.kill()
         raise EOFError("it did not stop after its lease was lost")
 
@@ -334,6 +365,7 @@ class _JobRunner:
             if isinstance(job.handler.function, PreparedCall):
                 job.handler.function.prepare()
             inherit_json_output()  # Loading a task may have added log handlers.
+            to_worker.set(partial(self._send, job))
             with fresh_connections():
                 on_outcome = partial(self._send_outcome, job)
                 report = execute(job.handler, context, with_traceback=job.with_traceback, on_outcome=on_outcome)

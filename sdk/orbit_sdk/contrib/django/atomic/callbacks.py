@@ -6,7 +6,7 @@ runs before the commit. No other may: a rollback would not undo its effect.
 
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
+from functools import partial, singledispatch
 from types import MethodType
 from typing import Any
 
@@ -92,6 +92,12 @@ class Callbacks:
             self._ctx.log.warning(_CAN_BE_LOST, getattr(function, "__qualname__", type(function).__name__))
 
 
+@singledispatch
+def sends_through_outbox(task: Any) -> bool:
+    """Another task library registers its classes here, to say whether their `delay()` writes to the outbox."""
+    return False
+
+
 def _only_uses_outbox(callback: Callback) -> bool:
     if _is_outbox_method(_without_arguments(callback)):
         return True
@@ -115,6 +121,8 @@ def _is_outbox_method(callee: object) -> bool:
         return False
     owner: Any = callee.owner
     kind = type(owner)
+    if sends_through_outbox.dispatch(kind)(owner):
+        return True
     if issubclass(kind, AppTask):
         return bool(owner.app.config.outbox)
     if issubclass(kind, Flow):

@@ -13,13 +13,13 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
     """Wake the relay once the current transaction has committed, or now if there is none. Never waits or raises."""
     in_memory.note_outbox_entry()
     connection = connections[using]
-    if not IS_SUPPORTED or not _runs_commit_hooks(connection):
+    if not IS_SUPPORTED or not runs_commit_hooks(connection):
         return
     address = address_of(connection.settings_dict, destination)
     connection.on_commit(lambda: wake_relay(address), robust=True)
 
 
-def _runs_commit_hooks(connection: Any) -> bool:
+def runs_commit_hooks(connection: Any) -> bool:
     """False under manual transaction management, and in a `TestCase`, which never commits and may count the hooks."""
     if not connection.in_atomic_block:
         return bool(connection.get_autocommit())

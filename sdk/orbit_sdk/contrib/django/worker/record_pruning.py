@@ -72,4 +72,5 @@ def _written_databases() -> list[str]:
     for project in map(ProjectTasks, orbit_backends()):
         aliases.update(options_of(task, project.backend).atomic for task in project.tasks.values())
         aliases.update(task.options.atomic for app in project.apps for task in app.tasks.values())
+        aliases.update(options.atomic for library in project.libraries for options in library.options)
     return [alias for alias in connections if alias in aliases and connections.settings[alias]["NAME"]]

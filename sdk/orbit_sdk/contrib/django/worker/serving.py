@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -79,6 +79,7 @@ class ProjectService:
             DatabaseWatch(is_routine=has_relay).run,
             RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
+            *(partial(library.follow, self.client) for library in self._tasks.libraries if not is_burst),
         ]
         if has_relay and not is_burst:
             jobs.append(partial(self._relay().run, report=health.record_round, is_saturated=is_saturated))
@@ -92,6 +93,7 @@ class ProjectService:
             mail.send_next,
             mail.send_failures,
             lambda: sum(RecordPruner(self.client).delete_batches()),
+            *(partial(library.catch_up, self.client) for library in self._tasks.libraries),
         ]
         if self._tasks.uses_on_settled:
             settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
@@ -123,6 +125,8 @@ class ProjectService:
         This waits up to `wait_seconds` until Orbit is reachable, because a worker needs the ids of its queues.
         """
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
+        for library in self._tasks.libraries:
+            library.set_up()
         has_warned, gives_up_at = False, time.monotonic() + wait_seconds
         while True:
             try:
@@ -162,6 +166,14 @@ class ProjectService:
                 advice = "To add a queue, list it in QUEUES of TASKS."
                 raise ConfigError(f"--queue: there is no queue {name!r}. The queues are: {known}. {advice}") from None
         return list(dict.fromkeys(queues))
+
+    @contextmanager
+    def serving(self, worker: ExtensibleWorker) -> Iterator[None]:
+        """Surround the run of `worker` in this process."""
+        with ExitStack() as entered:
+            for library in self._tasks.libraries:
+                entered.enter_context(library.serving(worker, self.client))
+            yield
 
     @contextmanager
     def discovering_tasks(self, worker: ExtensibleWorker) -> Iterator[None]:

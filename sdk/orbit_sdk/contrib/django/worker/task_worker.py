@@ -15,6 +15,7 @@ from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, declared_task, read_payload
 from orbit_sdk.contrib.django.server.discovery import node_finder
 from orbit_sdk.contrib.django.worker.execution import register_task
+from orbit_sdk.contrib.django.worker.libraries import libraries_of
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
@@ -43,6 +44,7 @@ class ProjectTasks:
         modules.update(task.func.__module__ for task in self.tasks.values())
         defined = [value for name in modules if name in sys.modules for value in vars(sys.modules[name]).values()]
         self._apps = {id(value): value for value in defined if isinstance(value, App)}
+        self.libraries = libraries_of(alias)
 
     @property
     def apps(self) -> list[App]:
@@ -51,8 +53,9 @@ class ProjectTasks:
 
     @property
     def queues(self) -> list[str]:
-        """The queues of the backend, of its tasks and of the Apps."""
+        """The queues of the backend, of its tasks, of the Apps and of other libraries."""
         found = {*self.backend.queues, *(task.queue_name for task in self.tasks.values())}
+        found.update(*(library.queues for library in self.libraries))
         return sorted(found.union(*(app.queue_names for app in self._apps.values())))
 
     @property
@@ -69,6 +72,8 @@ class ProjectTasks:
         for app in self._apps.values():
             app.register(handlers)
             SettledAppTasks(app)  # refuses an `on_settled` that names no task
+        for library in self.libraries:
+            library.register(handlers)
 
 
 def discover(alias: str) -> dict[str, DjangoTask]:

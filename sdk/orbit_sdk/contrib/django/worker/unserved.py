@@ -18,6 +18,7 @@ from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.worker.execution import register_task
+from orbit_sdk.contrib.django.worker.libraries import libraries_of
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, outbox_entry, project_task
 from orbit_sdk.encoding.jsoncodec import decode
@@ -53,6 +54,7 @@ class UnservedTasks:
         self._client = client
         self._worker = worker
         self._alias = alias
+        self._libraries = {library.version: library for library in libraries_of(alias)}
         self._backlog: Iterator[TaskSummary] | None = None
         self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
         self._reported: set[str] = set()  # ids that need no further examination
@@ -102,19 +104,23 @@ class UnservedTasks:
         return handler is not None and task.queue_id in self._worker.queue_ids
 
     def _examine(self, row: Task, kind: _Kind) -> None:
-        advice = _ADVICE
+        library = self._libraries.get(row.handler_version)
+        advice = _ADVICE if library is None else library.advice
         if is_payload(row.payload):
             close_old_connections()  # This thread may not have used its connection for days.
         entry = outbox_entry(row)
         if entry is not None and not entry.task_id:
             return  # The relay has not stored the receipt yet.
         is_enqueued = entry is not None and (entry.task_id == row.task_id or row.replayed_from is not None)
-        if is_enqueued or self._is_own_child(row):
-            try:
+        try:
+            if is_enqueued or self._is_own_child(row):
                 self._adopt(row)
                 return
-            except ConfigError as error:
-                advice = f"This worker cannot run it: {error}."
+            if library is not None and self._worker.handlers.get(row.handler, row.handler_version) is not None:
+                self._worker.announce(row.queue_id)
+                return
+        except ConfigError as error:
+            advice = f"This worker cannot run it: {error}."
         if row.waiting is not None and row.waiting.reason == "NO_COMPATIBLE_WORKER":
             self._reported.add(row.task_id)
             if kind not in self._reported_kinds:

@@ -195,11 +195,18 @@ class Command(BaseCommand):
                         supervisor.run()
                 elif burst is not None:
                     worker.on_beat = health.record_beat
-                    with in_background(*jobs, partial(burst.run, drain=worker.drain), on_failure=worker.drain):
+                    with (
+                        in_background(*jobs, partial(burst.run, drain=worker.drain), on_failure=worker.drain),
+                        service.serving(worker),
+                    ):
                         _require_finished(run_unsupervised(worker, json=options["json"], is_done=lambda: burst.is_done))
                 else:
                     worker.on_beat = health.record_beat
-                    with in_background(*jobs, on_failure=worker.drain), service.discovering_tasks(worker):
+                    with (
+                        in_background(*jobs, on_failure=worker.drain),
+                        service.discovering_tasks(worker),
+                        service.serving(worker),
+                    ):
                         _require_finished(run_unsupervised(worker, json=options["json"]))
 
     def _list_queues(self, service: ProjectService) -> None:
@@ -216,7 +223,7 @@ class Command(BaseCommand):
             if options["burst"]:
                 take_shared_name(worker)
             release_connections()
-            with service.discovering_tasks(worker):
+            with service.discovering_tasks(worker), service.serving(worker):
                 _require_finished(supervised.run(worker, json=options["json"]))
 
 

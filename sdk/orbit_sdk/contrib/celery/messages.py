@@ -1,0 +1,118 @@
+"""Converts between a Celery message and the payload of a task, which has one of three shapes.
+
+    {"args": […], "kwargs": {…}, "celery": {"reference", "headers", "properties", "embed"}}
+    {"celery": {"reference", "headers", "properties", "body", "content_type", "content_encoding"}}
+    {"celery": {"reference", "id"}}
+
+The first is for a JSON body, and the second has any other in base64. The third is for a message that exceeds Orbit's
+limits on size or JSON. Its `Delivery` then holds one of the other two.
+"""
+
+import base64
+import json
+from dataclasses import dataclass
+from datetime import UTC, datetime, tzinfo
+from typing import Any, Self
+
+import kombu
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu.serialization import prepare_accept_content
+from kombu.utils import json as kombu_json
+
+from orbit_sdk.encoding.jsoncodec import InvalidJson, decode, encode_text
+from orbit_sdk.limits import PAYLOAD_BYTES_MAX
+
+VERSION = "celery"  # of the handler of every Celery task
+JSON = "application/json"
+_ENVELOPE_LEVELS = 5  # the most that a request or a frame puts around a payload or a result
+# Headers that mean the same when they are missing as when they are None.
+_OPTIONAL_HEADERS = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
+
+
+@dataclass(frozen=True)
+class Message:
+    """A message of Celery's protocol 2, after routing and serialization."""
+
+    body: bytes
+    content_type: str
+    content_encoding: str
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+
+    @property
+    def id(self) -> str:
+        return str(self.headers["id"])
+
+    @property
+    def task_name(self) -> str:
+        return str(self.headers["task"])
+
+    def eta(self, zone: tzinfo) -> datetime | None:
+        text = self.headers.get("eta")
+        return maybe_make_aware(maybe_iso8601(text), zone).astimezone(UTC) if text else None
+
+    def as_kombu(self, accept: list[str], *, redelivered: bool = False) -> kombu.Message:
+        """Its `payload` raises ContentDisallowed unless `accept` has the content type or the serializer's name."""
+        return kombu.Message(
+            self.body,
+            content_type=self.content_type,
+            content_encoding=self.content_encoding,
+            headers={**dict.fromkeys(_OPTIONAL_HEADERS), **self.headers},
+            properties=self.properties,
+            delivery_info={**self.properties["delivery_info"], "redelivered": redelivered},
+            accept=prepare_accept_content(accept),
+        )
+
+    def as_payload(self, reference: str) -> dict[str, Any]:
+        headers = {name: one for name, one in self.headers.items() if one is not None or name not in _OPTIONAL_HEADERS}
+        own = json.loads(kombu_json.dumps({"reference": reference, "headers": headers, "properties": self.properties}))
+        if (parts := self._readable_body()) is not None:
+            args, kwargs, embed = parts
+            return {"args": args, "kwargs": kwargs, "celery": {**own, "embed": embed}}
+        own.update(content_type=self.content_type, content_encoding=self.content_encoding)
+        return {"celery": {**own, "body": base64.b64encode(self.body).decode()}}
+
+    def _readable_body(self) -> list[Any] | None:
+        """A project can register its own serializer as JSON, so the body must be restorable byte for byte."""
+        if (self.content_type, self.content_encoding) != (JSON, "utf-8") or self.headers.get("compression"):
+            return None
+        try:
+            parts = json.loads(self.body)
+        except ValueError:
+            return None
+        return parts if isinstance(parts, list) and json.dumps(parts).encode() == self.body else None
+
+    @classmethod
+    def of_payload(cls, payload: dict[str, Any]) -> Self:
+        own = payload["celery"]
+        headers, properties = kombu_json.loads(as_text([own["headers"], own["properties"]]))
+        if "body" in own:
+            return cls(base64.b64decode(own["body"]), own["content_type"], own["content_encoding"], headers, properties)
+        body = as_text([payload["args"], payload["kwargs"], own["embed"]]).encode()
+        return cls(body, JSON, "utf-8", headers, properties)
+
+
+def reference_in(payload: object) -> str | None:
+    """The reference of the payload's `Delivery`, or None if this is not the payload of a Celery task."""
+    match payload:
+        case {"celery": {"reference": str(reference)}} if len(reference) == 32 and reference.isalnum():
+            return reference
+    return None
+
+
+def has_message(payload: dict[str, Any]) -> bool:
+    return "headers" in payload["celery"]
+
+
+def fits_orbit(value: object, bytes_max: int = PAYLOAD_BYTES_MAX) -> bool:
+    """Whether Orbit accepts this JSON value, and returns it unchanged."""
+    try:
+        text = encode_text(value, level=_ENVELOPE_LEVELS)
+        return len(text.encode()) <= bytes_max and as_text(decode(text)) == as_text(value)
+    except InvalidJson:
+        return False
+
+
+def as_text(value: object) -> str:
+    """Write a value from Orbit as Celery would. Orbit reads some numbers as Decimal."""
+    return json.dumps(value, default=float)

@@ -1,0 +1,117 @@
+"""What Celery keeps in its broker or in a worker's memory. The tables are in the outbox's database.
+
+Times are seconds since the epoch, so that USE_TZ does not affect them.
+"""
+
+from __future__ import annotations
+
+from typing import TypeAlias, TypeVar
+
+from django.apps import apps
+from django.db import models, router
+
+# Without a settings module mypy cannot infer the types of fields.
+Text: TypeAlias = "models.Field[str, str]"
+OptionalText: TypeAlias = "models.Field[str | None, str | None]"
+Integer: TypeAlias = "models.Field[int, int]"
+Seconds: TypeAlias = "models.Field[float, float]"
+Flag: TypeAlias = "models.Field[bool, bool]"
+M = TypeVar("M", bound=models.Model)
+
+
+class InOutboxDatabase(models.Manager[M]):
+    def get_queryset(self) -> models.QuerySet[M]:
+        return super().get_queryset().using(router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry")))
+
+
+class State(models.TextChoices):
+    """What Celery has been told about a message."""
+
+    WAITING = "WAITING"  # for its first run, or for a retry
+    RUNNING = "RUNNING"
+    SUCCESS = "SUCCESS"
+    FAILURE = "FAILURE"
+    REVOKED = "REVOKED"
+    IGNORED = "IGNORED"  # It raised `Ignore`, or replaced itself.
+    MOVED = "MOVED"  # Its retry went to another queue or broker.
+
+
+UNFINISHED = (State.WAITING, State.RUNNING)
+
+
+class Delivery(models.Model):
+    """One message, with its retries and replays. The row is deleted when its task has succeeded or is pruned."""
+
+    reference: Text = models.CharField(max_length=32, primary_key=True, help_text="of the outbox entry")
+    id_digest: Text = models.CharField(max_length=32, help_text="a digest of Celery's task ID")
+    queue: Text = models.CharField(max_length=128)
+    state: Text = models.CharField(max_length=7, choices=State.choices, default=State.WAITING)
+    message: OptionalText = models.TextField(null=True, help_text="as JSON, if the task's payload may not hold it")
+    retry: OptionalText = models.TextField(null=True, help_text="the message of the latest retry, as JSON")
+    outcome: OptionalText = models.TextField(null=True, help_text="what an attempt reports to Orbit, as JSON")
+    has_ended: Flag = models.BooleanField(default=False, help_text="its chord has counted it")
+    has_succeeded: Flag = models.BooleanField(default=False, help_text="its chain and callbacks were sent")
+
+    task_id: Text = models.CharField(max_length=32, default="", help_text="Orbit's, once it is known")
+    attempt: Integer = models.BigIntegerField(default=0, help_text="the latest that began")
+    fencing_token: Integer = models.BigIntegerField(default=0, help_text="of that attempt")
+    worker: Text = models.CharField(max_length=255, default="", help_text="the name of the worker that runs it")
+    pid: Integer = models.IntegerField(default=0, help_text="of the process that runs it")
+    starts_at: Seconds = models.FloatField(help_text="when it is due, or when it started")
+
+    check_at: Seconds = models.FloatField(help_text="when it is next compared with Orbit's task")
+    is_urgent: Flag = models.BooleanField(default=False, help_text="that comparison is likely to find a difference")
+
+    objects: models.Manager[Delivery] = InOutboxDatabase()
+    is_repeated = False  # Not stored: the attempt that read this row runs a message that has run before.
+
+    class Meta:
+        default_permissions = ()
+        indexes = [
+            models.Index(fields=["id_digest"], name="orbit_delivery_celery_id"),
+            models.Index(fields=["task_id"], name="orbit_delivery_task"),
+            models.Index(fields=["state", "queue"], name="orbit_delivery_state"),
+            models.Index(fields=["is_urgent", "check_at"], name="orbit_delivery_due"),
+        ]
+        constraints = [
+            models.CheckConstraint(name="orbit_delivery_state_is_known", condition=models.Q(state__in=State.values)),
+        ]
+
+
+class Revocation(models.Model):
+    """A call of `revoke()`. It also applies to a message that is sent later, such as the next one of a chain."""
+
+    id_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of Celery's task ID")
+    signal: Integer = models.SmallIntegerField(default=0, help_text="for a running task; 0 lets it finish")
+    revoked_at: Seconds = models.FloatField(db_index=True)
+
+    objects: models.Manager[Revocation] = InOutboxDatabase()
+
+    class Meta:
+        default_permissions = ()
+
+
+class RateLimit(models.Model):
+    """The starts of a task that has a `rate_limit`."""
+
+    name_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of the task's name")
+    next_start: Seconds = models.FloatField(default=0.0)
+    next_turn: Seconds = models.FloatField(default=0.0, help_text="when the next task that must wait returns")
+
+    objects: models.Manager[RateLimit] = InOutboxDatabase()
+
+    class Meta:
+        default_permissions = ()
+
+
+class Worker(models.Model):
+    """A worker that is connected to Orbit. Health checks read this, because a web process may not reach Orbit."""
+
+    name: Text = models.CharField(max_length=255, primary_key=True, help_text="its node name and process ID")
+    description: Text = models.TextField(help_text="its queues, tasks and concurrency, as JSON")
+    seen_at: Seconds = models.FloatField()
+
+    objects: models.Manager[Worker] = InOutboxDatabase()
+
+    class Meta:
+        default_permissions = ()

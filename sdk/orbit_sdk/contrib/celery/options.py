@@ -1,0 +1,48 @@
+"""Reads Orbit's options for a Celery task from its attribute `orbit` and from `acks_late`."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from celery import Task
+
+from orbit_sdk.contrib.celery import internals
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.models.tasks import RetryPolicy
+from orbit_sdk.states import RetryMode
+from orbit_sdk.tasks.options import TaskOptions, refuse_unknown
+
+NAMES = ("retry", "atomic", "unique", "reconcile", "reconcile_after", "fairness_key", "resource_key")
+CHORD_UNLOCK = "celery.chord_unlock"
+_SAFE_TO_REPEAT = (CHORD_UNLOCK, "celery.accumulate", "celery.backend_cleanup")
+
+
+def options_of(task: Task) -> TaskOptions:
+    """The options in `orbit`. Each annotation changes only those that it names. Raises ConfigError."""
+    try:
+        options = TaskOptions(**_merged(task))
+        options.check_for(task.run, takes_context=False)
+        if options.retry is not None and options.retry.mode == RetryMode.ON_REQUEST:
+            raise ConfigError("retry cannot be RetryPolicy.on_request(): self.retry() does that without an option")
+    except ConfigError as error:
+        raise ConfigError(f"{task.name}: orbit: {error}") from error
+    return options
+
+
+def submission_options(task: Task) -> TaskOptions:
+    """`options_of`, with the retry policy that makes a task run again after a crash if it asks Celery for that."""
+    options = options_of(task)
+    may_repeat = task.acks_late or getattr(task, "retry_on_worker_lost", False) or task.name in _SAFE_TO_REPEAT
+    if may_repeat and options.retry is None and options.reconcile is None:
+        return replace(options, retry=RetryPolicy.safe())
+    return options
+
+
+def _merged(task: Task) -> dict[str, Any]:
+    merged: dict[str, Any] = {}
+    for given in internals.values_of(task, "orbit"):
+        if not isinstance(given, Mapping):
+            raise ConfigError(f"must be a dictionary, not {given!r}")
+        merged.update(given)
+    refuse_unknown(merged, NAMES)
+    return merged

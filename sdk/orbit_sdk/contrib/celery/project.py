@@ -1,0 +1,94 @@
+"""Finds the project's Celery app, its tasks and queues, and the backend in TASKS that carries them."""
+
+import os
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import TYPE_CHECKING
+
+import django
+from celery import Celery, Task
+from celery.app.utils import find_app
+from django.apps import apps
+from django.conf import ENVIRONMENT_VARIABLE, settings
+from django.utils.module_loading import autodiscover_modules
+
+from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery.broker import uses_orbit
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.errors import ConfigError
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.backend import OrbitBackend
+
+APP = "orbit_sdk.contrib.celery"
+
+
+def require_django() -> None:
+    """Set Django up, which a script or the `celery` program may not have done. Raises ConfigError."""
+    if not apps.loading and (settings.configured or ENVIRONMENT_VARIABLE in os.environ):
+        django.setup()
+    if not apps.loading or not apps.is_installed(APP):
+        raise ConfigError(f"the broker orbit:// needs a Django project with {APP!r} in INSTALLED_APPS")
+
+
+def orbit_backend() -> "OrbitBackend":
+    """The backend that has the option CELERY_APP, or else the main one. Raises ConfigError."""
+    backends = list(orbit_backends().values())
+    if not backends:
+        raise ConfigError(f"{APP!r} needs an OrbitBackend in the setting TASKS")
+    return next((one for one in backends if "CELERY_APP" in one.options), backends[0])
+
+
+def celery_app() -> Celery:
+    """The app that CELERY_APP names, or else the current one. Raises ConfigError."""
+    name = orbit_backend().options.get("CELERY_APP")
+    if name is not None:
+        return _named_app(name)
+    if uses_orbit(current := internals.current_app()):
+        return current
+    if apps.ready:
+        autodiscover_modules("tasks")  # Some projects import their app only there.
+    return next(filter(uses_orbit, internals.all_apps()), internals.current_app())
+
+
+def _named_app(name: object) -> Celery:
+    rule = "CELERY_APP must name a Celery app, as `celery --app` does"
+    try:
+        app = find_app(name) if isinstance(name, str) else None
+    except (ImportError, AttributeError, ValueError) as error:
+        raise ConfigError(f"{rule}, but {name!r} cannot be loaded: {error}") from error
+    if not isinstance(app, Celery):
+        raise ConfigError(f"{rule}, not {name!r}")
+    return app
+
+
+@cache
+def all_tasks(app: Celery) -> Mapping[str, Task]:
+    """The app's registry, with every task that a worker would import."""
+    internals.import_tasks(app)
+    registry: Mapping[str, Task] = app.tasks
+    return registry
+
+
+def find_task(app: Celery, name: str) -> Task | None:
+    """`send_task()` may name a task that this process has not imported, and its options must still apply."""
+    return (app.tasks if name in app.tasks or not apps.ready else all_tasks(app)).get(name)
+
+
+def declared_queues(app: Celery) -> set[str]:
+    """The queues that the settings and the tasks name. Routing functions and calls can name others."""
+    found = [
+        app.conf.task_default_queue,
+        *app.amqp.queues,
+        *(getattr(task, "queue", None) for task in all_tasks(app).values()),
+        *(route.get("queue") if isinstance(route, Mapping) else route for route in _static_routes(app)),
+        *((entry.get("options") or {}).get("queue") for entry in app.conf.beat_schedule.values()),
+    ]
+    return {str(getattr(queue, "name", queue)) for queue in found if queue}
+
+
+def _static_routes(app: Celery) -> Iterator[object]:
+    given = app.conf.task_routes
+    for router in given if isinstance(given, list | tuple) else [given]:
+        if isinstance(router, Mapping | list | tuple):
+            yield from dict(router).values()

@@ -1,0 +1,155 @@
+"""Writes a Celery message to the outbox, together with its `Delivery`."""
+
+import json
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from functools import cache, partial
+
+from celery import Celery
+from django.db import Error as DatabaseError
+from django.db import connections, transaction
+
+from orbit_sdk.contrib.celery.errors import unsupported
+from orbit_sdk.contrib.celery.messages import VERSION, Message, fits_orbit
+from orbit_sdk.contrib.celery.models import Delivery
+from orbit_sdk.contrib.celery.options import submission_options
+from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend
+from orbit_sdk.contrib.celery.threads import outside_event_loop
+from orbit_sdk.contrib.celery.transactions import note_sent
+from orbit_sdk.contrib.django.defining.priorities import orbit_priority
+from orbit_sdk.contrib.django.outbox import batches, entries
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import AGED_PRIORITY_MAX
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.shared.generated_keys import new_outbox_key
+from orbit_sdk.tasks.parameters import parameters_of
+from orbit_sdk.tasks.submission_rules import check_submission
+
+_log = logging.getLogger("orbit_sdk.celery")
+FIRST_CHECK_SECONDS = 60.0
+
+
+@dataclass(frozen=True)
+class Outgoing:
+    """A valid message that is not written yet."""
+
+    message: Message
+    key: str
+    task: SubmitTask
+
+    @property
+    def due_at(self) -> float:
+        return time.time() if self.task.available_at is None else self.task.available_at.timestamp()
+
+
+_hold: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold", default=lambda outgoing: False)
+
+
+def send(message: Message, queue: str) -> None:
+    """Write the message in the current transaction, if there is one. Raises ConfigError."""
+    outgoing = outside_event_loop(partial(_prepare, message, queue))
+    if not _hold.get()(outgoing):
+        outside_event_loop(partial(_write_reconnecting, outgoing))
+
+
+@contextmanager
+def holding(hold: Callable[[Outgoing], bool]) -> Iterator[None]:
+    """Offer each message of the block to `hold`. If it returns True, it must see to `write`."""
+    reset_token = _hold.set(hold)
+    try:
+        yield
+    finally:
+        _hold.reset(reset_token)
+
+
+def write(outgoing: Outgoing) -> None:
+    task, reference = outgoing.task, reference_of(outgoing.key)
+    may_join = task.unique_key is not None  # No attempt runs for a call that joins another task.
+    delivery = Delivery(
+        reference=reference,
+        id_digest=reference_of(outgoing.message.id),
+        queue=task.queue,
+        starts_at=outgoing.due_at,
+        check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
+        is_urgent=may_join,
+    )
+    fits = fits_orbit(task.payload)
+    if may_join or not fits:
+        delivery.message = json.dumps(task.payload)
+    if not fits:
+        task = replace(task, payload={"celery": {"reference": reference, "id": outgoing.message.id}})
+    with transaction.atomic(using=entries.database(), savepoint=False):
+        Delivery.objects.bulk_create([delivery])
+        batches.add_new(outgoing.key, task, backend=orbit_backend().alias)
+    note_sent(outgoing.message.id)
+
+
+def _write_reconnecting(outgoing: Outgoing) -> None:
+    """A program without requests, such as `celery beat`, keeps a connection that the database has closed."""
+    connection = connections[entries.database()]
+    may_reconnect = connection.connection is not None and connection.autocommit and not connection.in_atomic_block
+    try:
+        write(outgoing)
+    except DatabaseError:
+        if not may_reconnect:
+            raise
+        connection.close()
+        if not Delivery.objects.filter(reference=reference_of(outgoing.key)).exists():  # The commit may have worked.
+            write(outgoing)
+
+
+def _prepare(message: Message, queue: str) -> Outgoing:
+    if "orbit" in message.properties:
+        raise unsupported("the option orbit in a call", "Set it in the task's decorator or in task_annotations")
+    app, key = celery_app(), new_outbox_key(label=message.id)  # Celery runs a task again if its ID is used again.
+    submission = SubmitTask(
+        queue=queue,
+        handler=message.task_name,
+        handler_version=VERSION,
+        payload=message.as_payload(reference_of(key)),
+        priority=_level(app, message.properties["priority"]),
+        available_at=message.eta(app.timezone),
+    )
+    if (task := find_task(app, message.task_name)) is not None:
+        options = submission_options(task)
+        if options.depends_on_arguments:
+            args, kwargs, _ = message.as_kombu([message.content_type]).payload
+            submission = options.apply(submission, args, kwargs, parameters_of(task.run, takes_context=False))
+        else:
+            submission = options.apply(submission, (), {})
+    check_submission(submission)
+    return Outgoing(message, key, submission)
+
+
+def priority_order(app: Celery) -> str | None:
+    """The broker whose order of priorities the project expects, if it has said so. Raises ConfigError."""
+    order: str | None = app.conf.broker_transport_options.get("priority_order")
+    if order not in (None, "redis", "rabbitmq"):
+        raise ConfigError(f"broker_transport_options: priority_order must be 'redis' or 'rabbitmq', not {order!r}")
+    return order
+
+
+def _level(app: Celery, priority: int | str) -> int:
+    try:
+        level = max(0, min(int(priority), AGED_PRIORITY_MAX))
+    except (TypeError, ValueError):
+        raise ConfigError(f"priority must be an integer, not {priority!r}") from None
+    order = priority_order(app)
+    if order == "redis":
+        return AGED_PRIORITY_MAX - level
+    if level and order is None:
+        _warn_about_order()
+    return level or orbit_priority(0, orbit_backend().known_policy())
+
+
+@cache
+def _warn_about_order() -> None:
+    _log.warning(
+        "Orbit runs larger priorities first, like RabbitMQ and unlike Redis. Set priority_order in "
+        "broker_transport_options to 'rabbitmq' to confirm that, or to 'redis' to reverse it."
+    )

@@ -1,0 +1,42 @@
+"""Lets async code call `delay()` and `revoke()`, which block on any broker. Django refuses queries in an event loop."""
+
+import asyncio
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import cache
+from typing import TypeVar
+
+from django.db import close_old_connections
+
+T = TypeVar("T")
+
+
+def outside_event_loop(function: Callable[[], T]) -> T:
+    """Call `function`, and use another thread for that if this one runs an event loop."""
+    if not _has_event_loop() or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
+        return function()
+    return _executor(os.getpid()).submit(copy_context().run, _like_a_request, function).result()
+
+
+def _has_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+@cache
+def _executor(pid: int) -> ThreadPoolExecutor:
+    """One for each process, because a fork has none of its parent's threads."""
+    return ThreadPoolExecutor(thread_name_prefix="orbit-celery")
+
+
+def _like_a_request(function: Callable[[], T]) -> T:
+    close_old_connections()
+    try:
+        return function()
+    finally:
+        close_old_connections()

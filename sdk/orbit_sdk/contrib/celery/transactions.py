@@ -1,0 +1,84 @@
+"""Adapts Celery to messages that are sent only when their transaction commits."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cache, wraps
+from typing import Any
+
+from celery import Task
+from celery.canvas import Signature
+from celery.local import Proxy
+from celery.result import AsyncResult, ResultBase, ResultSet
+from django.db import connections
+from django.db.transaction import TransactionManagementError
+
+from orbit_sdk.contrib.celery.broker import uses_orbit
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.django.atomic.callbacks import sends_through_outbox
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox.wakeups import runs_commit_hooks
+from orbit_sdk.encoding.references import reference_of
+
+_CANNOT_WAIT = (
+    "cannot wait for the result here: the task is sent when this transaction commits. Wait after the atomic block, or "
+    "exempt the view from ATOMIC_REQUESTS with @transaction.non_atomic_requests. In a test, set task_always_eager"
+)
+
+
+@cache
+def install() -> None:
+    """Programs create results from Celery's own classes, so a subclass would not be used."""
+    for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native"))):
+        for name in names:
+            setattr(kind, name, _refusing_to_wait_forever(getattr(kind, name)))
+    for kind in (Task, Signature, Proxy):
+        sends_through_outbox.register(kind, lambda one: isinstance(one, Task | Signature) and uses_orbit(one.app))
+
+
+@dataclass(frozen=True)
+class _Uncommitted:
+    """Marks a message among the `on_commit` callbacks, which Django discards at a commit or a rollback."""
+
+    celery_id: str
+
+    def __call__(self) -> None:
+        pass
+
+
+def note_sent(celery_id: str) -> None:
+    connection = connections[entries.database()]
+    if connection.in_atomic_block and runs_commit_hooks(connection):
+        connection.on_commit(_Uncommitted(celery_id))
+
+
+def _refusing_to_wait_forever(wait: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(wait)
+    def checked(result: ResultBase, *args: Any, **kwargs: Any) -> Any:
+        if not getattr(result, "ignored", False) and _is_uncommitted(result):
+            raise TransactionManagementError(_CANNOT_WAIT)
+        return wait(result, *args, **kwargs)
+
+    return checked
+
+
+def _is_uncommitted(result: ResultBase) -> bool:
+    connection = connections[entries.database()]
+    if not connection.in_atomic_block or not result.app or not uses_orbit(result.app):
+        return False
+    ids = set(_ids_behind(result))
+    if any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):  # It never commits.
+        waiting = Delivery.objects.filter(id_digest__in=map(reference_of, ids), state=State.WAITING)
+        return not result.app.conf.task_always_eager and waiting.exists()
+    return any(isinstance(mark, _Uncommitted) and mark.celery_id in ids for _, mark, *_ in connection.run_on_commit)
+
+
+def _ids_behind(result: ResultBase) -> Iterator[str]:
+    """The tasks that must run before `result` is ready."""
+    pending, seen = [result], set()
+    while pending:
+        one = pending.pop()
+        if one is not None and id(one) not in seen:
+            seen.add(id(one))
+            pending += [one.parent, *getattr(one, "results", ())]
+            if isinstance(one, AsyncResult):
+                yield str(one.id)

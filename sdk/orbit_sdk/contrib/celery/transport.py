@@ -1,0 +1,100 @@
+"""The kombu transport of `orbit://`. It only publishes, and connects to nothing but the project's database.
+
+Celery may load it before Django's apps are ready, so the modules that need models are imported on first use.
+"""
+
+from functools import partial
+from typing import Any, NoReturn
+
+from amqp.protocol import queue_declare_ok_t
+from kombu.transport import virtual
+
+from orbit_sdk.contrib.celery.broker import SCHEME
+from orbit_sdk.contrib.celery.errors import unsupported
+from orbit_sdk.contrib.celery.messages import Message
+from orbit_sdk.contrib.celery.project import celery_app, require_django
+from orbit_sdk.contrib.celery.threads import outside_event_loop
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.version import VERSION
+
+
+class QueueLengths:
+    """Stands in for the client of Celery's Redis transport, from which health checks read a queue's length."""
+
+    def llen(self, queue: str) -> int:
+        require_django()
+        from orbit_sdk.contrib.celery import deliveries
+
+        return outside_event_loop(partial(deliveries.queue_length, queue))
+
+    def __getattr__(self, name: str) -> NoReturn:
+        advice = "Only llen() is answered. Connect to Redis yourself for anything else"
+        raise AttributeError(str(unsupported(f"channel.client.{name}", advice)))
+
+
+class Channel(virtual.Channel):
+    client = QueueLengths()
+
+    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: object) -> None:
+        require_django()
+        from orbit_sdk.contrib.celery import sending
+
+        if not {"task", "id"} <= message["headers"].keys():
+            _refuse_other_message(exchange, routing_key)
+            return
+        body, headers = message["body"], dict(message["headers"])
+        properties = {**message["properties"], "delivery_info": {"exchange": exchange, "routing_key": routing_key}}
+        encoded = body.encode() if isinstance(body, str) else bytes(body)
+        sent = Message(encoded, message["content-type"], message["content-encoding"], headers, properties)
+        sending.send(sent, self._queue_for(exchange, routing_key))
+
+    def _queue_for(self, exchange: str, routing_key: str) -> str:
+        if not exchange:
+            if not routing_key:
+                raise ConfigError("a task that is sent to an exchange also needs a routing_key or a queue")
+            return routing_key
+        for queue in list(celery_app().amqp.queues.values()):  # A broker would know the bindings from its workers.
+            queue(self).declare()
+        kind = self.state.exchanges.get(exchange, {}).get("type", "direct")
+        if kind not in ("direct", "topic"):
+            raise unsupported(f"the {kind} exchange {exchange!r}", "Send the task to each queue separately")
+        queues = sorted(set(self._lookup(exchange, routing_key)))
+        if len(queues) != 1:
+            route = f"the routing key {routing_key!r} of the exchange {exchange!r}"
+            raise ConfigError(f"{route} must match exactly one queue in task_queues, but it matches {queues}")
+        return str(queues[0])
+
+    def queue_declare(self, queue: str = "", passive: bool = False, **options: object) -> queue_declare_ok_t:
+        # Celery declares queues as it publishes, and does not need their lengths then. Only kombu passes `nowait`.
+        is_question = passive or "nowait" not in options
+        return queue_declare_ok_t(queue, self._size(queue) if is_question else 0, 0)
+
+    def _size(self, queue: str) -> int:
+        return self.client.llen(queue)
+
+    def _purge(self, queue: str) -> NoReturn:
+        raise unsupported("purge", f"Run `orbit task cancel-all --queue {queue}`, or use Orbit's admin site")
+
+    def basic_consume(self, *args: object, **options: object) -> NoReturn:
+        advice = "Run `manage.py orbit` instead of `celery worker`, and use Orbit's admin site instead of a monitor"
+        raise unsupported("consuming from the broker", advice)
+
+    basic_get = basic_consume
+
+
+def _refuse_other_message(exchange: str, routing_key: str) -> None:
+    conf = celery_app().conf
+    if exchange != conf.event_exchange:
+        advice = "Leave task_protocol at 2, and give other messages a connection to their own broker"
+        raise unsupported("messages other than tasks in Celery's protocol 2", advice)
+    if routing_key != "task.sent":  # A system check reports task_send_sent_event. It must not fail each call.
+        raise unsupported(f"events such as {routing_key!r}", "Use update_state() or logging instead of send_event()")
+
+
+class Transport(virtual.Transport):
+    Channel = Channel
+    driver_type = driver_name = SCHEME
+    default_connection_params: dict[str, object] = {}  # kombu would warn that the URL has no host.
+
+    def driver_version(self) -> str:
+        return VERSION

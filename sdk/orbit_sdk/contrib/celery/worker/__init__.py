@@ -1,0 +1,1 @@
+"""Runs Celery tasks in `manage.py orbit`."""

@@ -1,0 +1,126 @@
+"""Finds the deliveries that may disagree with their tasks in Orbit, and has them settled.
+
+The event feed shows most of them at once. Every delivery is also checked at growing intervals, which covers entries
+that Orbit refused and events that no worker read.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from celery import Celery
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.celery import revocations
+from orbit_sdk.contrib.celery.messages import reference_in
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
+from orbit_sdk.contrib.django.models import FeedPosition
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.pooling import release_connections, release_pooled_connections
+from orbit_sdk.contrib.django.worker.polling import poll
+from orbit_sdk.errors import NotFound
+from orbit_sdk.limits import PAGE_LIMIT_MAX
+from orbit_sdk.models.events import Event
+from orbit_sdk.states import ENDS, EventType, TaskState
+from orbit_sdk.tasks.settled import pause_after, read_feed
+
+_log = logging.getLogger("orbit_sdk.celery")
+POSITION_ID = 2**33  # above those that `on_settled` uses
+WAIT_MS = 1000
+URGENT_PER_ROUND = 50
+ROUTINE_PER_ROUND = 25
+ROUTINE_SECONDS = 10.0  # between two such rounds, so that a large backlog costs little
+CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
+DAY = 86_400.0
+# The bounds of the time until the next check, in seconds. Within them, it grows with the delivery's age.
+_PAUSES = {NextCheck.SOON: (0.5, 30.0), NextCheck.ROUTINE: (60.0, DAY), NextCheck.AFTER_RETENTION: (31 * DAY, 31 * DAY)}
+
+
+class Follower:
+    """A background job of `manage.py orbit`. Several can run at once."""
+
+    def __init__(self, app: Celery, client: OrbitClient) -> None:
+        self._app = app
+        self._client = client
+        self._routine_at = 0.0
+
+    def run(self, stopping: threading.Event) -> None:
+        def check() -> float:
+            is_behind = self._settle_due(stopping)
+            events = self._read_events(wait_ms=None if is_behind else WAIT_MS)
+            return 0.0 if is_behind else pause_after(events)
+
+        poll(stopping, check, "update Celery's results", release=release_pooled_connections)
+
+    def catch_up(self) -> None:
+        while self._read_events(wait_ms=None) >= PAGE_LIMIT_MAX or self._settle_due(threading.Event()):
+            pass
+
+    def _read_events(self, *, wait_ms: int | None) -> int:
+        positions = FeedPosition.objects.using(entries.database())
+        cursor = positions.get_or_create(pk=POSITION_ID)[0].cursor
+        release_pooled_connections()
+        page, restarted = read_feed(self._client, cursor or None, wait_ms=wait_ms)
+        if page.items or restarted:
+            self._note([event for event in page.items if event.state in ENDS or event.state is TaskState.UNKNOWN])
+            positions.filter(pk=POSITION_ID, cursor=cursor).update(cursor=page.next_cursor)
+        return len(page.items)
+
+    def _note(self, events: Sequence[Event]) -> None:
+        latest = {event.task_id: event for event in events}
+        known = list(Delivery.objects.filter(task_id__in=latest).values_list("reference", "task_id", "state"))
+        agreed = {
+            reference
+            for reference, task_id, state in known
+            if latest[task_id].state is TaskState.SUCCEEDED and state in (State.SUCCESS, State.IGNORED)
+        }
+        doubtful = {reference for reference, _, _ in known} - agreed
+        for task_id in latest.keys() - {task_id for _, task_id, _ in known}:
+            if (reference := self._reference_if_never_begun(latest[task_id])) is not None:
+                doubtful.add(reference)
+        if agreed:
+            Delivery.objects.filter(reference__in=agreed).delete()
+        if doubtful:
+            Delivery.objects.filter(reference__in=doubtful).update(is_urgent=True, check_at=0.0)
+
+    def _reference_if_never_begun(self, event: Event) -> str | None:
+        """A delivery learns its task's ID from the first attempt."""
+        if event.type is not EventType.SUCCEEDED and "superseded_by" not in (event.data or {}):
+            with suppress(NotFound):  # The task was pruned.
+                return reference_in(self._client.get_task(event.task_id).payload)
+        return None
+
+    def _settle_due(self, stopping: threading.Event) -> bool:
+        """Return whether more urgent checks may be due."""
+        due = Delivery.objects.filter(check_at__lte=time.time()).order_by("check_at").values_list("pk", "check_at")
+        batch = list(due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND])  # SQLite needs a comparison for its index.
+        is_behind = len(batch) == URGENT_PER_ROUND
+        if time.monotonic() >= self._routine_at:
+            self._routine_at = time.monotonic() + ROUTINE_SECONDS
+            batch += due.filter(is_urgent__in=[False])[:ROUTINE_PER_ROUND]
+            revocations.prune()
+        for reference, check_at in batch:
+            if not stopping.is_set():
+                self._settle(reference, check_at)
+        return is_behind
+
+    def _settle(self, reference: str, check_at: float) -> None:
+        row, claim = Delivery.objects.filter(reference=reference), time.time() + CLAIM_SECONDS
+        if not row.filter(check_at=check_at).update(check_at=claim) or (delivery := row.first()) is None:
+            return
+        try:
+            next_check = Settlement(self._app, self._client, delivery).run()
+        except (Exception, SystemExit):  # Hooks and backends can raise anything, and other tasks must not wait.
+            _log.exception("Celery's result of task %s cannot be updated yet.", delivery.task_id or reference)
+            release_connections()
+            return
+        if next_check is NextCheck.NEVER:
+            row.filter(task_id=delivery.task_id).delete()
+            return
+        shortest, longest = _PAUSES[next_check]
+        pause = min(max(shortest, abs(time.time() - delivery.starts_at) / 2), longest)
+        # An event that was read meanwhile has replaced the claim.
+        row.filter(check_at=claim).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)

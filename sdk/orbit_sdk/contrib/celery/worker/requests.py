@@ -1,0 +1,145 @@
+"""Builds Celery's request for a delivery, and tells Celery about the endings that its tracer does not see."""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery import Task, signals, states
+from celery.exceptions import Reject, TaskRevokedError
+from celery.worker.request import Request
+from django.db import transaction
+
+from orbit_sdk.contrib.celery import deliveries, internals
+from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery.messages import Message
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.encoding.safe_text import text_of
+from orbit_sdk.worker.outcomes import Fail, clean_message, report_of_exception, truncated_traceback
+
+_log = logging.getLogger("orbit_sdk.celery")
+EXPIRED = "expired"
+
+
+def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
+    """Raises Fail if the message cannot be decoded, or if `accept_content` forbids that."""
+    received = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
+    try:
+        request = Request(received, app=task.app, task=task, hostname=deliveries.node_name())
+        request.request_dict.update(received.payload[2] or {}, is_eager=False)
+    except Exception as error:  # A serializer can raise anything.
+        raise Fail(type(error).__name__, f"the message cannot be read: {text_of(error)}") from error
+    _drop_completed_canvas(request.request_dict, delivery)
+    return request
+
+
+def request_without_body(task: Task, message: Message) -> Request:
+    empty: tuple[object, ...] = ((), {}, {})
+    return Request(message.as_kombu([]), app=task.app, task=task, body=empty, decoded=True)
+
+
+def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
+    """A chord counts each member once, even if it failed. A failure counts for the rest of its chain too."""
+    if delivery.has_succeeded:
+        request.update(chain=None, callbacks=None)
+    if delivery.has_ended:
+        request["chord"] = None
+        for later in request.get("chain") or ():
+            later["options"].pop("chord", None)
+
+
+def forget_outcome(task: Task, payload: Any, delivery: Delivery) -> None:
+    """Make a replayed task and the rest of its chain PENDING again. A chord would not end with a pending member."""
+    with suppress(Fail):  # The replay itself reports an invalid message.
+        request = request_for(task, Delivery(), deliveries.message_of(delivery, payload))
+        chain = [] if delivery.has_succeeded else [one["options"] for one in request.request_dict.get("chain") or ()]
+        if not any(one.get("chord") for one in (request.request_dict, *chain)):
+            for celery_id in filter(None, (request.id, *(options.get("task_id") for options in chain))):
+                _forget(task, celery_id)
+
+
+def _forget(task: Task, celery_id: str) -> None:
+    with suppress(NotImplementedError):  # The project has no result backend.
+        task.backend.forget(celery_id)
+
+
+def end(request: Request, delivery: Delivery, ending: Ending, tell_celery: Callable[[], object]) -> bool:
+    """See `deliveries.end`."""
+
+    def write() -> None:
+        if delivery.state == State.SUCCESS:  # Most backends refuse to overwrite a success.
+            _forget(request.task, request.id)
+        with internals.around_errbacks(request.task.backend, _in_savepoint):
+            tell_celery()
+
+    return deliveries.end(delivery, ending, write)
+
+
+def _in_savepoint(call_errbacks: Callable[[], object]) -> None:
+    """Celery calls some errbacks directly. One that fails must not undo the outcome."""
+    try:
+        with transaction.atomic(using=entries.database()):
+            call_errbacks()
+    except Exception:
+        _log.exception("An errback failed.")
+
+
+def failure_of(error: BaseException) -> Ending:
+    report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
+    details = {"traceback": truncated_traceback(error)}
+    return Ending(State.FAILURE, {"code": report.code, "message": clean_message(report.message), "details": details})
+
+
+def fail(request: Request, delivery: Delivery, error: Exception) -> None:
+    if end(request, delivery, failure_of(error), lambda: store_failure(request, error)):
+        announce_failure(request, error)
+
+
+def store_failure(request: Request, error: Exception) -> None:
+    context = internals.context_of(request)
+    request.task.backend.mark_as_failure(request.id, error, request=context, store_result=request.store_errors)
+
+
+def announce_failure(request: Request, error: Exception) -> None:
+    """Call the hooks and receivers that Celery's worker calls after a hard time limit or `Reject`."""
+    task, args, kwargs = request.task, request.args, request.kwargs
+    try:
+        raise error
+    except Exception:
+        info = ExceptionInfo()
+    task.request_stack.push(internals.context_of(request))
+    try:
+        if not isinstance(error, Reject):
+            _call_hook(task.on_failure, error, request.id, args, kwargs, info)
+            _call_hook(task.after_return, states.FAILURE, error, request.id, args, kwargs, None)
+        call = {"task_id": request.id, "args": args, "kwargs": kwargs}
+        signals.task_failure.send(sender=task, exception=error, traceback=error.__traceback__, einfo=info, **call)
+    finally:
+        task.request_stack.pop()
+
+
+def _call_hook(hook: Callable[..., object], *args: object) -> None:
+    try:
+        hook(*args)
+    except Exception:
+        _log.exception("The hook %r failed.", hook)
+
+
+def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None = None) -> Ending:
+    backend, context, ending = request.task.backend, internals.context_of(request), Ending(State.REVOKED, reason)
+
+    def store() -> None:
+        common = {"request": context, "store_result": request.store_errors}
+        if context.chain:  # `mark_as_revoked` would leave the rest of the chain, and its chord, pending forever.
+            backend.mark_as_failure(
+                request.id, TaskRevokedError(reason), state=states.REVOKED, call_errbacks=False, **common
+            )
+        else:
+            backend.mark_as_revoked(request.id, reason, **common)
+
+    if end(request, delivery, ending, store):
+        cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}
+        signals.task_revoked.send(request.task, request=context, **cause)
+    return ending

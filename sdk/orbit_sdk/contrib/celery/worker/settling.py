@@ -1,0 +1,172 @@
+"""Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or a decision."""
+
+import enum
+import json
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
+
+import celery
+from celery.exceptions import TaskError, TimeLimitExceeded, WorkerLostError
+from celery.worker.request import Request
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.celery import deliveries, revocations
+from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery.messages import as_text
+from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.worker import requests, results, time_limits
+from orbit_sdk.contrib.celery.worker.tracing import Trace
+from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.errors import Conflict, NotFound, PermissionDenied
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.states import Decision, TaskState
+from orbit_sdk.worker.outcomes import Fail
+
+_log = logging.getLogger("orbit_sdk.celery")
+ORPHAN_SECONDS = 30 * 86_400  # how long a delivery outlives its task, which `orbit_recover` may submit again
+_AGREEING = {
+    TaskState.SUCCEEDED: (State.SUCCESS,),
+    TaskState.FAILED: (State.FAILURE, State.REVOKED),
+    TaskState.CANCELED: (State.REVOKED,),
+    TaskState.EXPIRED: (State.REVOKED,),
+}
+_LEFT_TO_OTHERS = (State.IGNORED, State.MOVED)  # The result belongs to the task's own code, or to another message.
+_RECORDED = "The attempt recorded its outcome in the project's database."
+
+
+class NextCheck(enum.Enum):
+    SOON = enum.auto()
+    ROUTINE = enum.auto()
+    AFTER_RETENTION = enum.auto()  # Until then, the task can be replayed.
+    NEVER = enum.auto()
+
+
+class Settlement:
+    """One comparison of a delivery with its task."""
+
+    def __init__(self, app: celery.Celery, client: OrbitClient, delivery: Delivery) -> None:
+        self._app = app
+        self._client = client
+        self._delivery = delivery
+
+    def run(self) -> NextCheck:
+        delivery = self._delivery
+        entry = None if delivery.task_id else entries.find(delivery.reference)
+        if entry is not None and entry.state != OutboxState.SENT:
+            return self._settle_unsent(entry)
+        task = self._find(delivery.task_id) or self._find(delivery.reference)  # A restore can change the ID.
+        if task is None:
+            return NextCheck.NEVER if time.time() > delivery.starts_at + ORPHAN_SECONDS else NextCheck.ROUTINE
+        if not delivery.task_id and not delivery.has_ended:
+            # The task is read again, because an event that came before this update did not find the delivery.
+            return self.run() if deliveries.change(delivery, task_id=task.task_id) else NextCheck.SOON
+        if (current_id := task.replayed_as or task.task_id) != delivery.task_id:
+            forget = partial(requests.forget_outcome, self._celery_task(task.handler), task.payload)
+            deliveries.reopen(delivery, current_id, forget)
+            return NextCheck.SOON
+        if task.state is TaskState.UNKNOWN:
+            self._resolve_unknown(task)
+        return self._settle_ended(task) if task.ended else NextCheck.ROUTINE
+
+    def _find(self, task_id: str) -> Task | None:
+        try:
+            return self._client.get_task(task_id) if task_id else None
+        except NotFound:
+            return None
+
+    def _settle_unsent(self, entry: OutboxEntry) -> NextCheck:
+        delivery = self._delivery
+        if entry.state == OutboxState.PENDING or entry.error_code == CANCELING:
+            return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
+        if delivery.state in UNFINISHED:
+            submission = decode(entry.request)
+            request = self._request(submission["handler"], submission["payload"])
+            if entry.error_code == CANCELED:
+                requests.revoke(request, delivery, "revoked")
+            else:
+                requests.fail(request, delivery, TaskError(f"{entry.error_code}: {entry.error_message}"))
+        return NextCheck.AFTER_RETENTION
+
+    def _resolve_unknown(self, task: Task) -> None:
+        """If the lost attempt has committed its ending, no operator needs to find out what happened."""
+        delivery, ending = self._delivery, deliveries.ending_of(self._delivery)
+        if ending.state is State.RUNNING:
+            deliveries.change(delivery, worker="")
+            return
+        if delivery.attempt != task.attempts or not delivery.attempt:
+            return
+        decide = partial(self._client.reconcile_task, task.task_id, task.revision, reason=_RECORDED)
+        try:
+            if ending.state in (State.SUCCESS, State.IGNORED):
+                decide(Decision.SUCCEEDED, result=ending.outcome)
+            elif ending.state is State.FAILURE:
+                decide(Decision.FAILED, error=ending.outcome)
+            else:  # The next attempt continues from the delivery.
+                decide(Decision.RETRY)
+        except (Conflict, PermissionDenied) as error:
+            _log.warning("Task %s ended as %s, but Orbit did not take that: %s", task.task_id, ending.state, error)
+
+    def _settle_ended(self, task: Task) -> NextCheck:
+        delivery = self._delivery
+        if delivery.state in (*_AGREEING[task.state], *_LEFT_TO_OTHERS):
+            return NextCheck.NEVER if task.state is TaskState.SUCCEEDED else NextCheck.AFTER_RETENTION
+        if delivery.state not in UNFINISHED:
+            _log.warning("Task %s is %s, which replaces its %s in Celery.", task.task_id, task.state, delivery.state)
+        request = self._request(task.handler, task.payload)
+        if task.state is TaskState.SUCCEEDED:
+            return NextCheck.NEVER if self._succeed(request, task.result) else NextCheck.SOON
+        if task.state is TaskState.FAILED:
+            requests.fail(request, delivery, _exception_of(task))
+        elif delivery.state == State.RUNNING and (revocation := revocations.find(request.id)) and revocation.signal:
+            requests.revoke(request, delivery, "terminated", revocation.signal)
+        else:
+            requests.revoke(request, delivery, requests.EXPIRED if task.state is TaskState.EXPIRED else "revoked")
+        return NextCheck.SOON  # A late attempt may have changed the delivery first.
+
+    def _succeed(self, request: Request, result: Any) -> bool:
+        """Run the tracer with the result in place of the function, so that the canvas and the hooks continue."""
+
+        def commit(ending: Ending, tell_celery: Callable[[], None]) -> bool:
+            try:
+                if ending.state is State.FAILURE and ending.outcome["code"] != results.NOT_KEPT:
+                    raise TaskError(ending.outcome["details"]["traceback"])
+                return requests.end(request, self._delivery, ending, tell_celery)
+            except Exception as error:  # The tracer would take this for a failure of the task.
+                errors.append(error)
+                return False
+
+        errors: list[Exception] = []
+        trace = Trace(request, self._delivery, lambda function: results.restored(request, result), commit)
+        trace.run()
+        if errors:
+            raise errors[0]
+        return trace.is_committed
+
+    def _request(self, name: str, payload: Any) -> Request:
+        task, message = self._celery_task(name), deliveries.message_of(self._delivery, payload)
+        try:
+            return requests.request_for(task, self._delivery, message)
+        except Fail:  # The body cannot be read, but the result can still be stored.
+            return requests.request_without_body(task, message)
+
+    def _celery_task(self, name: str) -> celery.Task:
+        """A task that this code does not define can be canceled too."""
+        return self._app.tasks.get(name) or type(name, (self._app.Task,), {"name": name})()
+
+
+def _exception_of(task: Task) -> Exception:
+    error = task.error
+    if error is None:
+        found = TaskError("the task failed")
+    elif error.code == time_limits.HARD_LIMIT and isinstance(error.details, dict) and "seconds" in error.details:
+        found = TimeLimitExceeded(json.loads(as_text(error.details["seconds"])))
+    elif error.code in ("WORKER_LOST", SystemExit.__name__):
+        found = WorkerLostError(error.message)
+    else:
+        found = TaskError(f"{error.code}: {error.message}")
+    return cast(Exception, found)

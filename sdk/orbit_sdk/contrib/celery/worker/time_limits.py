@@ -1,0 +1,120 @@
+"""Enforces time limits and `revoke(terminate=True)` from the worker, so that a task that holds the GIL stops too."""
+
+import math
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from celery.worker.request import Request
+from django.db import Error as DatabaseError
+
+from orbit_sdk.contrib.celery import revocations
+from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.worker.databases.guard import own_statements
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.outcomes import Report, failure
+from orbit_sdk.worker.running.overseers import set_overseer
+
+HARD_LIMIT = TimeLimitExceeded.__name__  # the error code
+EXIT_SECONDS = 1.0  # for a task's `finally` blocks, before its process is killed
+KILL_SECONDS_MAX = 30.0  # how long the process waits for that
+LOOKUP_SECONDS = 1.0
+
+_interruptible = threading.Event()
+
+
+class Terminated(SystemExit):
+    """Unwinds a task whose process is about to be killed."""
+
+
+def handle_signals() -> None:
+    """Celery uses SIGTERM where this has SIGUSR2. A service manager sends SIGTERM to every process."""
+
+    def interrupt(number: int, frame: object) -> None:
+        if _interruptible.is_set():
+            raise SoftTimeLimitExceeded() if number == signal.SIGUSR1 else Terminated()
+
+    signal.signal(signal.SIGUSR1, interrupt)
+    signal.signal(signal.SIGUSR2, interrupt)
+
+
+def call_limited(request: Request, function: Callable[[], object], *, retries_timeout: bool) -> object:
+    """Call a task's function. After Terminated, the caller must wait until the worker kills this process."""
+    hard, soft = request.time_limits
+    hard, soft = hard or request.task.time_limit or math.inf, soft or request.task.soft_time_limit or math.inf
+    started_at = time.monotonic()
+    overseer = _Overseer(str(request.id), started_at + soft, started_at + hard, hard, retries_timeout)
+    is_terminated = False
+    try:
+        _interruptible.set()
+        set_overseer(overseer)
+        return function()
+    except Terminated:
+        is_terminated = True
+        raise
+    finally:
+        _interruptible.clear()
+        if not is_terminated:
+            set_overseer(None)
+
+
+@dataclass
+class _Overseer:
+    """Runs in the worker's process. See `Overseer`."""
+
+    celery_id: str
+    soft_at: float
+    hard_at: float
+    hard_seconds: float
+    retries_timeout: bool
+    look_up_at: float = 0.0
+    revoked_with: int = 0
+    report: Report | None = None
+    kill_at: float = math.inf
+
+    def __call__(self, ctx: Context, pid: int) -> Report | None:
+        now = time.monotonic()
+        if self.report is None and now >= self.hard_at:
+            message = f"the task exceeded its time limit of {self.hard_seconds:g} s"
+            details = {"seconds": self.hard_seconds}
+            self._terminate(pid, failure(HARD_LIMIT, message, details=details, retryable=self.retries_timeout))
+        if self.report is None and ctx.cancel_reason == "REQUESTED" and now >= self.look_up_at:
+            self.look_up_at = now + LOOKUP_SECONDS
+            self._follow_revocation(ctx, pid)
+        if self.report is None and now >= self.soft_at:
+            self.soft_at = math.inf
+            _send(pid, signal.SIGUSR1)
+        return self.report if now >= self.kill_at else None
+
+    def _follow_revocation(self, ctx: Context, pid: int) -> None:
+        try:
+            with own_statements():
+                revocation = revocations.find(self.celery_id)
+        except DatabaseError as error:
+            ctx.log.warning("cannot read whether the canceled task must be terminated: %s", error)
+            return
+        finally:
+            release_connections()
+        if revocation is None or revocation.signal == self.revoked_with:
+            return
+        self.revoked_with = revocation.signal
+        if revocation.signal == signal.SIGUSR1:
+            _send(pid, signal.SIGUSR1)
+        elif revocation.signal == signal.SIGKILL:
+            self.report, self.kill_at = Report("CANCELED"), 0.0
+        elif revocation.signal:
+            self._terminate(pid, Report("CANCELED"))
+
+    def _terminate(self, pid: int, report: Report) -> None:
+        self.report, self.kill_at = report, time.monotonic() + EXIT_SECONDS
+        _send(pid, signal.SIGUSR2)
+
+
+def _send(pid: int, number: int) -> None:
+    with suppress(ProcessLookupError):  # The worker is about to notice that the process has died.
+        os.kill(pid, number)

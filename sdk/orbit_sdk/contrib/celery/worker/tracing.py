@@ -1,0 +1,172 @@
+"""Runs Celery's tracer so that a run's result, its successors and its `Delivery` commit together.
+
+The tracer sends a chain's next task, and only then stores the result. Here such messages are held until it calls the
+result backend, and one transaction surrounds that call. Hooks and signals follow the commit.
+"""
+
+import enum
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from celery import states
+from celery.exceptions import Reject, Retry, TaskError
+from celery.worker.request import Request
+
+from orbit_sdk.contrib.celery import internals, sending
+from orbit_sdk.contrib.celery.broker import uses_orbit
+from orbit_sdk.contrib.celery.deliveries import REQUEUED, Ending
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
+from orbit_sdk.contrib.celery.sending import Outgoing
+from orbit_sdk.contrib.celery.worker import requests, results
+
+Commit = Callable[[Ending, Callable[[], None]], bool]  # like `deliveries.end`
+_BACKEND_METHODS = {"mark_as_done": states.SUCCESS, "mark_as_failure": states.FAILURE, "mark_as_retry": states.RETRY}
+
+
+class PolicyRetry(Retry):
+    """Shows a failure to Celery as a retry, because the task's retry policy in Orbit has attempts left."""
+
+
+class _Abandoned(BaseException):
+    """Leaves the tracer without calling the hooks, which belong to whoever commits the outcome."""
+
+
+class _Phase(enum.Enum):
+    TRACER = enum.auto()
+    FUNCTION = enum.auto()
+    RETURNED = enum.auto()
+    COMMITTING = enum.auto()
+    COMMITTED = enum.auto()
+
+
+class Trace:
+    """One run of a task. `around` makes or replaces the call of its function."""
+
+    def __init__(self, request: Request, delivery: Delivery, around: internals.Around, commit: Commit) -> None:
+        self._request = request
+        self._delivery = delivery
+        self._around = around
+        self._commit = commit
+        self._phase = _Phase.TRACER
+        self._ending: Ending | None = None
+        self._own: list[Outgoing] = []  # retries and replacements
+        self._successors: list[Outgoing] = []
+
+    def run(self) -> Ending:
+        backend = self._request.task.backend
+        methods = {
+            name: partial(self._intercept, state, getattr(backend, name)) for name, state in _BACKEND_METHODS.items()
+        }
+        try:
+            with sending.holding(self._hold), internals.replaced(backend, **methods):
+                state, error = internals.run_tracer(self._request, self._call)
+                if self._phase is not _Phase.COMMITTED:
+                    self._end_without_backend(state, error)
+        except _Abandoned:
+            pass  # `is_committed` tells the caller.
+        assert self._ending is not None
+        return self._ending
+
+    @property
+    def is_committed(self) -> bool:
+        return self._phase is _Phase.COMMITTED
+
+    @property
+    def holds_own_messages(self) -> bool:
+        return bool(self._own)
+
+    def write_own_messages(self) -> None:
+        """For an atomic task that is about to commit."""
+        while self._own:
+            sending.write(self._own.pop(0))
+
+    def _call(self, function: Callable[[], object]) -> object:
+        self._phase = _Phase.FUNCTION
+        try:
+            value = self._around(function)
+        except BaseException:
+            self._phase = _Phase.TRACER
+            raise
+        self._phase = _Phase.RETURNED
+        return value
+
+    def _hold(self, outgoing: Outgoing) -> bool:
+        """`retry()` and `replace()` raise an exception, which would roll their message back inside `atomic()`."""
+        if self._phase is _Phase.RETURNED:
+            held = self._successors
+        elif self._phase in (_Phase.TRACER, _Phase.FUNCTION) and self._is_own(outgoing):
+            held = self._own
+        else:
+            return False
+        if outgoing.task.handler == self._request.type:  # As a unique task, it could join the one that is ending.
+            outgoing = replace(outgoing, task=replace(outgoing.task, unique_key=None))
+        held.append(outgoing)
+        return True
+
+    def _is_own(self, outgoing: Outgoing) -> bool:
+        request, message = self._request, outgoing.message
+        is_replacement = (message.headers.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
+        return message.id == str(request.id) or is_replacement or request.type == CHORD_UNLOCK
+
+    def _intercept(self, state: str, method: Callable[..., object], *args: Any, **kwargs: Any) -> object:
+        store = partial(method, *args, **kwargs)
+        if self._phase in (_Phase.FUNCTION, _Phase.COMMITTING) or len(args) < 2 or args[0] != self._request.id:
+            return store()
+        if self._phase is _Phase.COMMITTED:  # A hook has failed, which cannot change the outcome any more.
+            return None
+        if state == states.SUCCESS:
+            self._end(Ending(State.SUCCESS, results.stored(self._request, args[1])), store)
+        elif state == states.FAILURE:
+            self._end(requests.failure_of(args[1]), store)
+        else:
+            self._end_with_retry(sys.exception(), store)
+        return None
+
+    def _end_without_backend(self, state: str | None, error: Exception) -> None:
+        if state == states.RETRY:  # The task ignores its result.
+            self._end_with_retry(error, lambda: None)
+        elif state in (states.IGNORED, None):  # None is due to worker_deduplicate_successful_tasks.
+            self._end(Ending(State.IGNORED, results.IGNORED), lambda: None)
+        elif isinstance(error, Reject) and error.requeue and self._request.task.acks_late:
+            self._end(Ending(State.WAITING, REQUEUED, due_at=time.time()), lambda: None)
+        else:
+            self._fail(error)
+
+    def _end_with_retry(self, retry: Any, store: Callable[[], object]) -> None:
+        """The same task of Orbit waits and runs again, so the retry cannot start before this attempt has ended."""
+        sent = next((one for one in reversed(self._own) if one.message.id == str(self._request.id)), None)
+        if isinstance(retry, PolicyRetry):
+            self._end(replace(requests.failure_of(retry.exc), state=State.WAITING), store)
+        elif sent is None and uses_orbit(self._request.app):
+            self._fail(TaskError("the task raised Retry without sending a retry. Call self.retry()"))
+        elif sent is None:
+            self._end(Ending(State.MOVED, "retried through another broker"), store)
+        elif sent.task.queue != self._delivery.queue:
+            self._end(Ending(State.MOVED, f"retried in the queue {sent.task.queue}"), store)
+        else:
+            self._end(Ending(State.WAITING, str(retry), retry=sent.message, due_at=sent.due_at), store)
+
+    def _fail(self, error: Exception) -> None:
+        self._end(requests.failure_of(error), partial(requests.store_failure, self._request, error))
+        requests.announce_failure(self._request, error)
+
+    def _end(self, ending: Ending, store: Callable[[], object]) -> None:
+        def tell_celery() -> None:
+            for outgoing in [*self._own, *(self._successors if ending.state is State.SUCCESS else ())]:
+                if outgoing.message is not ending.retry:
+                    sending.write(outgoing)
+            store()
+
+        self._ending, self._phase = ending, _Phase.COMMITTING
+        try:
+            is_committed = self._commit(ending, tell_celery)
+        finally:
+            self._phase = _Phase.TRACER
+        if not is_committed:
+            raise _Abandoned
+        self._phase = _Phase.COMMITTED

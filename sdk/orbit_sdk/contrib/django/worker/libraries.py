@@ -1,0 +1,43 @@
+"""Lets an installed app add the tasks of another library, such as Celery, to `manage.py orbit`."""
+
+import threading
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from django.apps import apps
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.handling.handlers import Handlers
+
+
+class TaskLibrary(Protocol):
+    version: str  # of all its handlers
+    advice: str  # for the log, if one of its tasks has no handler
+
+    @property
+    def queues(self) -> set[str]: ...
+
+    @property
+    def options(self) -> list[TaskOptions]: ...
+
+    def set_up(self) -> None:
+        """Prepare a process of the command, before its worker is created."""
+
+    def register(self, handlers: Handlers) -> None: ...
+
+    def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> AbstractContextManager[None]:
+        """Surrounds the run of each worker."""
+
+    def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
+        """Keep the library's own records up to date. This is a background job."""
+
+    def catch_up(self, client: OrbitClient) -> None:
+        """Do what `follow` has not done yet, before `--burst` exits."""
+
+
+def libraries_of(alias: str) -> list[TaskLibrary]:
+    """Raises ConfigError."""
+    found = [app.orbit_library(alias) for app in apps.get_app_configs() if hasattr(app, "orbit_library")]
+    return [library for library in found if library is not None]

@@ -1,0 +1,27 @@
+"""Lets a handler in a child process have its worker watch it, for limits that the child cannot enforce itself."""
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.outcomes import Report
+
+# The worker calls it several times a second, with the child's process ID. If it returns a report, the worker kills
+# the child and reports that. It must be picklable.
+Overseer = Callable[[Context, int], Report | None]
+
+
+@dataclass(frozen=True)
+class SetOverseer:
+    """A message from a child to its worker."""
+
+    overseer: Overseer | None
+
+
+to_worker: ContextVar[Callable[[SetOverseer], None]] = ContextVar("orbit_to_worker", default=lambda message: None)
+
+
+def set_overseer(overseer: Overseer | None) -> None:
+    """Replace the overseer of the running attempt. The earlier one's report is void once this has returned."""
+    to_worker.get()(SetOverseer(overseer))

@@ -32,7 +32,7 @@ def append(path: Path, code: str) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.sqlite_only("is what startproject configures")
 def test_the_first_task_returns_its_result(tmp_path: Path) -> None:
-    settings, route, tasks, enqueue, *more_tasks = re.findall(
+    settings, route, _celery_settings, tasks, enqueue, *more_tasks = re.findall(
         r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL
     )
     with ExitStack() as stack:

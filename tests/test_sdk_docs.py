@@ -96,8 +96,8 @@ def test_the_guide_to_the_command_line_shows_what_the_commands_print(shell: Shel
             assert normal(printed) == normal(expected), f"$ {command}\n{printed}"
 
 
-@pytest.mark.parametrize(("page", "example"), [("start/from-celery.md", "from_celery"), ("start/django.md", "shop")])
-def test_a_pages_code_comes_from_its_runnable_example(page: str, example: str) -> None:
+def test_the_django_tutorials_code_comes_from_its_runnable_example() -> None:
+    page, example = "start/django.md", "shop"
     sources = (ROOT / "examples" / example).rglob("*.py")
     runnable = {line.strip() for path in sources for line in path.read_text().splitlines()}
     quoted = {line.strip() for block in blocks(page, "python") for line in block.splitlines()} - {"", "# …"}

@@ -26,6 +26,7 @@ KILL_SECONDS_MAX = 30.0  # how long the process waits for that
 LOOKUP_SECONDS = 1.0
 
 _interruptible = threading.Event()
+_terminated = threading.Event()
 
 
 class Terminated(SystemExit):
@@ -36,8 +37,12 @@ def handle_signals() -> None:
     """Celery uses SIGTERM where this has SIGUSR2. A service manager sends SIGTERM to every process."""
 
     def interrupt(number: int, frame: object) -> None:
-        if _interruptible.is_set():
-            raise SoftTimeLimitExceeded() if number == signal.SIGUSR1 else Terminated()
+        if not _interruptible.is_set():
+            return
+        if number == signal.SIGUSR1:
+            raise SoftTimeLimitExceeded()
+        _terminated.set()
+        raise Terminated()
 
     signal.signal(signal.SIGUSR1, interrupt)
     signal.signal(signal.SIGUSR2, interrupt)
@@ -49,18 +54,16 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
     hard, soft = hard or request.task.time_limit or math.inf, soft or request.task.soft_time_limit or math.inf
     started_at = time.monotonic()
     overseer = _Overseer(str(request.id), started_at + soft, started_at + hard, hard, retries_timeout)
-    is_terminated = False
+    _terminated.clear()
     try:
         _interruptible.set()
         set_overseer(overseer)
         return function()
-    except Terminated:
-        is_terminated = True
-        raise
     finally:
         _interruptible.clear()
-        if not is_terminated:
-            set_overseer(None)
+        if _terminated.is_set():  # The task may have caught the exception, or raised another while it unwound.
+            raise Terminated()
+        set_overseer(None)
 
 
 @dataclass

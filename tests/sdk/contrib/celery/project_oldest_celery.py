@@ -1,0 +1,36 @@
+"""The scenarios give their expected values on Orbit with the oldest supported Celery."""
+
+import os
+import tomllib
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.project_environments import python_of
+from tests.support.sdk.celery_oracle import CALLS, CANVAS, DIFFERENCES, Deployment, scenario_project
+from tests.support.server import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(900)]
+SCENARIOS = DIFFERENCES + CALLS + CANVAS
+
+
+@pytest.fixture(scope="module")
+def report(tmp_path_factory):
+    [packages] = python_of("oldest-celery").parents[1].glob("lib/python3*/site-packages")
+    with ExitStack() as stack:
+        project = scenario_project(tmp_path_factory.mktemp("oldest"), stack)
+        orbit = Deployment(project, "orbit", "oldest", PYTHONPATH=f"{packages}{os.pathsep}{ROOT}")
+        with orbit.working(concurrency=3):
+            orbit.evaluate(f"driver.run({SCENARIOS})")
+        return orbit.evaluate("driver.report() | {'version': __import__('celery').__version__}")
+
+
+def test_the_version_is_the_lower_bound_of_the_extra(report):
+    extras = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())["project"]["optional-dependencies"]
+
+    assert any(one.startswith(f"celery>={report['version']},") for one in extras["celery"])
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_the_value_is_as_expected(report, scenario):
+    assert report[scenario]["value"] == report[scenario]["expected"]

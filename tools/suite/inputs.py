@@ -26,6 +26,7 @@ OLD_RELEASES = (*PINS, *SCHEMA, *FORMATS, DJANGO_INTEGRATION, *RELEASE_TESTS)
 DJANGO_PROJECTS = (
     *(*PINS, *SCHEMA, DJANGO_INTEGRATION, *RELEASE_TESTS),
     *("sdk/orbit_sdk/worker/running/*.py", "tests/django_contract/**/*.py", "tests/versions/*.py"),
+    *("tests/support/sdk/celery_*.py", "tests/support/sdk/celery_scenarios/*.py", "tests/sdk/**/project_*.py"),
 )
 SERVER_LIBRARIES = (
     *(*PINS, *SCHEMA, "orbit_project/**/*.py", "templates/**/*.html"),

@@ -3,8 +3,11 @@
 import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
+
+from kombu.exceptions import ContentDisallowed, DecodeError
 
 from orbit_sdk.contrib.celery.deliveries import message_of
 from orbit_sdk.contrib.celery.models import Delivery, State, Worker
@@ -47,7 +50,10 @@ def _describe(delivery: Delivery, node: Node, *, is_safe: bool) -> dict[str, Any
     else:
         message = message_of(delivery, orbit_backend().client.get_task(delivery.task_id).payload)
     received = message.as_kombu(celery_app().conf.accept_content)
-    args, kwargs = (message.headers["argsrepr"], message.headers["kwargsrepr"]) if is_safe else received.payload[:2]
+    args, kwargs = message.headers["argsrepr"], message.headers["kwargsrepr"]
+    if not is_safe:
+        with suppress(ContentDisallowed, DecodeError):  # One unreadable message must not fail a health check.
+            args, kwargs = received.payload[:2]
     return {
         "id": message.id,
         "name": message.headers.get("shadow") or message.task_name,

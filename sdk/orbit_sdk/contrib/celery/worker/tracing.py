@@ -56,12 +56,14 @@ class Trace:
         self._ending: Ending | None = None
         self._own: list[Outgoing] = []  # retries and replacements
         self._successors: list[Outgoing] = []
+        self._chords: list[Callable[[], object]] = []  # calls that create the counters of successors
 
     def run(self) -> Ending:
         backend = self._request.task.backend
         methods = {
             name: partial(self._intercept, state, getattr(backend, name)) for name, state in _BACKEND_METHODS.items()
         }
+        methods["apply_chord"] = partial(self._hold_chord, backend.apply_chord)
         try:
             with sending.holding(self._hold), internals.replaced(backend, **methods):
                 state, error = internals.run_tracer(self._request, self._call)
@@ -107,6 +109,13 @@ class Trace:
             outgoing = replace(outgoing, task=replace(outgoing.task, unique_key=None))
         held.append(outgoing)
         return True
+
+    def _hold_chord(self, apply_chord: Callable[..., object], *args: Any, **kwargs: Any) -> None:
+        """django-celery-results cannot create a chord's counter twice, so that belongs to the commit."""
+        if self._phase is _Phase.RETURNED and uses_orbit(self._request.app):
+            self._chords.append(partial(apply_chord, *args, **kwargs))
+        else:
+            apply_chord(*args, **kwargs)
 
     def _is_own(self, outgoing: Outgoing) -> bool:
         request, message = self._request, outgoing.message
@@ -157,6 +166,8 @@ class Trace:
 
     def _end(self, ending: Ending, store: Callable[[], object]) -> None:
         def tell_celery() -> None:
+            for apply_chord in self._chords if ending.state is State.SUCCESS else ():
+                apply_chord()
             for outgoing in [*self._own, *(self._successors if ending.state is State.SUCCESS else ())]:
                 if outgoing.message is not ending.retry:
                     sending.write(outgoing)

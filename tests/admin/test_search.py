@@ -20,6 +20,7 @@ from tasks_app.ids import id_floor
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import IdempotencyRecord, Task
 from tasks_app.rules.endings import Report
+from tasks_app.shared.generated_keys import new_outbox_key
 from tests.admin.world import TASKS, World, text, url
 from tests.support.admin.lists import found, ids_of, listed
 from tests.tasks_app.factories import finish, make_tenant, now, run_one, submit
@@ -246,3 +247,11 @@ def test_a_handler_is_found_with_or_without_its_version(world: World, viewer):
     assert set(on_all_pages(viewer, "?q=report")) == {first, second}
     assert on_all_pages(viewer, "?q=report%40v2") == on_all_pages(viewer, "?handler_name=report%40v2") == [second]
     assert on_all_pages(viewer, "?handler_name=report%40版本") == []
+
+
+def test_celerys_id_finds_each_task_that_was_sent_with_it(world: World, viewer):
+    celery_id = "0b1c7e0e-3c53-4d0b-9a55-6f1f0c1f7a11"
+    keys = [new_outbox_key(label) for label in (celery_id, celery_id, "other")]
+    *sent, _ = copies(world.ready(), keys, first_at_us=now() - DAY_US)
+
+    assert sorted(on_all_pages(viewer, f"?q={celery_id}")) == sent

@@ -72,11 +72,13 @@ def _recreate(ctx: Context, reference: str) -> None:
     task = client.get_task(ctx.task.task_id)
     if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:  # The row was deleted after a success.
         raise _superseded()
+    has_succeeded = entries.find(reference) is not None  # This project sent it, so it had a row.
     delivery = Delivery(
         reference=reference,
         queue=client.get_queue(task.queue_id).name,
         task_id=task.task_id,
-        has_ended=task.replayed_from is not None,
+        has_ended=has_succeeded or task.replayed_from is not None,
+        has_succeeded=has_succeeded,
         starts_at=time.time(),
         check_at=time.time(),
     )

@@ -8,6 +8,7 @@ from django.db import transaction
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import CANCELING
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.encoding.references import reference_of
@@ -27,6 +28,8 @@ def revoke(celery_ids: Iterable[str], signal: int) -> None:
             for reference, task_id in unfinished.values_list("reference", "task_id"):
                 control = OutboxControl(task_id or reference, lambda: backend.client, destination_of(backend.alias))
                 control.cancel("revoked")
+                if entries.with_reference(reference).filter(error_code=CANCELING).exists():  # No event will follow.
+                    Delivery.objects.filter(reference=reference).update(is_urgent=True, check_at=0.0)
 
 
 def find(celery_id: object) -> Revocation | None:

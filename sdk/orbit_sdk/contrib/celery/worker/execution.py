@@ -7,15 +7,14 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NoReturn
 
-from celery import Task, signals
+from celery import Task, signals, states
 from celery.exceptions import Ignore, TaskPredicate
 from celery.worker.request import Request
 from django.core.cache import close_caches
-from django.db import DataError, connections
-from django.db import Error as DatabaseError
+from django.db import DataError, connections, transaction
 from kombu.exceptions import EncodeError
 
-from orbit_sdk.contrib.celery import deliveries, revocations
+from orbit_sdk.contrib.celery import deliveries, internals, revocations
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
@@ -61,10 +60,12 @@ def _waiting_out_errors(ctx: Context) -> Iterator[None]:
     try:
         with own_statements():
             yield
-    except (DatabaseError, OrbitError) as error:
+    except (Fail, LookupError, *_CANNOT_BE_STORED):
+        raise  # Waiting would not help.
+    except Exception as error:  # Each result backend has its own errors.
         if not _is_in_worker():
             raise
-        raise postponed(ctx, f"the task cannot start: {error}") from error
+        raise postponed(ctx, f"the task cannot start: {error!r}") from error
 
 
 def _is_in_worker() -> bool:
@@ -110,12 +111,17 @@ class _Run:
         self._options = options
         self._request = request
         self._delivery = delivery
+        self._store_result = request.task.backend.store_result
+        self._is_in_function = False
         self._trace = Trace(request, delivery, self._call, self._commit)
 
     def run(self) -> Ending:
         signals.task_received.send(sender=lifecycle.sender_for(self._request.app), request=self._request)
         try:
-            with waiting_for_database(lambda: self._ctx.cancelled):
+            with (
+                waiting_for_database(lambda: self._ctx.cancelled),
+                internals.replaced(self._request.task.backend, store_result=self._store),
+            ):
                 ending = self._trace.run()
         except time_limits.Terminated:
             time.sleep(time_limits.KILL_SECONDS_MAX)
@@ -126,11 +132,25 @@ class _Run:
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
         return ending
 
+    def _store(self, task_id: str, result: object, state: str, *args: Any, **kwargs: Any) -> object:
+        """Nothing depends on STARTED or RETRY, so the task goes on if the backend cannot store them."""
+        store = partial(self._store_result, task_id, result, state, *args, **kwargs)
+        if state not in (states.STARTED, states.RETRY) or self._is_in_function:
+            return store()
+        connection = connections[entries.database()]
+        try:
+            with transaction.atomic(using=connection.alias) if connection.in_atomic_block else own_statements():
+                return store()
+        except Exception as error:  # Each result backend has its own errors.
+            self._ctx.log.warning("storing the state %s for Celery failed: %r", state, error)
+            return result
+
     def _call(self, function: Callable[[], object]) -> object:
         task = self._request.task
         drops_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
         retries_timeout = self._retries_failures or bool(task.acks_late and not drops_timeout)
         limited = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
+        self._is_in_function = True
         try:
             return self._call_atomic(self._options.atomic, limited) if self._options.atomic else limited()
         except (TaskPredicate, Fail):
@@ -139,6 +159,8 @@ class _Run:
             if self._retries_failures and self._has_attempts_left():
                 raise PolicyRetry("Retry by Orbit's policy", exc=error) from error
             raise
+        finally:
+            self._is_in_function = False
 
     def _call_atomic(self, database: bool | str, function: Callable[[], object]) -> object:
         returned: list[tuple[Any, object]] = []

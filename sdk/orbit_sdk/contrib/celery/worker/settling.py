@@ -9,11 +9,12 @@ from functools import partial
 from typing import Any, cast
 
 import celery
+from celery import states
 from celery.exceptions import TaskError, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.celery import deliveries, revocations
+from orbit_sdk.contrib.celery import deliveries, internals, revocations
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.messages import as_text
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
@@ -60,7 +61,7 @@ class Settlement:
         if entry is not None and entry.state != OutboxState.SENT:
             return self._settle_unsent(entry)
         task = self._find(delivery.task_id) or self._find(delivery.reference)  # A restore can change the ID.
-        if task is None:
+        if task is None or task.replayed_as == delivery.task_id:  # A replay can be pruned before its original.
             return NextCheck.NEVER if time.time() > delivery.starts_at + ORPHAN_SECONDS else NextCheck.ROUTINE
         if not delivery.task_id and not delivery.has_ended:
             # The task is read again, because an event that came before this update did not find the delivery.
@@ -98,7 +99,7 @@ class Settlement:
         if ending.state is State.RUNNING:
             deliveries.change(delivery, worker="")
             return
-        if delivery.attempt != task.attempts or not delivery.attempt:
+        if not delivery.attempt:
             return
         decide = partial(self._client.reconcile_task, task.task_id, task.revision, reason=_RECORDED)
         try:
@@ -106,8 +107,10 @@ class Settlement:
                 decide(Decision.SUCCEEDED, result=ending.outcome)
             elif ending.state is State.FAILURE:
                 decide(Decision.FAILED, error=ending.outcome)
-            else:  # The next attempt continues from the delivery.
-                decide(Decision.RETRY)
+            elif delivery.attempt == task.attempts and not _is_restored(task):
+                if ending.state is State.WAITING and task.cancel_requested:  # RETRY withdraws that request.
+                    requests.revoke(self._request(task.handler, task.payload), delivery, "revoked")
+                decide(Decision.RETRY)  # The next attempt continues from the delivery.
         except (Conflict, PermissionDenied) as error:
             _log.warning("Task %s ended as %s, but Orbit did not take that: %s", task.task_id, ending.state, error)
 
@@ -117,7 +120,12 @@ class Settlement:
             return NextCheck.NEVER if task.state is TaskState.SUCCEEDED else NextCheck.AFTER_RETENTION
         if delivery.state not in UNFINISHED:
             _log.warning("Task %s is %s, which replaces its %s in Celery.", task.task_id, task.state, delivery.state)
-        request = self._request(task.handler, task.payload)
+        try:
+            request = self._request(task.handler, task.payload)
+        except Fail as failure:  # An operator has edited the payload.
+            _log.warning("Celery cannot be told that task %s is %s: %s", task.task_id, task.state, failure)
+            deliveries.end(delivery, requests.failure_of(failure))
+            return NextCheck.AFTER_RETENTION
         if task.state is TaskState.SUCCEEDED:
             return NextCheck.NEVER if self._succeed(request, task.result) else NextCheck.SOON
         if task.state is TaskState.FAILED:
@@ -140,9 +148,15 @@ class Settlement:
                 errors.append(error)
                 return False
 
+        def store(task_id: str, result: object, state: str, *args: Any, **kwargs: Any) -> object:
+            """STARTED precedes the commit, so it could overwrite the result of a late attempt."""
+            return result if state == states.STARTED else store_result(task_id, result, state, *args, **kwargs)
+
+        store_result = request.task.backend.store_result
         errors: list[Exception] = []
         trace = Trace(request, self._delivery, lambda function: results.restored(request, result), commit)
-        trace.run()
+        with internals.replaced(request.task.backend, store_result=store):
+            trace.run()
         if errors:
             raise errors[0]
         return trace.is_committed
@@ -157,6 +171,11 @@ class Settlement:
     def _celery_task(self, name: str) -> celery.Task:
         """A task that this code does not define can be canceled too."""
         return self._app.tasks.get(name) or type(name, (self._app.Task,), {"name": name})()
+
+
+def _is_restored(task: Task) -> bool:
+    """Its delivery may be from the backup too, and know nothing of later runs."""
+    return task.error is not None and task.error.code == "RESTORED"
 
 
 def _exception_of(task: Task) -> Exception:

@@ -1,0 +1,165 @@
+"""A Celery project whose tasks and result backend fail as a test plans it."""
+
+import json
+
+from tests.support.sdk.node_project import SECONDS, Project
+from tests.support.waiting import eventually
+
+SETTINGS = """
+CELERY_RESULT_BACKEND = "jobs.tasks:Backend"
+CELERY_TASK_TRACK_STARTED = True
+"""
+TASKS = '''
+import ctypes, json, os, signal, time
+from pathlib import Path
+from celery import Task, chord, shared_task
+from django.db import connection, transaction
+from django_celery_results.backends import DatabaseBackend
+from django_celery_results.models import GroupResult as Written
+from jobs import app
+from orbit_sdk import Done, RetryPolicy, Unknown
+from orbit_sdk.contrib.celery.models import Delivery
+from orbit_sdk.contrib.celery.project import orbit_backend
+from orbit_sdk.contrib.celery.worker import execution
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.tasks.controls import DirectControl
+
+execution.COMMIT_PAUSES = (0.0, 0.1)
+
+def reach(name, point, self=None):
+    """Count this visit, and run the statement that the test has planned for it."""
+    with open(f"{name}.{point}", "a") as visits:
+        earlier = visits.tell()
+        visits.write("x")
+    plan = Path(f"{name}.plan")
+    statements = json.loads(plan.read_text()).get(point, []) if plan.exists() else []
+    if earlier < len(statements):
+        exec(statements[earlier])
+
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+def wait_for(gate):
+    while not Path(gate).exists():
+        time.sleep(0.05)
+
+class Backend(DatabaseBackend):
+    def _store_result(self, task_id, result, state, *args, **kwargs):
+        reach(task_id, state)
+        return super()._store_result(task_id, result, state, *args, **kwargs)
+
+    def _forget(self, task_id):
+        reach(task_id, "forget")
+        super()._forget(task_id)
+
+class Hooked(Task):
+    def on_success(self, value, name, *rest):
+        reach(name, "on_success")
+
+    def on_retry(self, error, name, *rest):
+        reach(name, "on_retry")
+
+    def on_failure(self, error, name, *rest):
+        reach(name, "on_failure")
+
+def define(name, **options):
+    def run(self, value="value"):
+        if name == "atomic":
+            Written.objects.create(group_id=os.urandom(8).hex(), content_type=self.request.id)
+        reach(self.request.id, "run", self)
+        return value
+    return shared_task(name=name, base=Hooked, bind=True, max_retries=None, **options)(run)
+
+plain = define("plain")
+late = define("late", acks_late=True)
+atomic = define("atomic", orbit={"atomic": True})
+retried = define("retried", orbit={"retry": RetryPolicy.safe(2, initial_backoff_ms=100)})
+unique = define("unique", orbit={"unique": True})
+reconciled = define("reconciled", acks_late=True, orbit={"reconcile": lambda value="value": Done(f"found {value}")})
+keyed = define("keyed", orbit={"fairness_key": lambda value: f"f-{value}", "resource_key": lambda value: f"r-{value}"})
+
+def send(name, call, shape):
+    first, other, last = call.set(task_id=name), plain.si("other"), plain.s().set(task_id=f"{name}-next")
+    if shape == "chord":
+        chord([first, other], last).delay()
+    elif shape == "before_chord":
+        (first | chord([plain.s(), other], last)).delay()
+    else:
+        (first | last).delay()
+
+@transaction.atomic
+def send_and(name, statement):
+    send(name, plain.s(), "chain")
+    exec(statement)
+
+def entries_of(name):
+    return OutboxEntry.objects.filter(key__startswith=f"{name}:").order_by("pk")
+
+def deliveries_of(name):
+    return Delivery.objects.filter(id_digest=reference_of(name))
+
+def client():
+    return orbit_backend().client
+
+def task_of(name):
+    task_id = entries_of(name).values_list("task_id", flat=True).first()
+    task = client().get_task(task_id) if task_id else None
+    while task and task.replayed_as:
+        task = client().get_task(task.replayed_as)
+    return task
+
+def cancel(name):
+    DirectControl(client(), task_of(name).task_id).cancel(None)
+
+def replay(name, **options):
+    client().replay_task(os.urandom(8).hex(), task_of(name).task_id, **options)
+
+def decide(name, decision, **options):
+    task = task_of(name)
+    client().reconcile_task(task.task_id, task.revision, decision, "checked", **options)
+'''
+
+
+class Driver:
+    """Acts as the web process and the operator. A task's Celery ID is its `name`, and its successor's `name-next`."""
+
+    def __init__(self, project: Project) -> None:
+        self.project = project
+        self._web = project.web()
+
+    def __call__(self, expression: str):
+        value = self._web(expression)
+        assert not (isinstance(value, dict) and "raised" in value), value
+        return value
+
+    def send(self, name: str, call: str = "plain.s()", shape: str = "chain", **plan: list[str]) -> None:
+        """`plan` has a statement for each visit to a point: `run`, a hook, or the backend's write of a state."""
+        (self.project.folder / f"{name}.plan").write_text(json.dumps(plan))
+        self(f"send({name!r}, {call}, {shape!r})")
+
+    def visits(self, name: str, point: str = "run") -> int:
+        file = self.project.folder / f"{name}.{point}"
+        return len(file.read_text()) if file.exists() else 0
+
+    def wait(self, expression: str, expected: object) -> None:
+        eventually(lambda: self(expression) == expected, SECONDS, describe=lambda: (expression, self(expression)))
+
+    def result(self, name: str, state: str = "SUCCESS"):
+        """Celery's result, once it has this state."""
+        self.wait(f"app.AsyncResult({name!r}).state", state)
+        return self(f"app.AsyncResult({name!r}).result")
+
+    def wait_in_orbit(self, name: str, state: str) -> None:
+        self.wait(f"getattr(task_of({name!r}), 'state', None)", state)
+
+    def wait_until_forgotten(self, name: str) -> None:
+        self.wait_in_orbit(name, "SUCCEEDED")
+        self.wait(f"deliveries_of({name!r}).count()", 0)
+
+    def times_sent(self, name: str) -> int:
+        return self(f"entries_of({name!r}).count()")
+
+    def writes(self, name: str) -> int:
+        return self(f"Written.objects.filter(content_type={name!r}).count()")

@@ -231,9 +231,9 @@ def _check_worker(project: "ProjectTasks") -> Iterator[CheckMessage]:
     from orbit_sdk.worker.handling.handlers import Handlers
 
     problems = []
-    if len(project.queues) > HELLO_QUEUES_MAX:
-        problems.append(f"the project has {len(project.queues)} queues; the limit per worker is {HELLO_QUEUES_MAX}")
     try:
+        if len(project.queues) > HELLO_QUEUES_MAX:
+            problems.append(f"the project has {len(project.queues)} queues; the limit per worker is {HELLO_QUEUES_MAX}")
         project.register(Handlers())
     except ConfigError as error:
         problems.append(str(error))

@@ -25,6 +25,8 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
     settled = SettledTasks(orbit, has_relay=True)
     ran = 0
     while True:
+        for library in project.libraries:
+            library.catch_up(orbit)
         relayed = _relay_batch(relays)
         now = run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += now

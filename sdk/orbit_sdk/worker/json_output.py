@@ -71,7 +71,8 @@ class _JsonFormatter(logging.Formatter):
     def __init__(self, replaced: logging.Formatter | None) -> None:
         super().__init__()
         # A program's own class still produces the text, because it may write JSON or remove secrets.
-        self._custom = None if type(replaced) is logging.Formatter else replaced
+        is_stock = type(replaced) is logging.Formatter or type(replaced).__module__ == "celery.utils.log"
+        self._custom = None if is_stock else replaced
 
     def format(self, record: logging.LogRecord) -> str:
         message = record.getMessage() if self._custom is None else self._custom.format(record)

@@ -4,6 +4,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from django.apps import AppConfig, apps
+from django.core.checks import register
 from django.core.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
@@ -26,9 +27,10 @@ class OrbitCeleryConfig(AppConfig):
     def ready(self) -> None:
         if not apps.is_installed("orbit_sdk.contrib.django"):
             raise ImproperlyConfigured(f"{self.name!r} also needs 'orbit_sdk.contrib.django' in INSTALLED_APPS.")
-        from orbit_sdk.contrib.celery import transactions
+        from orbit_sdk.contrib.celery import checks, transactions
 
         transactions.install()
+        register(checks.check_celery)
 
     def orbit_library(self, alias: str) -> "TaskLibrary | None":
         from orbit_sdk.contrib.celery.project import orbit_backend

@@ -6,4 +6,15 @@ SCHEME = "orbit"
 
 
 def uses_orbit(app: Celery) -> bool:
-    return str(app.conf.broker_write_url).startswith(f"{SCHEME}://")
+    return _is_orbit(app, app.conf.broker_write_url)
+
+
+def reads_from_orbit(app: Celery) -> bool:
+    return _is_orbit(app, app.conf.broker_read_url)
+
+
+def _is_orbit(app: Celery, urls: object) -> bool:
+    """Celery takes a list of URLs for failover, and `broker_transport` overrides their scheme."""
+    first = urls[0] if urls and isinstance(urls, list | tuple) else urls
+    transport = app.conf.broker_transport
+    return bool(transport == SCHEME) if transport else str(first).startswith(f"{SCHEME}://")

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any
 
 from kombu.exceptions import ContentDisallowed, DecodeError
@@ -16,6 +17,7 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.jsoncodec import decode
 
 SILENCE_SECONDS_MAX = 15.0
+_TIMER_PRIORITY = 6  # Celery reports this for every scheduled task.
 
 
 @dataclass
@@ -42,6 +44,21 @@ def nodes() -> list[Node]:
 def _active(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     running = Delivery.objects.filter(state=State.RUNNING, worker__in=node.workers).order_by("starts_at")
     return [_describe(delivery, node, is_safe=bool(arguments.get("safe"))) for delivery in running]
+
+
+def _scheduled(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    """No worker holds these tasks, so the first node that serves a queue lists them."""
+    queues = node.queues.difference(*(other.queues for other in nodes() if other.name < node.name))
+    waiting = Delivery.objects.filter(state=State.WAITING, queue__in=queues, starts_at__gt=time.time())
+    not_started = {"time_start": None, "acknowledged": False, "worker_pid": None}
+    return [
+        {
+            "eta": datetime.fromtimestamp(delivery.starts_at, UTC).isoformat(),
+            "priority": _TIMER_PRIORITY,
+            "request": {**_describe(delivery, node, is_safe=False), **not_started},
+        }
+        for delivery in waiting.order_by("starts_at")
+    ]
 
 
 def _describe(delivery: Delivery, node: Node, *, is_safe: bool) -> dict[str, Any]:
@@ -78,5 +95,6 @@ QUESTIONS: dict[str, Callable[[Node, dict[str, Any]], object]] = {
     "active": _active,
     "active_queues": _active_queues,
     "registered": lambda node, arguments: sorted(node.tasks),
+    "scheduled": _scheduled,
     "stats": lambda node, arguments: {"pool": {"max-concurrency": node.concurrency}},
 }

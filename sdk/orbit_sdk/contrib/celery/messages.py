@@ -80,7 +80,8 @@ class Message:
             parts = json.loads(self.body)
         except ValueError:
             return None
-        return parts if isinstance(parts, list) and json.dumps(parts).encode() == self.body else None
+        is_call = isinstance(parts, list) and len(parts) == 3
+        return parts if is_call and json.dumps(parts).encode() == self.body else None
 
     @classmethod
     def of_payload(cls, payload: dict[str, Any]) -> Self:

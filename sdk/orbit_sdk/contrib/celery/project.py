@@ -11,6 +11,8 @@ from celery.app.utils import find_app
 from django.apps import apps
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.utils.module_loading import autodiscover_modules
+from kombu import Queue
+from kombu.common import Broadcast
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
@@ -41,7 +43,7 @@ def orbit_backend() -> "OrbitBackend":
 
 def celery_app() -> Celery:
     """The app that CELERY_APP names, or else the current one. Raises ConfigError."""
-    name = orbit_backend().options.get("CELERY_APP")
+    name = orbit_backend().options.get("CELERY_APP") if orbit_backends() else None
     if name is not None:
         return _named_app(name)
     if uses_orbit(current := internals.current_app()):
@@ -64,22 +66,36 @@ def _named_app(name: object) -> Celery:
 
 @cache
 def all_tasks(app: Celery) -> Mapping[str, Task]:
-    """The app's registry, with every task that a worker would import."""
-    internals.import_tasks(app)
+    """The app's registry, with every task that a worker would import. Raises ConfigError."""
+    return _import_tasks(app)
+
+
+def _import_tasks(app: Celery) -> Mapping[str, Task]:
+    try:
+        internals.import_tasks(app)
+    except ImportError as error:
+        raise ConfigError(f"a module with Celery tasks cannot be imported: {error}") from error
     registry: Mapping[str, Task] = app.tasks
     return registry
 
 
 def find_task(app: Celery, name: str) -> Task | None:
     """`send_task()` may name a task that this process has not imported, and its options must still apply."""
-    return (app.tasks if name in app.tasks or not apps.ready else all_tasks(app)).get(name)
+    if name in app.tasks or not apps.models_ready:
+        return app.tasks.get(name)
+    return (all_tasks(app) if apps.ready else _import_tasks(app)).get(name)  # A later `ready()` may add modules.
+
+
+def configured_queues(app: Celery) -> list[Queue]:
+    """Reading `app.amqp.queues` in a system check would make Celery ignore later changes of the settings."""
+    return list(app.amqp.Queues(app.conf.task_queues).values())
 
 
 def declared_queues(app: Celery) -> set[str]:
     """The queues that the settings and the tasks name. Routing functions and calls can name others."""
     found = [
         app.conf.task_default_queue,
-        *app.amqp.queues,
+        *(queue for queue in configured_queues(app) if not isinstance(queue, Broadcast)),  # Its name is random.
         *(getattr(task, "queue", None) for task in all_tasks(app).values()),
         *(route.get("queue") if isinstance(route, Mapping) else route for route in _static_routes(app)),
         *((entry.get("options") or {}).get("queue") for entry in app.conf.beat_schedule.values()),

@@ -10,14 +10,14 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 
 from celery import Celery
-from django.db import Error as DatabaseError
-from django.db import connections, transaction
+from django.db import transaction
 
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
 from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend
+from orbit_sdk.contrib.celery.reconnection import reconnecting
 from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.contrib.celery.transactions import note_sent
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
@@ -52,9 +52,9 @@ _hold: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold", 
 
 def send(message: Message, queue: str) -> None:
     """Write the message in the current transaction, if there is one. Raises ConfigError."""
-    outgoing = outside_event_loop(partial(_prepare, message, queue))
+    outgoing = outside_event_loop(partial(reconnecting, partial(_prepare, message, queue)))
     if not _hold.get()(outgoing):
-        outside_event_loop(partial(_write_reconnecting, outgoing))
+        outside_event_loop(partial(reconnecting, partial(write, outgoing), partial(_write_if_missing, outgoing)))
 
 
 @contextmanager
@@ -89,18 +89,10 @@ def write(outgoing: Outgoing) -> None:
     note_sent(outgoing.message.id)
 
 
-def _write_reconnecting(outgoing: Outgoing) -> None:
-    """A program without requests, such as `celery beat`, keeps a connection that the database has closed."""
-    connection = connections[entries.database()]
-    may_reconnect = connection.connection is not None and connection.autocommit and not connection.in_atomic_block
-    try:
+def _write_if_missing(outgoing: Outgoing) -> None:
+    """The commit may have worked before the connection was lost."""
+    if entries.find(reference_of(outgoing.key)) is None:
         write(outgoing)
-    except DatabaseError:
-        if not may_reconnect:
-            raise
-        connection.close()
-        if not Delivery.objects.filter(reference=reference_of(outgoing.key)).exists():  # The commit may have worked.
-            write(outgoing)
 
 
 def _prepare(message: Message, queue: str) -> Outgoing:
@@ -144,7 +136,14 @@ def _level(app: Celery, priority: int | str) -> int:
         return AGED_PRIORITY_MAX - level
     if level and order is None:
         _warn_about_order()
+    if int(priority) > AGED_PRIORITY_MAX:
+        _warn_about_range()
     return level or orbit_priority(0, orbit_backend().known_policy())
+
+
+@cache
+def _warn_about_range() -> None:
+    _log.warning("Orbit treats every priority above 9 as 9. Use the numbers 0 to 9 to keep their order.")
 
 
 @cache

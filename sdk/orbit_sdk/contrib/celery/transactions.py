@@ -21,7 +21,8 @@ from orbit_sdk.encoding.references import reference_of
 
 _CANNOT_WAIT = (
     "cannot wait for the result here: the task is sent when this transaction commits. Wait after the atomic block, or "
-    "exempt the view from ATOMIC_REQUESTS with @transaction.non_atomic_requests. In a test, set task_always_eager"
+    "exempt the view from ATOMIC_REQUESTS with @transaction.non_atomic_requests. In a test, set task_always_eager, "
+    "or first call run_pending() of orbit_in_memory()"
 )
 
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from amqp.protocol import queue_declare_ok_t
+from celery.utils.nodenames import WORKER_DIRECT_QUEUE_FORMAT
 from kombu.transport import virtual
 
 from orbit_sdk.contrib.celery.broker import SCHEME
@@ -17,15 +18,17 @@ from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.version import VERSION
 
+EXCHANGE_TYPES = ("direct", "topic")
+
 
 class QueueLengths:
     """Stands in for the client of Celery's Redis transport, from which health checks read a queue's length."""
 
     def llen(self, queue: str) -> int:
         require_django()
-        from orbit_sdk.contrib.celery import deliveries
+        from orbit_sdk.contrib.celery import deliveries, reconnection
 
-        return outside_event_loop(partial(deliveries.queue_length, queue))
+        return outside_event_loop(partial(reconnection.reconnecting, partial(deliveries.queue_length, queue)))
 
     def __getattr__(self, name: str) -> NoReturn:
         advice = "Only llen() is answered. Connect to Redis yourself for anything else"
@@ -46,7 +49,10 @@ class Channel(virtual.Channel):
         properties = {**message["properties"], "delivery_info": {"exchange": exchange, "routing_key": routing_key}}
         encoded = body.encode() if isinstance(body, str) else bytes(body)
         sent = Message(encoded, message["content-type"], message["content-encoding"], headers, properties)
-        sending.send(sent, self._queue_for(exchange, routing_key))
+        queue = self._queue_for(exchange, routing_key)
+        if queue.endswith(WORKER_DIRECT_QUEUE_FORMAT.format(hostname="")):  # Any worker would serve it.
+            raise unsupported("worker_direct", "Give each worker its own queue with `manage.py orbit --queue`")
+        sending.send(sent, queue)
 
     def _queue_for(self, exchange: str, routing_key: str) -> str:
         if not exchange:
@@ -56,7 +62,7 @@ class Channel(virtual.Channel):
         for queue in list(celery_app().amqp.queues.values()):  # A broker would know the bindings from its workers.
             queue(self).declare()
         kind = self.state.exchanges.get(exchange, {}).get("type", "direct")
-        if kind not in ("direct", "topic"):
+        if kind not in EXCHANGE_TYPES:
             raise unsupported(f"the {kind} exchange {exchange!r}", "Send the task to each queue separately")
         queues = sorted(set(self._lookup(exchange, routing_key)))
         if len(queues) != 1:
@@ -74,6 +80,9 @@ class Channel(virtual.Channel):
 
     def _purge(self, queue: str) -> NoReturn:
         raise unsupported("purge", f"Run `orbit task cancel-all --queue {queue}`, or use Orbit's admin site")
+
+    def queue_delete(self, queue: str, *args: object, **options: object) -> NoReturn:
+        raise unsupported("queue_delete()", f"To discard its tasks, run `orbit task cancel-all --queue {queue}`")
 
     def basic_consume(self, *args: object, **options: object) -> NoReturn:
         advice = "Run `manage.py orbit` instead of `celery worker`, and use Orbit's admin site instead of a monitor"

@@ -2,7 +2,9 @@
 
 import threading
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import cached_property, partial
+
+from celery import Celery
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.messages import VERSION
@@ -24,8 +26,9 @@ class CeleryTasks:
     version = VERSION
     advice = "Add its module to Celery's setting `imports`, or deploy the code that defines it, and restart the worker."
 
-    def __init__(self) -> None:
-        self._app = celery_app()
+    @cached_property
+    def _app(self) -> Celery:
+        return celery_app()
 
     @property
     def queues(self) -> set[str]:

@@ -1,0 +1,160 @@
+"""Reports the parts of a project's Celery configuration that do not work on Orbit, without a query or a connection."""
+
+import os
+from collections.abc import Iterator
+from typing import Any
+
+from celery import Celery, Task
+from celery.app.defaults import DEFAULTS
+from celery.utils.imports import symbol_by_name
+from celery.utils.time import rate
+from django.apps import apps
+from django.core.checks import WARNING, CheckMessage, Error, Warning
+from django.db import connections, router
+
+from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
+from orbit_sdk.contrib.celery.ignored_settings import check_ignored
+from orbit_sdk.contrib.celery.installation import CONTROL
+from orbit_sdk.contrib.celery.options import options_of
+from orbit_sdk.contrib.celery.project import all_tasks, celery_app, configured_queues, declared_queues, orbit_backend
+from orbit_sdk.contrib.celery.sending import priority_order
+from orbit_sdk.contrib.celery.transport import EXCHANGE_TYPES
+from orbit_sdk.contrib.django.atomic.databases import database_of, require_migration
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.submission_rules import check_submission
+
+_USE_SIGNALS = "Move the code to a signal such as worker_init or worker_ready. For a probe, use --health-addr."
+_NEED_DEFAULT = {
+    "task_protocol": ("E011", "Remove it to use protocol 2."),
+    "worker_consumer": ("E013", _USE_SIGNALS),
+    "worker_direct": ("E017", "Give each worker its own queue with `manage.py orbit --queue`."),
+    "beat_enable_remote_control": ("E018", "Remove it, and let your process manager watch beat."),
+}
+_TASK_CLASSES = {
+    "Request": ("E014", "Move the code to the task's hooks, such as on_failure, or to signals."),
+    "Strategy": ("E015", "Use an ordinary task, which runs once for each message."),
+}
+
+
+def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    try:
+        app = celery_app()
+    except ConfigError as error:
+        yield _error("E002", str(error))
+        return
+    is_eager = app.conf.task_always_eager
+    if not uses_orbit(app):
+        if is_eager:
+            return
+        yield _other_broker(app)
+    for message in (*_check_storage(), *_check_tasks(app), *_check_app(app), *check_ignored(app)):
+        if is_eager or not uses_orbit(app):  # Tests, and both directions of a switch, must be able to run.
+            message.level = WARNING
+        yield message
+
+
+def _other_broker(app: Celery) -> CheckMessage:
+    """Name the source that Celery prefers, but not its value, which can hold a password."""
+    overrides = {
+        "the setting broker_transport": app.conf.broker_transport,
+        "the environment variable CELERY_BROKER_WRITE_URL": os.environ.get("CELERY_BROKER_WRITE_URL"),
+        "the setting broker_write_url": app.conf.get("broker_write_url"),
+        "the environment variable CELERY_BROKER_URL": os.environ.get("CELERY_BROKER_URL"),
+    }
+    if source := next((name for name, value in overrides.items() if value), None):
+        hint = f"Remove {source}, which overrides broker_url."
+    else:
+        hint = f"Set its broker_url to '{SCHEME}://'. If this is the wrong app, set CELERY_APP in the OPTIONS of TASKS."
+    return Warning(f"The Celery app {app.main!r} does not send its tasks to Orbit.", hint=hint, id="orbit_celery.W001")
+
+
+def _check_storage() -> Iterator[CheckMessage]:
+    try:
+        orbit_backend()
+    except ConfigError as error:
+        yield _error("E001", str(error), "Add one, with the BACKEND 'orbit_sdk.contrib.django.OrbitBackend'.")
+    name = connections.settings[entries.database()]["NAME"]  # A project may migrate through a second alias.
+    models = list(apps.get_app_config("orbit_celery").get_models())
+    for alias, database in connections.settings.items():
+        has_outbox = database["NAME"] == name and router.allow_migrate_model(alias, OutboxEntry)
+        if has_outbox and not all(router.allow_migrate_model(alias, model) for model in models):
+            problem = f"The tables of orbit_celery must be in the outbox's database, {alias!r}."
+            yield _error("E003", problem, "Make your routers treat the app label orbit_celery like orbit_outbox.")
+
+
+def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
+    try:
+        tasks = dict(all_tasks(app))
+    except ConfigError:
+        return  # orbit_sdk.W010 reports a module that cannot be imported.
+    for kind, names in (("task", tasks), ("queue", declared_queues(app))):
+        for name in sorted(names):
+            try:
+                checked_name(name, f"The name of a Celery {kind}")
+            except ConfigError as error:
+                yield _error("E004", str(error))
+    for task in tasks.values():
+        yield from _check_options(task)
+        if not _is_rate(task.rate_limit):
+            problem = f"{task.name}: the rate_limit {task.rate_limit!r} is invalid."
+            yield _error("E006", problem, "Use a number of tasks per second, or a string such as '10/m' or '10/h'.")
+    for attribute, (code, hint) in _TASK_CLASSES.items():
+        defaults = (getattr(Task, attribute), symbol_by_name(getattr(Task, attribute)))
+        if custom := sorted(name for name, task in tasks.items() if getattr(type(task), attribute) not in defaults):
+            yield _unsupported(code, f"the custom {attribute} of {', '.join(custom)}", hint)
+
+
+def _check_options(task: Task) -> Iterator[CheckMessage]:
+    try:
+        options = options_of(task)
+    except ConfigError as error:
+        yield _error("E005", str(error))
+        return
+    try:
+        check_submission(SubmitTask("queue", "handler", None, retry=options.retry))
+        options.load_reconcile(task.run, takes_context=False)
+        if options.atomic:
+            require_migration(database_of(options.atomic))
+    except ConfigError as error:
+        yield _error("E005", f"{task.name}: orbit: {error}")
+
+
+def _is_rate(value: object) -> bool:
+    try:
+        return bool(rate(value) >= 0)
+    except (KeyError, TypeError, ValueError):
+        return False
+
+
+def _check_app(app: Celery) -> Iterator[CheckMessage]:
+    try:
+        priority_order(app)
+    except ConfigError as error:
+        yield _error("E007", str(error))
+    backend = str(app.backend_cls or app.conf.result_backend)
+    if backend.partition(":")[0] == "rpc" or "celery.backends.rpc" in backend:
+        yield _unsupported("E010", "the result_backend rpc://", "Use another, such as that of django-celery-results.")
+    for name, (code, hint) in _NEED_DEFAULT.items():
+        if name in DEFAULTS and (app.conf[name] or DEFAULTS[name]) != DEFAULTS[name]:
+            yield _unsupported(code, f"Celery's setting {name}", hint)
+    for queue in configured_queues(app):
+        for exchange in filter(None, (queue.exchange, *(binding.exchange for binding in queue.bindings))):
+            if exchange.type not in EXCHANGE_TYPES:
+                feature = f"the {exchange.type} exchange of the queue {queue.alias or queue.name!r}"
+                yield _unsupported("E012", feature, "Use a direct exchange, and send the task to each queue.")
+    for name in sorted(str(getattr(step, "name", step)) for steps in app.steps.values() for step in steps):
+        yield _unsupported("E013", f"the bootstep {name}", _USE_SIGNALS)
+    if app.control_cls != CONTROL:
+        yield _unsupported("E016", "a custom control class", "Remove it, so that revoke() and ping() reach Orbit.")
+
+
+def _unsupported(code: str, feature: str, hint: str) -> CheckMessage:
+    return _error(code, f"Orbit does not support {feature}.", hint)
+
+
+def _error(code: str, problem: str, hint: str | None = None) -> CheckMessage:
+    return Error(problem, hint=hint, id=f"orbit_celery.{code}")

@@ -1,0 +1,74 @@
+"""Warns about Celery's settings that concern only another broker, Celery's own worker or its events."""
+
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+
+from celery import Celery, signals
+from celery.app.defaults import DEFAULTS
+from django.core.checks import Warning
+
+from orbit_sdk.contrib.celery.broker import reads_from_orbit, uses_orbit
+from orbit_sdk.contrib.celery.project import configured_queues
+
+_WORKER, _BROKER, _EVENTS, _SIGNALS = (f"orbit_celery.W00{number}" for number in (2, 3, 4, 5))
+_USES_DATABASE = "Remove it. Messages go to your database, through the connection in DATABASES."
+_HAS_PRIORITIES = "Remove it. Every queue has the priorities 0 to 9."
+_HAS_NO_EVENTS = "Remove it, and monitor tasks with Orbit's admin site, /metrics or webhooks."
+
+# These work, or have their own check.
+_EXEMPT = (
+    *("broker_url", "broker_read_url", "broker_write_url", "broker_transport", "broker_transport_options"),
+    *("worker_log_*", "worker_task_log_*", "worker_hijack_root_logger", "worker_redirect_stdouts"),
+    *("worker_disable_rate_limits", "worker_deduplicate_successful_tasks", "worker_direct", "worker_consumer"),
+)
+# The first match counts. The broad patterns also cover the settings that later versions of Celery add.
+_IGNORED = {
+    "*_send_*_event*": (_EVENTS, _HAS_NO_EVENTS),
+    "event_*": (_EVENTS, _HAS_NO_EVENTS),
+    "worker_concurrency": (_WORKER, "Use `manage.py orbit --concurrency`."),
+    "worker_autoscaler": (_WORKER, "Use `manage.py orbit --concurrency`."),
+    "worker_*prefetch*": (_WORKER, "Remove it, or use `manage.py orbit --prefetch`."),
+    "worker_max_tasks_per_child": (_WORKER, "Use `manage.py orbit --max-tasks`."),
+    "worker_max_memory_per_child": (_WORKER, "Use `manage.py orbit --max-memory`, in MiB for the whole worker."),
+    "worker_*soft_shutdown*": (_WORKER, "Use `manage.py orbit --drain-timeout`."),
+    "worker_pool*": (_WORKER, "Remove it. Tasks run in spawned child processes, whose number --concurrency sets."),
+    "worker_state_db": (_WORKER, "Remove it. Revoked IDs are stored in your database."),
+    "worker_redirect_stdouts_level": (_WORKER, "Use a logger, because print() is not redirected."),
+    "worker_*": (_WORKER, "Remove it. `manage.py orbit --help` lists the options of Orbit's worker."),
+    "CELERY_DB_REUSE_MAX": (_WORKER, "Use CONN_MAX_AGE in DATABASES."),
+    "task_queue_max_priority": (_BROKER, _HAS_PRIORITIES),
+    **dict.fromkeys(
+        ("broker_*", "control_*", "task_publish_retry*", "task_*_queue_type", "task_default_delivery_mode"),
+        (_BROKER, _USES_DATABASE),
+    ),
+}
+_UNSENT_SIGNALS = {
+    "task_unknown": "An unregistered task waits for a worker that has it, and the log says so.",
+    "task_rejected": "A message that cannot be read becomes a failed task in Orbit's admin site.",
+    "worker_before_create_process": "Child processes inherit nothing. Use worker_process_init to prepare them.",
+}
+
+
+def check_ignored(app: Celery) -> Iterator[Warning]:
+    """No message shows a value, which could hold a password."""
+    for name, default in {**DEFAULTS, "CELERY_DB_REUSE_MAX": None}.items():
+        pattern = next((one for one in (*_EXEMPT, *_IGNORED) if fnmatchcase(name, one)), "")
+        if pattern in _IGNORED and app.conf.get(name, default) != default:
+            yield _ignored(f"Celery's setting {name}", *_IGNORED[pattern])
+    if uses_orbit(app) and not reads_from_orbit(app):
+        yield _ignored("Celery's setting broker_read_url", _BROKER, _USES_DATABASE)
+    for name in app.conf.broker_transport_options:
+        if name != "priority_order":
+            yield _ignored(f"{name!r} in broker_transport_options", _BROKER, "Only priority_order applies. Remove it.")
+    for queue in configured_queues(app) if app.conf.task_queues else ():
+        limits = [name for name in ("expires", "message_ttl", "max_length", "max_length_bytes") if getattr(queue, name)]
+        for name in (*limits, *(queue.queue_arguments or ()), *(queue.consumer_arguments or ())):
+            hint = _HAS_PRIORITIES if name == "x-max-priority" else "Use a task's `expires`, or `orbit queue limits`."
+            yield _ignored(f"the argument {name!r} of the queue {queue.name!r}", _BROKER, hint)
+    for name, hint in _UNSENT_SIGNALS.items():
+        if getattr(signals, name).receivers:
+            yield _ignored(f"the receivers of Celery's signal {name}", _SIGNALS, hint)
+
+
+def _ignored(subject: str, check_id: str, hint: str) -> Warning:
+    return Warning(f"Orbit ignores {subject}.", hint=hint, id=check_id)

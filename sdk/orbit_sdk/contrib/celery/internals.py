@@ -41,8 +41,9 @@ def replace_default_control(path: str) -> None:
 
 def import_tasks(app: Celery) -> None:
     """Import what a worker imports. Celery would also set Django up again, and run its system checks."""
-    for fixup in _django_fixups(app):
-        fixup.validate_models = lambda: None
+    for one in all_apps():  # In Celery 5.3, a fixup also reacts to the imports of other apps.
+        for fixup in _django_fixups(one):
+            fixup.validate_models = lambda: None
     app.loader.import_default_modules()
 
 

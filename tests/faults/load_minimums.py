@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from tests.faults.audit_celery import BY_OPERATOR, COMMITTED, COMPLETED, REPEATED_LATE, REPEATED_PLAIN, UNDONE
 from tests.faults.audit_outbox import AFTER_CANCEL
 from tests.faults.audit_outcomes import CHARGE, FROM_RECORD, IN_FLIGHT, ROLLED_BACK, TRANSFER
 
@@ -43,6 +44,9 @@ OUTCOMES_MIN = {  # if the run has `atomic` and `reconcile` tasks
     f"{CHARGE}: RETRY by INQUIRY": 10,
     IN_FLIGHT: 10,
 }
+CELERY_CALLS_MIN = dict.fromkeys([*COMMITTED.values(), UNDONE], 30)
+CELERY_ENDS_MIN = dict.fromkeys(COMPLETED.values(), 15)
+CELERY_CRASHES_MIN = {BY_OPERATOR: 9, REPEATED_LATE: 1, REPEATED_PLAIN: 1}
 CASES_FROM_TASKS = 10_000  # in a smaller run, chance decides whether the rarer cases occur
 
 
@@ -53,4 +57,13 @@ def too_rare(counts: Mapping[str, int], minimums: Mapping[str, int], *, tasks: i
         f"only {counts[case]:,} {case}, not {wanted:,}"
         for case, minimum in minimums.items()
         if counts[case] < (wanted := max(at_least, int(minimum * scale)))
+    ]
+
+
+def celery_too_rare(counts: Mapping[str, int], *, tasks: int, at_least: int) -> list[str]:
+    """Every run makes each kind of call. Only a long one is sure to have crashes at the right moments."""
+    return [
+        *too_rare(counts, CELERY_CALLS_MIN, tasks=tasks, at_least=max(1, at_least)),
+        *too_rare(counts, CELERY_ENDS_MIN, tasks=tasks, at_least=at_least),
+        *too_rare(counts, CELERY_CRASHES_MIN, tasks=tasks, at_least=0),
     ]

@@ -443,6 +443,25 @@ RUNS: list[tuple[str, list[Bug]]] = [
             ),
         ],
     ),
+    (
+        "^Celery child process killed",
+        [
+            Bug(
+                "every Celery task is repeated after a crash",
+                "started again .* without an operator's decision",
+                "sdk/orbit_sdk/contrib/celery/options.py",
+                "may_repeat = task.acks_late or",
+                "may_repeat = task.acks_late is not None or",
+            ),
+            Bug(
+                "a Celery chain's next task is never written",
+                r"Celery task chain\S+ was lost",
+                "sdk/orbit_sdk/contrib/celery/worker/tracing.py",
+                "held = self._successors",
+                "held = list(self._successors)",
+            ),
+        ],
+    ),
 ]
 BUGS = [bug for _, bugs in RUNS for bug in bugs]
 

@@ -1,8 +1,8 @@
 """Injects faults into nodes, workers, clients and the database under load, and audits every task from outside.
 
 `python -m tests.faults.torture --minutes 10 --seed 1` (or `make torture`) starts a private database, two nodes whose
-TLS connections to it can lose answers, clients and workers of two applications, and two Django projects. Four series of
-faults, dealt from the seed, run side by side: for the database, for processes and for each project. At the end
+TLS connections to it can lose answers, clients and workers of two applications, and three Django projects. Five series
+of faults, dealt from the seed, run side by side: for the database, for processes and for each project. At the end
 everything is repaired, all work must end, and the auditor joins what everybody was told with the rows. Exits 1 on a
 broken promise, or if a kind of fault or of load occurred too rarely.
 """
@@ -30,6 +30,7 @@ from orbit_sdk.worker.session.reserve import FINISHES_MIN
 from tests.faults import keyed_load
 from tests.faults.acts import Act, freeze
 from tests.faults.audit_bursts import audit_bursts
+from tests.faults.audit_celery import audit_celery, celery_task_ids
 from tests.faults.audit_keys import audit_key_rows, audit_keys
 from tests.faults.audit_outbox import LOSSES_MAX, audit_outbox
 from tests.faults.audit_outcomes import audit_outcomes, audited_task_ids, read_evidence
@@ -48,8 +49,9 @@ from tests.faults.auditor import (
     starts_with_a_finish,
 )
 from tests.faults.database_servers import DatabaseServer
+from tests.faults.depot_processes import Depot
 from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
-from tests.faults.load_minimums import CASES_MIN, OUTCOMES_MIN, too_rare
+from tests.faults.load_minimums import CASES_MIN, OUTCOMES_MIN, celery_too_rare, too_rare
 from tests.faults.parties import ANSWER_SECONDS, HANDLER
 from tests.faults.projects import WEB, WORKER, Project
 from tests.faults.shop_processes import Shop
@@ -135,7 +137,8 @@ class Torture(Stage):
         self.transfers = transfers
         self.plan_ms = PLAN_MS_WITH_BULK if bulk else PLAN_MS
         self.teller = Teller(server, self, tls) if transfers and beside is None else None
-        self.projects: list[Project] = [project for project in (self.shop, self.teller) if project]
+        self.depot = Depot(server, self, tls) if beside is None else None
+        self.projects: list[Project] = [project for project in (self.shop, self.teller, self.depot) if project]
         self.poll_seconds = max(2.0, tasks / 10_000)  # each poll scans the tasks
         if self.has_keys:
             self.statements = (*self.statements, b"orbit_key_backlog", b"superseded_by =", b"orbit_unique_key")
@@ -149,6 +152,8 @@ class Torture(Stage):
 
     def start(self) -> list[Callable[[], None]]:
         observers: list[Callable[[], None]] = [self.look]
+        if self.depot:  # First, because its child processes are slow to start on a busy machine.
+            self.depot.start()
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
         for number, tenant in enumerate(self.tenants):
@@ -169,6 +174,8 @@ class Torture(Stage):
             self.shop.start(self.urls, pause=SHOP_PAUSE_SECONDS_WITH_BULK if self.bulk else SHOP_PAUSE_SECONDS)
             self.tenants.append(self.shop.tenant)
             observers.append(self.look_at_keys)
+        if self.depot:
+            self.tenants.append(self.depot.tenant)
         return [*observers, *(partial(self.operate, number) for number in range(len(self.tenants)))]
 
     def _limit_keys(self, number: int, queue_id: str) -> Callable[[], None]:
@@ -289,6 +296,7 @@ class Torture(Stage):
             },
             "project": self.shop.faults() if self.shop else {},
             "teller": self.teller.faults() if self.teller else {},
+            "depot": self.depot.faults() if self.depot else {},
         }
 
     # -- threads
@@ -328,12 +336,16 @@ class Torture(Stage):
         task = answer.expect(200).data["task"]
         if task["state"] != "UNKNOWN":
             return True
-        happened = self.books.happened(task_id, task["attempts"])
-        decision: dict[str, Any] = {"decision": "SUCCEEDED" if happened else "RETRY"}
-        if step := (task.get("error") or {}).get("details", {}).get("step"):
-            decision = {"decision": "CONTINUE", "step": {"name": step}} if happened else {"decision": "RETRY"}
-        api.post(f"/v1/tasks/{task_id}:reconcile", {"revision": task["revision"], "reason": "the books", **decision})
+        decide = self.depot.decide if self.depot and task["handler_version"] == "celery" else self._decide_by_books
+        if decision := decide(task):
+            api.post(f"/v1/tasks/{task_id}:reconcile", {"revision": task["revision"], "reason": "checked", **decision})
         return False
+
+    def _decide_by_books(self, task: dict[str, Any]) -> dict[str, Any] | None:
+        happened = self.books.happened(task["task_id"], task["attempts"])
+        if step := (task.get("error") or {}).get("details", {}).get("step"):
+            return {"decision": "CONTINUE", "step": {"name": step}} if happened else {"decision": "RETRY"}
+        return {"decision": "SUCCEEDED" if happened else "RETRY"}
 
     def look(self) -> None:
         """Between the faults: the rows must fit each other at every moment. In a process of its own, since the ways to
@@ -387,7 +399,16 @@ class Torture(Stage):
         counts |= {
             f"x {kind}": (self.result.hits[kind], max(self.cases_min, int(kind in of_project))) for kind in kinds
         }
-        return [f"only {count:,} {what}, not {wanted:,}" for what, (count, wanted) in counts.items() if count < wanted]
+        rare = [f"only {count:,} {what}, not {wanted:,}" for what, (count, wanted) in counts.items() if count < wanted]
+        return rare or (self._missing_in_celery(self.depot) if self.depot else [])
+
+    def _missing_in_celery(self, depot: Depot) -> list[str]:
+        """Its rate does not depend on that of the other tasks, so the run waits for it."""
+        try:
+            evidence = depot.evidence()
+        except Exception as error:  # The database is away.
+            return [f"nobody could count: {error}"]
+        return celery_too_rare(audit_celery(evidence).counts, tasks=self.tasks, at_least=self.cases_min)
 
     # -- the end
 
@@ -408,14 +429,19 @@ class Torture(Stage):
                 for plan in api.get("/v1/plans").expect(200).data["items"]:
                     api.post(f"/v1/plans/{plan['plan_id']}:pause", {}).expect(200)
             self._await_none("unfinished tasks", database, UNFINISHED)
+            if depot := self.depot:  # Its follower may still have to pass on a decision, and so continue a canvas.
+                self._await_zero("findings about Celery", lambda: len(audit_celery(depot.evidence()).faults), pause=1)
             self._await_none("rows of idle keys", database, IDLE_KEYS)
 
     def _await_none(self, what: str, database: Database, count: str) -> None:
-        """Waits until the query `count` returns 0, for as long as its result keeps falling."""
-        least, fell_at = database.value(count), time.monotonic()
+        self._await_zero(what, partial(database.value, count), pause=max(0.3, self.tasks / 50_000))  # It may scan.
+
+    def _await_zero(self, what: str, count: Callable[[], int], *, pause: float) -> None:
+        """Waits until `count` returns 0, for as long as its result keeps falling."""
+        least, fell_at = count(), time.monotonic()
         while least:
-            time.sleep(0.3)
-            if (left := database.value(count)) < least:
+            time.sleep(pause)
+            if (left := count()) < least:
                 least, fell_at = left, time.monotonic()
             elif time.monotonic() > fell_at + self.patience:  # the auditor says what is left
                 self.result.broken.append(f"no rest: {left:,} {what}, and no progress for {self.patience:.0f} s")
@@ -448,7 +474,7 @@ class Torture(Stage):
     def judge(self) -> None:
         history = History.read(self.folder.glob("*.history"))
         with self.database() as database:
-            books = Books(self.folder, elsewhere=audited_task_ids(database))
+            books = Books(self.folder, elsewhere=audited_task_ids(database) | celery_task_ids(database))
             self.result.broken += audit(database, history, books=books)
             self.result.broken += leases_were_kept(database, lease_ms=int(SETTINGS["ORBIT_LEASE_MS"]))
             slots = {name: orders.concurrency for name, (_, orders) in self.parties.items()}
@@ -490,6 +516,8 @@ class Torture(Stage):
             self._judge_keys_and_outbox(self.shop, history)
         if self.teller:
             self._judge_outcomes(self.teller, history)
+        if self.depot:
+            self._judge_celery(self.depot)
         self._list_faults(history)
 
     def _judge_encryption(self) -> None:
@@ -521,6 +549,11 @@ class Torture(Stage):
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(report.counts.items())]
         self.result.broken += report.faults
         self.result.broken += too_rare(report.counts, OUTCOMES_MIN, tasks=self.tasks, at_least=self.cases_min)
+
+    def _judge_celery(self, depot: Depot) -> None:
+        report = audit_celery(depot.evidence())
+        self.result.lines += [f"{case}: {count:,}" for case, count in sorted(report.counts.items())]
+        self.result.broken += report.faults + celery_too_rare(report.counts, tasks=self.tasks, at_least=self.cases_min)
 
     def _list_faults(self, history: list[dict[str, Any]]) -> None:
         accepted_at = sorted(entry["at"] for entry in history if entry["event"] == "accepted")

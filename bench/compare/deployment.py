@@ -11,7 +11,8 @@ from bench.compare.databases import Database
 from bench.compare.processes import Program, running
 from bench.compare.programs.work import ACCOUNTS
 from bench.compare.records import count_starts, read_due_times
-from bench.compare.systems import ORBIT_APP, PROGRAMS, Setup
+from bench.compare.systems import CELERY_APP, PROGRAMS, Setup
+from bench.compare.warming import start_children
 
 PRODUCERS = 2
 SLOTS = 10
@@ -47,7 +48,7 @@ class Deployment:
     def migrate(self) -> None:
         self.database.create()
         self.producers[0].call("migrate")
-        if self.setup.app == ORBIT_APP:  # A node that has migrated uses more memory, so it must not be measured.
+        if self.setup.is_orbit:  # A node that has migrated uses more memory, so it must not be measured.
             self._empty_tables()
             with self.worker("work"):
                 pass
@@ -55,7 +56,7 @@ class Deployment:
     def reset(self) -> None:
         """Remove all tasks, and set all balances to zero."""
         self._empty_tables()
-        if self.setup.app == ORBIT_APP:
+        if self.setup.is_orbit:
             for table in ("orbit_queue", "orbit_application"):
                 self.database.query(f"UPDATE {self.database.orbit_schema}.{table} SET unfinished = 0, running = 0")
 
@@ -63,9 +64,11 @@ class Deployment:
     def worker(self, task: str) -> Iterator[Program]:
         """Run a worker that has finished a few tasks, so that its imports are done and its connections open."""
         command = [str(self.python), *self.setup.worker.format(slots=SLOTS).split()]
-        stop_signal = signal.SIGTERM if self.setup.app == ORBIT_APP else signal.SIGKILL
+        stop_signal = signal.SIGTERM if self.setup.is_orbit else signal.SIGKILL
         with running(command, self.log, self.environ, stop_signal=stop_signal, stop_seconds=60) as worker:
             try:
+                if self.setup.app == CELERY_APP:
+                    start_children(worker, self.producers[0], SLOTS)
                 for producer in self.producers:
                     producer.call("enqueue_singly", task, SLOTS)
                 self.await_results(worker, START_SECONDS_MAX)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from bench.compare import servers
 from bench.compare.processes import Program, cpu_seconds, memory_mib, running
 from bench.compare.records import count_starts, read_starts, tasks_per_second, verify
-from bench.compare.systems import System
+from bench.compare.systems import CELERY_APP, System
 from bench.compare.testbed import Testbed, python_of
 from bench.compare.workloads import Workload
 
@@ -41,10 +41,8 @@ class Measurement:
         return measure(client, self.workload.tasks_for(self.system, self.scale))
 
     def _backlog(self, client: Program, tasks: int) -> Figures:
-        """Enqueue all tasks, then start a worker. Its start-up is part of the counters, but not of the rate."""
         figures: Figures = {}
-        client.call("fill", tasks, self.system.bulk_size)
-        with self._counting(figures, tasks), self.testbed.worker(self.system, self.workload) as worker:
+        with self._draining(figures, client, tasks) as worker:
             self._await_starts(worker, 1)
             with self._watching(figures, tasks, worker=worker):
                 self._await_starts(worker, tasks)
@@ -54,6 +52,22 @@ class Measurement:
         starts = read_starts(self.testbed.records)
         verify(starts, tasks)
         return {"rate": [tasks_per_second(starts, stored_at)], **figures}
+
+    @contextmanager
+    def _draining(self, figures: Figures, client: Program, tasks: int) -> Iterator[Program]:
+        """Enqueue all tasks, then start a worker. Its start-up is part of the counters, but not of the rate.
+
+        Celery on Orbit must start its children first, so it gets the tasks afterwards, in one transaction.
+        """
+        if self.system.django_app == CELERY_APP:
+            with self.testbed.worker(self.system, self.workload) as worker:
+                client.call("fill_at_once", tasks)
+                with self._counting(figures, tasks):
+                    yield worker
+        else:
+            client.call("fill", tasks, self.system.bulk_size)
+            with self._counting(figures, tasks), self.testbed.worker(self.system, self.workload) as worker:
+                yield worker
 
     def _latency(self, client: Program, samples_min: int) -> Figures:
         """Enqueue one task at a time for an idle worker. The first task only shows that the worker is ready."""

@@ -124,7 +124,8 @@ def markdown(results: Results) -> str:
     )
     parts += _section(
         "Draining and enqueueing",
-        f"Draining rates count stored results, except for Celery, which stores none. Ratios are to {BASELINE}.",
+        "Draining rates count stored results, except for Celery on Redis, which stores none. "
+        f"Ratios are to {BASELINE}.",
         [table(results, columns) for columns in (EXECUTION, ENQUEUEING, SCENARIOS)],
     )
     if results.delay_ms is not None:

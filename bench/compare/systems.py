@@ -5,6 +5,7 @@ from typing import Literal
 
 PROGRAMS = "bench.compare.programs"
 ORBIT_APP = "orbit_sdk.contrib.django"
+CELERY_APP = "orbit_sdk.contrib.celery"
 ORBIT_TASK_TABLES = ("orbit_task", "orbit_event", "orbit_attempt", "orbit_idempotency_record", "orbit_audit_entry")
 ORBIT_SUCCEEDED = "{orbit}.orbit_task WHERE state = 'SUCCEEDED'"
 ENGINES = {"mariadb": "MariaDB", "postgres": "PostgreSQL"}
@@ -20,6 +21,10 @@ class Setup:
     succeeded: str  # follows `SELECT COUNT(*) FROM`
     module: str = "with_django"  # in PROGRAMS
     engines: tuple[str, ...] = tuple(ENGINES)
+
+    @property
+    def is_orbit(self) -> bool:
+        return self.app in (ORBIT_APP, CELERY_APP)
 
 
 @dataclass(frozen=True)
@@ -45,10 +50,10 @@ class System:
 
     @property
     def succeeded(self) -> str | None:
-        """The rows of its stored results, as in `Setup`. Celery stores none."""
-        if self.is_orbit:
-            return ORBIT_SUCCEEDED
-        return self.setup.succeeded if self.setup else None
+        """The rows of its stored results, as in `Setup`. Celery on Redis stores none."""
+        if self.setup:
+            return self.setup.succeeded
+        return ORBIT_SUCCEEDED if self.is_orbit else None
 
 
 _WORKER = System(
@@ -70,6 +75,15 @@ _DJANGO = System(
         tables="|".join([*ORBIT_TASK_TABLES, "orbit_outbox_outboxentry", "orbit_outbox_completionrecord"]),
         succeeded=ORBIT_SUCCEEDED,
     ),
+)
+_CELERY = Setup(
+    CELERY_APP,
+    _DJANGO.worker,
+    tables="|".join([*ORBIT_TASK_TABLES, "orbit_outbox_outboxentry", "orbit_celery_delivery"]),
+    # The tasks that start the child processes do not count.
+    succeeded=f"{ORBIT_SUCCEEDED} AND handler_ref IN "
+    "(SELECT handler_ref FROM {orbit}.orbit_handler WHERE handler <> 'occupy_slot')",
+    module="with_orbit_celery",
 )
 _DBOS = Setup(
     "dbos",
@@ -98,6 +112,17 @@ _ALL = (
         title="Orbit Django, atomic",
         environment="project",
         task="credit_atomically",
+    ),
+    System(
+        "orbit-celery",
+        "Celery on Orbit",
+        "django5",
+        "mariadb",
+        _CELERY.module,
+        _CELERY.worker,
+        django_app=CELERY_APP,
+        pause_seconds=_DJANGO.pause_seconds,
+        setup=_CELERY,
     ),
     System(
         "dj_queue",
@@ -147,7 +172,7 @@ _ALL = (
     ),
     System(
         "celery",
-        "Celery",
+        "Celery on Redis",
         "django5",
         "redis",
         "with_celery",

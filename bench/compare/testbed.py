@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from pathlib import Path
 
@@ -13,7 +13,8 @@ from bench.compare import servers
 from bench.compare.databases import Database, MariaDB, PostgreSQL
 from bench.compare.deployment import SLOTS, Deployment
 from bench.compare.processes import Program, running
-from bench.compare.systems import ORBIT_APP, ORBIT_TASK_TABLES, PROGRAMS, Setup, System
+from bench.compare.systems import CELERY_APP, ORBIT_APP, ORBIT_TASK_TABLES, PROGRAMS, Setup, System
+from bench.compare.warming import start_children
 from bench.compare.workloads import Workload
 from tests.support.project_environments import environment
 from tools.environment import clean_environ
@@ -21,7 +22,6 @@ from tools.node import Node, bootstrap_command, free_port, manage
 from tools.steps import ROOT
 
 REQUIREMENTS = ROOT / "requirements" / "compare"
-SDK_MIGRATIONS = "sdk/orbit_sdk/contrib/django/migrations/*.py"
 
 
 def python_of(name: str, directory: Path) -> Path:
@@ -57,7 +57,7 @@ class Testbed(ExitStack):
             self._start_client(system, python)
 
     def deployment(self, system: System, workload: Workload) -> Deployment:
-        """Return the system's project on the workload's engine. The variants of Orbit share one."""
+        """Return the system's project on the workload's engine. The variants of Orbit Django share one."""
         assert system.setup is not None and workload.engine is not None
         key = (system.setup.app, workload.engine)
         if key not in self._deployments:
@@ -82,13 +82,17 @@ class Testbed(ExitStack):
             client.call("clear")
         return client
 
-    def worker(self, system: System, workload: Workload) -> AbstractContextManager[Program]:
+    @contextmanager
+    def worker(self, system: System, workload: Workload) -> Iterator[Program]:
         """Run a worker. Those of other systems are killed: some take seconds to stop, and their tables are emptied."""
         python = python_of(system.environment, self.directory)
         command = [str(python), *system.worker.format(slots=workload.slots).split()]
         environ = self._environ(system, self._port(system, workload), workload.slots, workload.task_ms)
         stop_signal = signal.SIGTERM if system.is_orbit else signal.SIGKILL
-        return running(command, self.output / f"{system.name}.log", environ, stop_signal=stop_signal)
+        with running(command, self.output / f"{system.name}.log", environ, stop_signal=stop_signal) as worker:
+            if system.django_app == CELERY_APP:
+                start_children(worker, self._clients[system.name], workload.slots)
+            yield worker
 
     def open_results(self, system: System) -> Database:
         """Connect to the database that holds the system's results in the workloads without an engine."""
@@ -102,8 +106,8 @@ class Testbed(ExitStack):
 
     def _deploy(self, setup: Setup, engine: str) -> Deployment:
         package, sources = setup.app.partition(".")[0], [REQUIREMENTS / "project.txt"]
-        if setup.app == ORBIT_APP:
-            sources += [*self.checkout.glob("*/migrations/*.py"), *self.checkout.glob(SDK_MIGRATIONS)]
+        if setup.is_orbit:
+            sources += [*self.checkout.glob("*/migrations/*.py"), *self._sdk_migrations(setup.app)]
         name, port = f"{package}_{_digest(sources)}", self.servers[engine].port
         database = MariaDB(port, name) if engine == "mariadb" else PostgreSQL(port, name)
         self.callback(database.close)
@@ -200,9 +204,13 @@ class Testbed(ExitStack):
     def _project_database(self, system: System) -> str:
         """The name changes with the migrations, so that checkouts with different tables can share a server."""
         if system.is_orbit:
-            migrations = self.checkout.glob(SDK_MIGRATIONS)
+            migrations = self._sdk_migrations(system.django_app)
             return f"{self._orbit_database}_project_{_digest(migrations)}"
         return f"{system.django_app}_{_digest([REQUIREMENTS / f'{system.environment}.txt'])}"
+
+    def _sdk_migrations(self, app: str) -> list[Path]:
+        folders = {self.checkout.joinpath("sdk", *name.split("."), "migrations") for name in (ORBIT_APP, app)}
+        return [file for folder in folders for file in folder.glob("*.py")]
 
     def _node_environ(self, database_port: int) -> dict[str, str]:
         return {

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from bench.compare.systems import ENGINES, System
+from bench.compare.systems import CELERY_APP, ENGINES, SYSTEMS, System
 
 LIGHT_RATES = (3, 30)  # tasks per second
 
@@ -34,6 +34,8 @@ class Workload:
             return system.name in ("orbit-django", "dj_queue")
         if self.kind == "sustained":
             return system.setup is not None and self.engine in system.setup.engines
+        if system.django_app == CELERY_APP:
+            return self.applies_to(SYSTEMS["celery"])
         if system.environment == "project":
             return False
         if system.retry and self.kind != "backlog":

@@ -24,6 +24,10 @@ def migrate() -> None:
         system.migrate()
 
 
+def occupy_slots(path: str, slots: int) -> None:
+    system.occupy_slots(path, slots)
+
+
 def saturate(task: str, until: float, tasks_max: float) -> None:
     """Enqueue as fast as the worker starts tasks, staying WAITING_MAX tasks ahead of it, up to `tasks_max` in all."""
     while (now := time.monotonic()) < until:

@@ -58,5 +58,13 @@ elif RUNS_NODE:
     TASKS: dict[str, object] = {
         "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}}}
     }
+elif QUEUE_APP == "orbit_sdk.contrib.celery":
+    INSTALLED_APPS.append("orbit_sdk.contrib.django")
+    options: dict[str, object] = {"CELERY_APP": "bench.compare.programs.project.celery"}
+    if ENGINE:
+        options["NODE"] = {}
+    else:  # It shares the environment of Celery on Redis, whose Django cannot import this app's `tasks`.
+        INSTALLED_APPS.remove("bench.compare.programs.project")
+    TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": options}}
 elif QUEUE_APP in BACKENDS:
     TASKS = {"default": BACKENDS[QUEUE_APP]}

@@ -124,6 +124,15 @@ def test_cpu_time_includes_a_child_of_any_thread_even_after_its_exit(tmp_path):
         assert min(of_child, while_alive, cpu_seconds(program.process.pid)) > 0.3
 
 
+def test_celery_on_orbit_runs_under_sustained_load_and_wherever_celery_on_redis_does():
+    on_orbit, on_redis = (
+        {name for name, workload in WORKLOADS.items() if workload.applies_to(SYSTEMS[system])}
+        for system in ("orbit-celery", "celery")
+    )
+
+    assert on_orbit == on_redis | {"sustained-mariadb", "sustained-postgres"}
+
+
 def test_a_round_runs_each_system_on_the_engines_that_it_supports():
     turns = rounds.turns([SYSTEMS["orbit-django-atomic"], SYSTEMS["dbos"]], list(WORKLOADS.values()))
 

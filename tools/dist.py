@@ -2,6 +2,7 @@
 
 Each test runs in a temporary directory, with an environment reduced to what pip needs to reach its index. It installs
 the SDK, lets `manage.py orbit` install the server and run a task, then runs two examples against a node of that server.
+It also adds the extra `celery`, and runs a task that the `celery` command sends.
 Dependencies get the newest versions that their ranges allow. Wheels are built from the source archives, to test both.
 Finally, a browser uses the packages in a project that is generated from cookiecutter-django.
 """
@@ -54,8 +55,15 @@ _run = partial(run_program, log=LOG, next_command="make dist")
 class Source:
     """What a user passes to pip for the SDK, and the URL that the server must then come from."""
 
-    sdk_requirement: str
+    sdk_template: str
     server_url: str
+
+    @property
+    def sdk_requirement(self) -> str:
+        return self.sdk_with("cli,django")
+
+    def sdk_with(self, extras: str) -> str:
+        return self.sdk_template.replace("[EXTRAS]", f"[{extras}]")
 
 
 def main() -> None:
@@ -63,7 +71,7 @@ def main() -> None:
     parser.add_argument("way", nargs="?", choices=WAYS, help="test only this way of installing")
     chosen = parser.parse_args().way
     ways = [chosen] if chosen else WAYS
-    steps = Steps("Orbit packages", 2 + 5 * len(ways))
+    steps = Steps("Orbit packages", 2 + 6 * len(ways))
     with steps.step("tools") as step:
         environment.ensure(["build"])
         emptied(LOG)
@@ -80,6 +88,7 @@ def main() -> None:
             folder = Path(name).resolve()
             source = git_source(folder) if way == "git" else wheel_source(folder, server_wheel, sdk_wheel)
             try_installation(steps, source, folder)
+    for way in ways:
         with steps.step("cookiecutter") as step:
             step.result = try_in_browser(way)
     print(f" Done in {steps.seconds():.1f} s. The packages are in dist/; nothing was published.")
@@ -108,7 +117,7 @@ def wheel_source(folder: Path, server_wheel: Path, sdk_wheel: Path) -> Source:
     wheels.mkdir()
     for wheel in (server_wheel, sdk_wheel):
         shutil.copy(wheel, wheels)
-    return Source(f"{wheels / sdk_wheel.name}[cli,django]", (wheels / server_wheel.name).as_uri())
+    return Source(f"{wheels / sdk_wheel.name}[EXTRAS]", (wheels / server_wheel.name).as_uri())
 
 
 def git_source(folder: Path) -> Source:
@@ -120,7 +129,7 @@ def git_source(folder: Path) -> Source:
     _run([*git, "add", "--all"])
     _run([*git, *author, "commit", "--quiet", "--no-verify", "--no-gpg-sign", "--message", "Working tree"])
     url = repository.as_uri().replace("file:///", "file://localhost/")
-    return Source(f"orbit-sdk[cli,django] @ git+{url}#subdirectory=sdk", url)
+    return Source(f"orbit-sdk[EXTRAS] @ git+{url}#subdirectory=sdk", url)
 
 
 def try_installation(steps: Steps, source: Source, folder: Path) -> None:
@@ -140,6 +149,9 @@ def try_installation(steps: Steps, source: Source, folder: Path) -> None:
         step.result = f"{source.server_url}\n{len(commands)} commands load"
     with steps.step("main job") as step:
         step.result = "\n".join(main_job(server, python, examples))
+    with steps.step("Celery") as step:
+        _run([python, "-m", "pip", "install", "--no-input", source.sdk_with("celery")], folder=folder)
+        step.result = celery_task(python, examples / "shop")
 
 
 def try_in_browser(way: str) -> str:
@@ -158,14 +170,28 @@ def first_task(python: Path, shop: Path) -> str:
     order = "from shop import models, tasks; order = models.Order.objects.create(email='a@b.com', total=50)"
     for arguments in (("migrate",), ("shell", "-c", f"{order}; tasks.confirm.enqueue(order.pk)")):
         _run([python, "manage.py", *arguments], folder=shop)
+    return run_until_success(python, shop, "shop.tasks.confirm", clean_environ())
+
+
+def celery_task(python: Path, shop: Path) -> str:
+    """Return the same line for a Celery task. The `celery` command knows orbit:// only by the SDK's entry point."""
+    task, environ = "shop.celery.welcome", clean_environ(DJANGO_SETTINGS_MODULE="shop.celery_settings")
+    in_shop = partial(_run, environ=environ, folder=shop)
+    in_shop([python, "manage.py", "migrate"])
+    in_shop([python.with_name("celery"), "--app", "shop", "call", task, "--args", '["a@b.com"]'])
+    return run_until_success(python, shop, task, environ)
+
+
+def run_until_success(python: Path, shop: Path, task: str, environ: Mapping[str, str]) -> str:
+    """Run `manage.py orbit` until it prints that the task has succeeded, and return that line."""
     with SHOP_LOG.open("wb") as log:
-        orbit = subprocess.Popen([python, "manage.py", "orbit"], env=clean_environ(), cwd=shop, stdout=log, stderr=log)
+        orbit = subprocess.Popen([python, "manage.py", "orbit"], env=environ, cwd=shop, stdout=log, stderr=log)
     deadline = time.monotonic() + FIRST_TASK_SECONDS_MAX
     try:
         while orbit.poll() is None and time.monotonic() < deadline:
             time.sleep(0.5)
             for line in SHOP_LOG.read_text().splitlines():
-                if " SUCCEEDED in " in line:
+                if task in line and " SUCCEEDED in " in line:
                     return line
     finally:
         orbit.terminate()
@@ -173,7 +199,7 @@ def first_task(python: Path, shop: Path) -> str:
     node_log = shop / ".orbit" / "node.log"
     if node_log.exists():  # it would be deleted with the temporary directory
         SHOP_LOG.write_bytes(node_log.read_bytes() + SHOP_LOG.read_bytes())
-    raise StepFailed("the first task did not run", next_command="make dist", log=SHOP_LOG)
+    raise StepFailed(f"{task} did not succeed", next_command="make dist", log=SHOP_LOG)
 
 
 def installed_server(shop: Path, source: Source) -> Path:

@@ -1,0 +1,22 @@
+"""An ordinary Celery app, whose task runs beside those in `tasks.py`. To try it:
+
+export DJANGO_SETTINGS_MODULE=shop.celery_settings
+python manage.py migrate
+celery --app shop call shop.celery.welcome --args '["a@example.com"]'
+python manage.py orbit
+"""
+
+import os
+
+from celery import Celery
+from django.core.mail import send_mail
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.celery_settings")
+
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+
+
+@app.task(autoretry_for=(OSError,), retry_backoff=True)
+def welcome(email):
+    send_mail("Welcome", "Thank you for joining our shop.", None, [email])

@@ -21,7 +21,7 @@ SHOW = "import importlib.metadata as m, sys; print(*(f'{name} {m.version(name)}'
 def main() -> int:
     project = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    newest = [*project["dependencies"], *extras["cli"], *extras["django"]]
+    newest = sorted({*project["dependencies"], *extras["cli"], *extras["django"], *extras["celery"]})
     lowest = [line.partition(",")[0].replace(">=", "==") for line in newest]
     failed = []
     for name, versions in (("lowest", lowest), ("newest", newest)):

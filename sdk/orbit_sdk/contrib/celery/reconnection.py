@@ -1,6 +1,7 @@
 """Manages the database connection for callers outside a request, as a broker's client manages its own."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
 
 from django.apps import apps
@@ -22,7 +23,8 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
     except DatabaseError:
         if not may_reconnect or (connection.connection is before and connection.is_usable()):
             raise
-        connection.close()
+        with suppress(DatabaseError):  # mysqlclient refuses to close a connection twice. Django drops it anyway.
+            connection.close()
         return (repeat or function)()
     finally:
         if before is None and connection.autocommit and not apps.ready:

@@ -60,7 +60,7 @@ class Trace:
 
     def run(self) -> Ending:
         backend = self._request.task.backend
-        methods = {
+        methods: dict[str, object] = {
             name: partial(self._intercept, state, getattr(backend, name)) for name, state in _BACKEND_METHODS.items()
         }
         methods["apply_chord"] = partial(self._hold_chord, backend.apply_chord)

@@ -54,7 +54,7 @@ from celery.utils.log import get_task_logger
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import run_checks
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.test import TestCase, override_settings
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -120,6 +120,15 @@ def in_fork(function):
 def disconnect():
     counts()
     connection.connection.close()
+
+def keeps_pooled_connection(function):
+    connection.close()
+    with (
+        mock.patch.dict(connection.settings_dict["OPTIONS"], pool=True),
+        mock.patch.object(type(connections["default"]), "pool", None),  # The tests do not install psycopg_pool.
+    ):
+        function()
+    return connection.connection is not None
 
 def channel():
     return app.connection().channel()

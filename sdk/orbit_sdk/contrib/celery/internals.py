@@ -89,28 +89,30 @@ def values_of(task: Task, attribute: str) -> list[object]:
 # -- Running a task
 
 
-def run_tracer(request: Request, around: Around) -> tuple[str | None, Any]:
+def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str | None, Any]:
     """Run a task with its hooks and signals. Unless it succeeded, return its state and its exception."""
+    tracer = _tracer(request.task, request.hostname, is_start)
     reset_token = _around.set(around)
     try:
-        traced = _tracer(request.task, request.hostname)(request.id, request.args, request.kwargs, request.request_dict)
+        traced = tracer(request.id, request.args, request.kwargs, request.request_dict)
     finally:
         _around.reset(reset_token)
     return (None, None) if traced.info is None else (traced.info.state, traced.info.retval)
 
 
 @cache
-def _tracer(task: Task, hostname: str) -> Any:
+def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
     """A tracer keeps the function that it finds when it is built, so the task is changed only for that moment."""
     has_custom = trace.task_has_custom
     has_own_call = has_custom(task, "__call__")
+    hidden = ("__call__",) if is_start else ("__call__", "before_start")
 
     def run(*args: object, **kwargs: object) -> object:
         return _around.get()(partial(task if has_own_call else task.run, *args, **kwargs))
 
     with (
         replaced(task, run=run),
-        replaced(trace, task_has_custom=lambda one, name: name != "__call__" and has_custom(one, name)),
+        replaced(trace, task_has_custom=lambda one, name: name not in hidden and has_custom(one, name)),
     ):
         return trace.build_tracer(task.name, task, task.app.loader, hostname, app=task.app)
 

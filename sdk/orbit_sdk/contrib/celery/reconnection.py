@@ -27,5 +27,7 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
             connection.close()
         return (repeat or function)()
     finally:
-        if before is None and connection.autocommit and not apps.ready:
-            connection.close()  # A web server may fork after loading the project, and its children would share it.
+        # A web server may fork after loading the project, and a thread that ends returns nothing to its pool.
+        must_close = not apps.ready or connection.settings_dict["OPTIONS"].get("pool")
+        if before is None and connection.autocommit and must_close:
+            connection.close()

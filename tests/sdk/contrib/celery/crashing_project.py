@@ -13,7 +13,7 @@ TASKS = '''
 import ctypes, json, os, signal, time
 from pathlib import Path
 from celery import Task, chord, shared_task
-from django.db import connection, transaction
+from django.db import close_old_connections, connection, transaction
 from django_celery_results.backends import DatabaseBackend
 from django_celery_results.models import GroupResult as Written
 from jobs import app
@@ -55,6 +55,9 @@ class Backend(DatabaseBackend):
         super()._forget(task_id)
 
 class Hooked(Task):
+    def before_start(self, name, *rest):
+        reach(name, "before_start")
+
     def on_success(self, value, name, *rest):
         reach(name, "on_success")
 
@@ -63,6 +66,10 @@ class Hooked(Task):
 
     def on_failure(self, error, name, *rest):
         reach(name, "on_failure")
+
+@shared_task
+def errback(request, error, traceback):
+    reach(request.id, "errback")
 
 def define(name, **options):
     def run(self, value="value"):

@@ -168,6 +168,15 @@ def test_a_lost_connection_is_replaced_only_outside_a_transaction(web):
     assert web("disconnect() or app.control.ping()") == []
 
 
+def test_sending_returns_only_a_connection_that_it_took_from_the_pool(web):
+    if web("connection.vendor") != "postgresql":
+        pytest.skip("Only PostgreSQL has a pool.")
+
+    assert web("keeps_pooled_connection(lambda: echo.delay(1))") is False
+    assert web("keeps_pooled_connection(lambda: [counts(), echo.delay(2)])") is True
+    assert web("counts()") == [2, 2]
+
+
 def test_sending_from_ready_applies_options_and_leaves_no_connection_to_inherit(project, web):
     assert project.web(SEND_EARLY="1")("apps.get_app_config('early').is_connected") is False
     assert web("sent('early-by-name')[0]['resource_key']") == "late"

@@ -44,6 +44,10 @@ def send_scenarios(driver: Driver) -> None:
     send("policy", "retried.s()", run=[FAIL])
     send("policy-exhausted", "retried.s()", run=[FAIL, FAIL])
     send("reconciled", "reconciled.s('it')", run=[LOSE])
+    send("hooks-fail", run=[RETRY], on_retry=[FAIL], on_failure=[FAIL])
+    send("hook-exits", on_success=["raise SystemExit"])
+    send("starts-once", "reconciled.s('it')", run=[LOSE], before_start=["pass", *[FAIL] * 9])
+    send("errback-closes", "plain.s().on_error(errback.s())", run=[FAIL], errback=["close_old_connections()"] * 9)
     send("outage-start", STARTED=[OUTAGE])
     send("outage-retry", run=["self.retry(countdown=0)"], RETRY=[OUTAGE] * 9)
     send("outage-commit", SUCCESS=[OUTAGE] * 2)
@@ -222,6 +226,9 @@ class TestWithWorker:
             ("atomic-killed", 2, "value"),
             ("policy", 2, "value"),
             ("reconciled", 1, "found it"),
+            ("hooks-fail", 2, "again"),
+            ("hook-exits", 1, "value"),
+            ("starts-once", 1, "found it"),
             ("outage-start", 1, "value"),
             ("outage-retry", 2, "value"),
             ("outage-commit", 1, "value"),
@@ -249,6 +256,10 @@ class TestWithWorker:
     def test_an_atomic_task_commits_once(self, driver, name, result, sent):
         assert driver.result(f"{name}-next") == result
         assert (driver.writes(name), driver.times_sent(f"{name}-sent")) == (1, sent)
+
+    def test_an_errback_may_close_connections(self, driver):
+        assert "ZeroDivisionError" in driver.result("errback-closes", "FAILURE")
+        assert driver.visits("errback-closes", "errback") == 1
 
     def test_a_hard_limit_rolls_back_a_task_that_holds_the_gil(self, driver):
         assert "TimeLimitExceeded" in driver.result("gil", "FAILURE")

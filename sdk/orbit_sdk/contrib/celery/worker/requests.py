@@ -9,7 +9,7 @@ from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
 from celery.exceptions import Reject, TaskRevokedError
 from celery.worker.request import Request
-from django.db import transaction
+from django.db import connections, transaction
 
 from orbit_sdk.contrib.celery import deliveries, internals
 from orbit_sdk.contrib.celery.deliveries import Ending
@@ -71,7 +71,11 @@ def end(request: Request, delivery: Delivery, ending: Ending, tell_celery: Calla
     def write() -> None:
         if delivery.state == State.SUCCESS:  # Most backends refuse to overwrite a success.
             _forget(request.task, request.id)
-        with internals.around_errbacks(request.task.backend, _in_savepoint):
+        with (
+            internals.around_errbacks(request.task.backend, _in_savepoint),
+            # An errback that calls `close_old_connections()` would undo this transaction on every try.
+            internals.replaced(connections[entries.database()], close=lambda: None),
+        ):
             tell_celery()
 
     return deliveries.end(delivery, ending, write)

@@ -156,7 +156,7 @@ class Settlement:
         errors: list[Exception] = []
         trace = Trace(request, self._delivery, lambda function: results.restored(request, result), commit)
         with internals.replaced(request.task.backend, store_result=store):
-            trace.run()
+            trace.run(is_start=False)
         if errors:
             raise errors[0]
         return trace.is_committed

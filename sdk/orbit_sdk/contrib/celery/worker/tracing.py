@@ -5,6 +5,7 @@ result backend, and one transaction surrounds that call. Hooks and signals follo
 """
 
 import enum
+import logging
 import sys
 import time
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.sending import Outgoing
 from orbit_sdk.contrib.celery.worker import requests, results
 
+_log = logging.getLogger("orbit_sdk.celery")
 Commit = Callable[[Ending, Callable[[], None]], bool]  # like `deliveries.end`
 _BACKEND_METHODS = {"mark_as_done": states.SUCCESS, "mark_as_failure": states.FAILURE, "mark_as_retry": states.RETRY}
 
@@ -58,7 +60,8 @@ class Trace:
         self._successors: list[Outgoing] = []
         self._chords: list[Callable[[], object]] = []  # calls that create the counters of successors
 
-    def run(self) -> Ending:
+    def run(self, *, is_start: bool = True) -> Ending:
+        """Only a start calls `before_start`, which could refuse a task whose result is already known."""
         backend = self._request.task.backend
         methods: dict[str, object] = {
             name: partial(self._intercept, state, getattr(backend, name)) for name, state in _BACKEND_METHODS.items()
@@ -66,11 +69,15 @@ class Trace:
         methods["apply_chord"] = partial(self._hold_chord, backend.apply_chord)
         try:
             with sending.holding(self._hold), internals.replaced(backend, **methods):
-                state, error = internals.run_tracer(self._request, self._call)
+                state, error = internals.run_tracer(self._request, self._call, is_start=is_start)
                 if self._phase is not _Phase.COMMITTED:
                     self._end_without_backend(state, error)
         except _Abandoned:
             pass  # `is_committed` tells the caller.
+        except (Exception, SystemExit):
+            if not self.is_committed:
+                raise
+            _log.exception("A hook of task %s failed after its outcome was stored.", self._request.id)
         assert self._ending is not None
         return self._ending
 

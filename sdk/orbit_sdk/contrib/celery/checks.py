@@ -1,7 +1,7 @@
 """Reports the parts of a project's Celery configuration that do not work on Orbit, without a query or a connection."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from celery import Celery, Task
@@ -15,7 +15,7 @@ from django.db import connections, router
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.ignored_settings import check_ignored
 from orbit_sdk.contrib.celery.installation import CONTROL
-from orbit_sdk.contrib.celery.options import options_of
+from orbit_sdk.contrib.celery.options import NAMES, options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, configured_queues, declared_queues, orbit_backend
 from orbit_sdk.contrib.celery.sending import priority_order
 from orbit_sdk.contrib.celery.transport import EXCHANGE_TYPES
@@ -102,6 +102,7 @@ def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
         if not _is_rate(task.rate_limit):
             problem = f"{task.name}: the rate_limit {task.rate_limit!r} is invalid."
             yield _error("E006", problem, "Use a number of tasks per second, or a string such as '10/m' or '10/h'.")
+    yield from _check_unused_options(app, tasks)
     for attribute, (code, hint) in _TASK_CLASSES.items():
         defaults = (getattr(Task, attribute), symbol_by_name(getattr(Task, attribute)))
         if custom := sorted(name for name, task in tasks.items() if getattr(type(task), attribute) not in defaults):
@@ -121,6 +122,21 @@ def _check_options(task: Task) -> Iterator[CheckMessage]:
             require_migration(database_of(options.atomic))
     except ConfigError as error:
         yield _error("E005", f"{task.name}: orbit: {error}")
+
+
+def _check_unused_options(app: Celery, tasks: Mapping[str, Task]) -> Iterator[CheckMessage]:
+    """Celery accepts any keyword in a decorator, and any name in an annotation."""
+    for task in tasks.values():
+        for name, value in vars(type(task)).items():
+            is_retry_method = name == "retry" and callable(value)
+            if name in NAMES and not is_retry_method:
+                hint = f"If it is meant for Orbit, write orbit={{{name!r}: ...}}."
+                yield Warning(f"{task.name}: Orbit ignores the attribute {name}.", hint=hint, id="orbit_celery.W006")
+    for annotation in app.annotations:
+        for name, attributes in annotation.items() if isinstance(annotation, Mapping) else ():
+            if "orbit" in attributes and name != "*" and name not in tasks:
+                problem = f"task_annotations has Orbit's options for {name!r}, but there is no such task."
+                yield Warning(problem, hint="Use the task's exact name.", id="orbit_celery.W006")
 
 
 def _is_rate(value: object) -> bool:

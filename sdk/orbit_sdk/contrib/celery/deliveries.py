@@ -13,6 +13,7 @@ from django.db.models import QuerySet
 
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.django.atomic.databases import has_table
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.states import TaskState
@@ -154,7 +155,7 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
 
 def queue_length(queue: str) -> int:
     """The number of tasks that are due and have not started, including those in the outbox."""
-    if Delivery._meta.db_table not in connections[entries.database()].introspection.table_names():
+    if not has_table(entries.database(), Delivery._meta.db_table):
         return 0  # A project's system check may ask before the first `migrate`.
     return Delivery.objects.filter(state=State.WAITING, queue=queue, starts_at__lte=time.time()).count()
 

@@ -1,5 +1,6 @@
 """Registers Orbit's system checks for `manage.py check`."""
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -56,6 +57,15 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield from _check_named_schedules(project)
         yield from _check_submissions(project)
         yield from _check_execution(project)
+
+
+@register
+def check_celery_app(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Without its app, `delay()` would fail with Celery's "No such transport"."""
+    app, name = "orbit_sdk.contrib.celery", "CELERY_BROKER_URL"
+    url = os.environ.get(name) or getattr(settings, name, None) or getattr(settings, "BROKER_URL", None)
+    if str(url).startswith("orbit://") and not apps.is_installed(app):
+        yield Error(f"Celery's broker orbit:// needs {app!r} in INSTALLED_APPS.", id="orbit_sdk.E004")
 
 
 @register(deploy=True)

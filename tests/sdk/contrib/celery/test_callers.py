@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from orbit_sdk.contrib.django.checks import check_celery_app
 from tests.support.sdk import celery_senders
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS
@@ -79,6 +80,9 @@ def run(project, *arguments):
         ("task_queues=[Queue('q', queue_arguments={'x-message-ttl': 1})]", "W003", "x-message-ttl"),
         ("task_send_sent_event=True", "W004", "task_send_sent_event"),
         ("worker_send_task_events=True", "W004", "worker_send_task_events"),
+        ("task={'atomic': True}", "W006", "orbit={'atomic'"),
+        ("task={'retry': 3}", "W006", "orbit={'retry'"),
+        ("task_annotations={'onne': {'orbit': {'atomic': True}}}", "W006", "onne"),
     ],
 )
 def test_a_check_names_each_difference(process, given, code, words):
@@ -87,6 +91,13 @@ def test_a_check_names_each_difference(process, given, code, words):
     assert (found, is_error) == (code, code.startswith("E"))
     assert words in text
     assert "secret" not in text
+
+
+def test_the_broker_without_its_app_is_an_error(settings):
+    assert list(check_celery_app(None)) == []
+    settings.CELERY_BROKER_URL = "orbit://"
+
+    assert [error.id for error in check_celery_app(None)] == ["orbit_sdk.E004"]
 
 
 def test_a_receiver_of_an_unsent_signal_gets_a_warning(process):

@@ -128,7 +128,7 @@ class _Run:
             raise
         finally:
             close_caches()
-        if self._trace.holds_own_messages and not self._trace.is_committed:
+        if not self._trace.is_committed and (self._trace.holds_own_messages or ending.state is State.MOVED):
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
         return ending
 

@@ -18,8 +18,12 @@ def database_of(atomic: bool | str) -> str:
 
 
 def has_records(alias: str) -> bool:
+    return has_table(alias, CompletionRecord._meta.db_table)
+
+
+def has_table(alias: str, table: str) -> bool:
     """Whether queries find the table. Routers cannot tell, and django-tenants lists only the tables of one schema."""
-    connection, table = connections[alias], CompletionRecord._meta.db_table
+    connection = connections[alias]
     if connection.vendor != "postgresql":
         return table in connection.introspection.table_names()
     with connection.cursor() as cursor:

@@ -118,6 +118,7 @@ class UnservedTasks:
                 return
             if library is not None and self._worker.handlers.get(row.handler, row.handler_version) is not None:
                 self._worker.announce(row.queue_id)
+                _log.warning("This worker is reconnecting to serve the undeclared queue %s.", self._queue_name(row))
                 return
         except ConfigError as error:
             advice = f"This worker cannot run it: {error}."

@@ -9,8 +9,8 @@ from typing import Any
 
 from celery.utils.nodenames import default_nodename
 from django.db import connections, transaction
-from django.db.models import QuerySet
 
+from orbit_sdk.contrib.celery import statements
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.django.atomic.databases import has_table
@@ -48,12 +48,12 @@ def begin(ctx: Context, reference: str, on_reopen: Callable[[Delivery], None]) -
         "pid": os.getpid(),
         "starts_at": time.time(),
     }
-    row = Delivery.objects.filter(reference=reference)
-    delivery = row.first()
+    delivery = statements.find(Delivery, reference)
     if delivery is None:
         _recreate(ctx, reference)
     elif not delivery.task_id and not delivery.has_ended and change(delivery, **running):
         return delivery  # The first attempt needs no transaction.
+    row = Delivery.objects.filter(reference=reference)
     with transaction.atomic(using=row.db):
         entries.begin_writing(row.db)
         delivery = row.select_for_update().get()
@@ -110,7 +110,7 @@ def end(delivery: Delivery, ending: Ending, tell_celery: Callable[[], object] = 
         fields["retry"] = json.dumps(ending.retry.as_payload(delivery.reference))
     alias = entries.database()
     with transaction.atomic(using=alias):
-        if not unchanged(delivery).update(**fields):
+        if not _update_unchanged(delivery, fields):
             return False
         tell_celery()
         connections[alias].validate_no_broken_transaction()  # Celery catches some errors.
@@ -125,15 +125,15 @@ def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
 
 def change(delivery: Delivery, **fields: object) -> bool:
     """Update the row and the object, unless someone else has changed the row."""
-    if not unchanged(delivery).update(**fields):
+    if not _update_unchanged(delivery, fields):
         return False
     vars(delivery).update(fields)
     return True
 
 
-def unchanged(delivery: Delivery) -> QuerySet[Delivery]:
+def _update_unchanged(delivery: Delivery, fields: dict[str, object]) -> bool:
     same = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
-    return Delivery.objects.filter(**same)
+    return statements.update(Delivery, fields, where=same)
 
 
 def ending_of(delivery: Delivery) -> Ending:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 from django.db import transaction
 
+from orbit_sdk.contrib.celery import statements
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django.destinations import destination_of
@@ -33,7 +34,7 @@ def revoke(celery_ids: Iterable[str], signal: int) -> None:
 
 
 def find(celery_id: object) -> Revocation | None:
-    return Revocation.objects.filter(id_digest=reference_of(str(celery_id))).first()
+    return statements.find(Revocation, reference_of(str(celery_id)))
 
 
 def prune() -> None:

@@ -12,6 +12,7 @@ from functools import cache, partial
 from celery import Celery
 from django.db import transaction
 
+from orbit_sdk.contrib.celery import statements
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
@@ -84,7 +85,7 @@ def write(outgoing: Outgoing) -> None:
     if not fits:
         task = replace(task, payload={"celery": {"reference": reference, "id": outgoing.message.id}})
     with transaction.atomic(using=entries.database(), savepoint=False):
-        Delivery.objects.bulk_create([delivery])
+        statements.insert(delivery)
         batches.add_new(outgoing.key, task, backend=orbit_backend().alias)
     note_sent(outgoing.message.id)
 

@@ -119,7 +119,11 @@ def in_fork(function):
 
 def disconnect():
     counts()
-    connection.connection.close()
+    if connection.vendor != "mysql":
+        return connection.connection.close()
+    other = connection.copy()  # mysqlclient treats a connection that was closed differently from one that was lost.
+    other.cursor().execute("KILL %s", [connection.connection.thread_id()])
+    other.close()
 
 def keeps_pooled_connection(function):
     connection.close()

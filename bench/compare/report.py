@@ -99,7 +99,8 @@ def idle_and_backlog_columns(engine: str) -> list[Column]:
 
 def markdown(results: Results) -> str:
     software = [SOFTWARE.get(name, "{}").format(version) for name, version in sorted(results.versions.items())]
-    summary = f"Commit {results.commit}, medians of {results.rounds} round{'s' * (results.rounds > 1)}."
+    rounds = f"medians of {results.rounds} rounds" if results.rounds > 1 else "one round"
+    summary = f"Commit {results.commit}, {rounds}."
     parts = [f"{summary}\nMachine: {', '.join(dict.fromkeys([results.machine, *software]))}."]
     parts += _section(
         "Sustained load",

@@ -9,6 +9,7 @@ from decimal import Decimal
 
 from celery import current_app, uuid
 from django.core.mail import send_mail
+from django.db import transaction
 from django_celery_beat.models import ClockedSchedule, PeriodicTask
 from django_celery_results.models import TaskResult
 
@@ -22,15 +23,16 @@ START = ["task_received", "task_prerun", "before_start"]
 
 @expect(True)
 def beat_with_a_schedule_in_the_database():
-    now = ClockedSchedule.objects.create(clocked_time=datetime.now(UTC))
-    entry = PeriodicTask.objects.create(name=uuid(), task=work.mark.name, args='["beat"]', clocked=now, one_off=True)
+    with transaction.atomic():  # Beat's models read and then write, so on SQLite they need the write lock first.
+        now = ClockedSchedule.objects.create(clocked_time=datetime.now(UTC))
+        PeriodicTask.objects.create(name=uuid(), task=work.mark.name, args='["beat"]', clocked=now, one_off=True)
     command = [sys.executable, "-m", "celery", "-A", "jobs", "beat", "--scheduler", "django"]
     with subprocess.Popen(command, stdout=sys.stderr) as beat:
         try:
             return until((FOLDER / "beat").exists)
         finally:
             beat.kill()
-            entry.delete()
+            PeriodicTask.objects.filter(clocked=now).update(enabled=False)
 
 
 @expect(True)

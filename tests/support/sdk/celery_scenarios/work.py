@@ -6,19 +6,26 @@ import signal
 import time
 from contextlib import nullcontext, suppress
 
-from celery import exceptions, shared_task, signature
+from celery import exceptions, shared_task, signals, signature
 from celery.utils.log import get_task_logger
 from django.db import transaction
 from kombu.serialization import register
 
-from .driver import ON_ORBIT
-from .journal import FOLDER, Hooked, note
+from .driver import ON_ORBIT, until
+from .journal import FOLDER, Hooked, events_of, note
 
 for name in ("reversed", "forbidden"):
     register(name, lambda value: json.dumps(value)[::-1], lambda text: json.loads(text[::-1]), f"text/x-{name}")
 
 task = shared_task(base=Hooked)
 bound_task = shared_task(base=Hooked, bind=True)
+
+
+@signals.task_prerun.connect
+def wait_for_earlier_runs(sender, **_):
+    """Celery's worker sends a retry before it stores RETRY, which could then overwrite the retry's result."""
+    if not ON_ORBIT and isinstance(sender, Hooked) and sender.request.retries:
+        until(lambda: events_of(sender.request).count("task_postrun") >= sender.request.retries)
 
 
 @task

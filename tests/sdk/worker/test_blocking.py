@@ -127,6 +127,7 @@ def test_a_blocked_log_of_the_worker_holds_back_no_task(node, worker, release, m
 
 
 def test_a_full_output_pipe_holds_back_no_task(node: FakeNode, tmp_path: Path) -> None:
+    node.requeues_released = True  # On a busy machine, the worker releases prefetched tasks that wait too long.
     path = tmp_path / "noisy.py"
     path.write_text(
         "from orbit_sdk import Fail, Worker\n"

@@ -141,7 +141,7 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
         "SELECT tier, available_at - dispatch_at, COUNT(*), MIN(available_at), 0"
         f" FROM orbit_task{to_wake}"
         " WHERE application_id = (SELECT application_id FROM orbit_queue WHERE queue_id = %s) AND wake_at <= %s"
-        " AND queue_id = %s AND state = 'SCHEDULED' AND available_at <= %s"
+        f" AND {tx.dialect.filter_only('queue_id')} = %s AND state = 'SCHEDULED' AND available_at <= %s"
         " GROUP BY tier, available_at - dispatch_at) due GROUP BY tier, advantage",
         [queue_id, queue_id, now_us, queue_id, now_us],
     )

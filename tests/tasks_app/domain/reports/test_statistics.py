@@ -5,6 +5,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.reports import attention, statistics
+from tests.support.domain.table_statistics import ON_POSTGRESQL, analyze_tables, without_statistics
 from tests.support.plans import explain
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant, make_tenant
@@ -25,6 +26,20 @@ def test_every_read_of_a_queues_tasks_is_answered_from_an_index_alone(tenant: Te
         assert step["key"] in ("task_to_claim", "task_to_wake"), step
         if step["key"] == "task_to_claim":
             assert "Using index" in step["Extra"].split("; "), step
+
+
+@pytest.mark.skipif(not ON_POSTGRESQL, reason="the other engines obey index hints")
+def test_due_tasks_are_found_by_time_in_a_queue_that_the_planner_takes_for_empty(database: None):
+    with without_statistics():
+        factories.submit_together(make_tenant(), *[{"delay_ms": 1}] * 30)
+        analyze_tables()
+        tenant = make_tenant()
+        with CaptureQueriesContext(connection) as asked:
+            statistics.of_queue(tenant.principal, tenant.queue_id)
+        [sql] = [query["sql"] for query in asked if "wake_at <=" in query["sql"]]
+        indexes = {step["key"] for step in explain(sql, ()) if step["table"] == "orbit_task"}
+
+    assert indexes == {"task_to_claim", "task_to_wake"}
 
 
 @pytest.mark.parametrize(("policy", "count"), [("STRICT", "2"), ("AGED", "2+")])

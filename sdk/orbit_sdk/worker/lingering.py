@@ -9,6 +9,7 @@ from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import elapsed
 
 WAIT_SECONDS = 1.0  # How long an outcome waits for its observers.
+RECEIVERS_SECONDS = 30.0  # The same if they include a project's signal receivers, which are documented to come first.
 REPORT_SECONDS = 3.0  # It does not wait if its lease or the drain ends within this time.
 HANG_SECONDS = 60.0  # After this long, they are not expected to end.
 
@@ -23,15 +24,16 @@ class LingeringAttempts:
     def __len__(self) -> int:
         return len(self._reported_at)
 
-    def note_outcome(self, attempt: Attempt, outcome: KnownOutcome) -> None:
-        self._known.setdefault(attempt, (elapsed(), outcome))
+    def note_outcome(self, attempt: Attempt, outcome: KnownOutcome, has_receivers: bool) -> None:
+        due_at = elapsed() + (RECEIVERS_SECONDS if has_receivers else WAIT_SECONDS)
+        self._known.setdefault(attempt, (due_at, outcome))
 
     def take_due(self, now: float, drain_ends_at: float) -> list[tuple[Attempt, KnownOutcome]]:
         """The outcomes that must be reported now."""
         due = []
-        for attempt, (known_at, outcome) in self._known.copy().items():
+        for attempt, (due_at, outcome) in self._known.copy().items():
             latest = min(attempt.lease_ends_at, drain_ends_at) - REPORT_SECONDS
-            if attempt not in self._reported_at and now >= min(known_at + WAIT_SECONDS, latest):
+            if attempt not in self._reported_at and now >= min(due_at, latest):
                 self._reported_at[attempt] = now
                 due.append((attempt, outcome))
         return due

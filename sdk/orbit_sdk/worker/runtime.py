@@ -478,11 +478,11 @@ class Runtime:
     async def _run_coroutine(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         report = None
 
-        def on_outcome(outcome: KnownOutcome) -> None:
+        def on_outcome(outcome: KnownOutcome, has_receivers: bool) -> None:
             if thread is None:
-                self._lingering.note_outcome(attempt, outcome)
+                self._lingering.note_outcome(attempt, outcome, has_receivers)
             else:  # The task has not ended while its last call still runs there.
-                thread.submit(self._lingering.note_outcome, attempt, outcome)
+                thread.submit(self._lingering.note_outcome, attempt, outcome, has_receivers)
 
         with errors_printed(f"running {handler.label}", also=asyncio.CancelledError):
             async with self._database_threads.own_thread() as thread:

@@ -1,6 +1,7 @@
 """Sends Django's task signals so that a failing receiver does not affect the task."""
 
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack
 
 from django.db import DatabaseError, connections, transaction
@@ -14,10 +15,20 @@ def send(name: str, sender: type, task_result: compat.TaskResult) -> None:
 
     On Django 6, packages that import the backport `django_tasks` receive its signal of the same name.
     """
-    _send_robust(getattr(compat, name), sender, task_result)
+    for signal in _signals(name):
+        _send_robust(signal, sender, task_result)
+
+
+def has_receivers(name: str) -> bool:
+    """Whether the signal has a receiver besides Django's own, which only logs."""
+    return any(len(signal.receivers) > 1 for signal in _signals(name))
+
+
+def _signals(name: str) -> Iterator[Signal]:
+    yield getattr(compat, name)
     backport_signals = sys.modules.get(f"{compat.BACKPORT}.signals")
     if compat.package != compat.BACKPORT and backport_signals is not None:
-        _send_robust(getattr(backport_signals, name), sender, task_result)
+        yield getattr(backport_signals, name)
 
 
 def _send_robust(signal: Signal, sender: type, task_result: compat.TaskResult) -> None:

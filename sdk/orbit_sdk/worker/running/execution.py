@@ -17,11 +17,11 @@ from orbit_sdk.worker.running.frames import release_locals
 from orbit_sdk.worker.running.traces import attempt_span, set_outcome
 
 KnownOutcome = Callable[[], Report | None]  # A function, because the report is rarely needed before the attempt ends.
-OnOutcome = Callable[[KnownOutcome], object]
+OnOutcome = Callable[[KnownOutcome, bool], object]  # The flag says that a project's signal receivers run next.
 
 
 def execute(
-    handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda outcome: None
+    handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
     """Run a handler in this thread. Never raises, not even for SystemExit: a handler must not end its worker.
 
@@ -49,7 +49,7 @@ def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
 
 
 async def execute_coroutine(
-    handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda outcome: None
+    handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
     """Run a coroutine handler. A cancellation that Orbit asked for is CANCELED; any other is a failure."""
     writer.set(context._write_log)
@@ -68,16 +68,16 @@ async def execute_coroutine(
         return report
 
 
-def will_return(result: object) -> None:
+def will_return(result: object, *, has_receivers: bool) -> None:
     """For a handler with observers of its own: announce its result before it calls them."""
     if (ending := _ending.get()) is not None:
-        ending.announce(partial(outcomes.report_of_result, result))
+        ending.announce(partial(outcomes.report_of_result, result), has_receivers)
 
 
-def will_raise(error: BaseException) -> None:
+def will_raise(error: BaseException, *, has_receivers: bool) -> None:
     """Like `will_return`, for an exception."""
     if (ending := _ending.get()) is not None:
-        ending.announce_error(_exception_to_report(error))
+        ending.announce_error(_exception_to_report(error), has_receivers)
 
 
 @dataclass
@@ -90,19 +90,19 @@ class _Ending:
     # Without a worker, the caller may be handling an exception of its own.
     outer_error: BaseException | None = field(default_factory=sys.exception)
 
-    def announce(self, outcome: KnownOutcome) -> None:
+    def announce(self, outcome: KnownOutcome, has_receivers: bool = False) -> None:
         on_outcome, self.on_outcome = self.on_outcome, None
         if on_outcome is not None:
-            on_outcome(outcome)
+            on_outcome(outcome, has_receivers)
 
-    def announce_error(self, error: BaseException) -> Report:
+    def announce_error(self, error: BaseException, has_receivers: bool = False) -> Report:
         asked_to_stop = self.context.cancelled
         report = outcomes.report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=self.with_traceback)
         if not self.context._may_retry:
             report = replace(report, retryable=False)
         elif self.context._retry_requested and report.outcome == "FAILED":
             report = replace(report, retry_requested=True)
-        self.announce(lambda: report)
+        self.announce(lambda: report, has_receivers)
         return report
 
     def conclude(self, report: Report, *errors: BaseException) -> Report:

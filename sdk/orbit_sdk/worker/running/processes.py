@@ -64,6 +64,7 @@ class _Outcome:
     """Sent before the observers run. The plain report follows when the child is free again."""
 
     report: Report | None
+    has_receivers: bool = False
 
 
 class PreparedCall:
@@ -209,10 +210,10 @@ class ProcessHandlers:
         )
         known: Report | None = None
 
-        def note(report: Report | None) -> None:
+        def note(outcome: _Outcome) -> None:
             nonlocal known
-            known = report
-            on_outcome(lambda: report)
+            known = outcome.report
+            on_outcome(lambda: outcome.report, outcome.has_receivers)
 
         try:
             # It may have been cancelled while the child was starting.
@@ -222,7 +223,7 @@ class ProcessHandlers:
             return stopped.report
         except (EOFError, OSError):
             self._discard(child)
-            note(known)
+            note(_Outcome(known))
             if not self._stopped:
                 ending = _describe_exit(child.process.exitcode)
                 context.log.error("the process that ran the task %s %s", handler.name, ending)
@@ -289,7 +290,7 @@ class ProcessHandlers:
         _retire(idle)
 
     def _supervise(
-        self, child: _Child, job: _Job, context: Context, attempt: Attempt, note: Callable[[Report | None], None]
+        self, child: _Child, job: _Job, context: Context, attempt: Attempt, note: Callable[[_Outcome], None]
     ) -> Report:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
         child.pipe.send(job)
@@ -306,8 +307,8 @@ class ProcessHandlers:
                 match child.pipe.recv():
                     case Report() as report:
                         return report
-                    case _Outcome(known):
-                        note(known)
+                    case _Outcome() as outcome:
+                        note(outcome)
                     case SetOverseer() as change:
                         overseer = change.overseer
                     case str(text):
@@ -374,11 +375,11 @@ class _JobRunner:
                 self._running = None
                 self._pipe.send(report)
 
-    def _send_outcome(self, job: _Job, outcome: KnownOutcome) -> None:
+    def _send_outcome(self, job: _Job, outcome: KnownOutcome, has_receivers: bool) -> None:
         if job.wants_outcome:
             with self._lock:
                 self._flush_progress()
-                self._pipe.send(_Outcome(outcome()))
+                self._pipe.send(_Outcome(outcome(), has_receivers))
 
     def _send(self, job: _Job | None, message: object) -> None:
         with self._lock:

@@ -165,13 +165,13 @@ def run_attempt(
         if options.retry_on and not retry_on_applies_on_request(task, backend):
             require_explicit_retry(ctx, error)  # The options lack a policy that `using()` has set.
         reported = _exception_to_report(error, ctx)
-        will_raise(reported)
+        will_raise(reported, has_receivers=signals.has_receivers("task_finished"))
         _record_exception(result, ctx, error, reported)
         _notify("task_finished", backend, result)  # Django's logging receiver reads the current exception.
         if reported is error:
             raise
         raise reported from error
-    will_return(value)
+    will_return(value, has_receivers=signals.has_receivers("task_finished"))
     # An atomic task's numbers are the text that it committed.
     _record_success(result, ctx, decode(encode_text(value)) if options.atomic else value)
     _notify("task_finished", backend, result)

@@ -32,7 +32,9 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from orbit_sdk import App, Config
 from orbit_sdk.contrib.django import compat
+from orbit_sdk.worker import lingering
 
+lingering.RECEIVERS_SECONDS /= 3
 trace.set_tracer_provider(TracerProvider())
 app = App(Config(outbox=True))
 
@@ -45,6 +47,9 @@ def observe(task_result, **kwargs):
         wait_for_release()
     if task_result.args == ["die"]:
         os._exit(1)
+    if task_result.args == ["slow"]:
+        time.sleep(4)
+        Path(f"observed_{task_result.id}").touch()
 
 compat.task_finished.connect(observe)
 
@@ -109,20 +114,26 @@ def test_tasks_are_reported_and_leave_nothing_behind(project: Project, flags: tu
     def ended(call: str, member: str = "return_value") -> object:
         return web(f"{tasks}.{call}.wait({SECONDS}).{member}")
 
+    def observed(observer: str) -> object:
+        """For each kind of task, its status and whether the receiver had ended by then."""
+        results = ", ".join(f"{tasks}.{name}.enqueue({observer!r})" for name in ("has_span", "fails", "succeeds"))
+        has_ended = f"{tasks}.Path('observed_' + one.id).exists()"
+        return web(f"[[one.wait({SECONDS}).status, {has_ended}] for one in ({results})]")
+
     def wait_for_states(table: str, state: str, count: int) -> None:
         query = f"SELECT COUNT(*) FROM {table} WHERE state = '{state}'"
         eventually(lambda: project.rows(query) == [(count,)], SECONDS, describe=log.read_text)
 
     if not flags:
         assert ended("has_span.enqueue('die')") is True
-        assert ended("has_span.enqueue('block')") is True
-        assert ended("fails.enqueue('block')", "status") == "FAILED"
-        assert ended("succeeds.enqueue('block')") == 1
+        assert observed("slow") == [["SUCCESSFUL", True], ["FAILED", True], ["SUCCESSFUL", True]]
+        assert observed("block") == [["SUCCESSFUL", False], ["FAILED", False], ["SUCCESSFUL", False]]
+        assert ended("succeeds.using(timeout=1).enqueue('block')") == 1
         web(f"len({tasks}.blocks_the_loop.enqueue_many([((), {{}})] * 2))")
         wait_for_states("orbit_attempt", "WAITING", 1)
         assert ended("double.enqueue(1)") == 2
         (project.folder / "release").touch()
-        wait_for_states("orbit_task", "SUCCEEDED", 6)
+        wait_for_states("orbit_task", "SUCCEEDED", 9)
     assert ended("leaves_an_orphan.enqueue()") == 3
     ended("waits_for_a_program.enqueue(0)")  # starts the process, which could take longer than the timeout
     assert ended("waits_for_a_program.using(timeout=3).enqueue(300)", "status") != "SUCCESSFUL"

@@ -90,11 +90,26 @@ def test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues(project
     assert project.outcome("follower") == ("SUCCEEDED", None, 1)
 
 
-def test_a_write_through_asyncio_run_is_refused_without_a_retry(project, worker):
-    project.submit("escape", function="escape", attempts=3)
+def test_a_task_that_a_callback_enqueues_starts_after_the_earlier_callbacks(project, worker):
+    project.submit("sent", function="upload_and_send", hold="upload")
+    project.submit("overtaker", function="enqueue_credit")
+    project.wait_for_point("overtaker", "after")
+    has_started_early = (project.folder / "sent.inside").exists()
 
-    assert project.outcome("escape") == ("FAILED", None, 0)
-    assert project.attempt_states("escape") == ["FAILED"]
+    project.release()
+
+    project.wait_for_point("sent", "after")
+    assert not has_started_early
+    assert project.outcome("sent") == ("SUCCEEDED", None, 1)
+
+
+def test_a_write_through_asyncio_run_is_reported(project, worker):
+    is_sqlite = engine.chosen_engine() == engine.SQLITE  # The task's own transaction locks the other thread out.
+
+    project.submit("escape", function="escape")
+
+    assert project.outcome("escape") == (("FAILED", None, 0) if is_sqlite else ("SUCCEEDED", None, 1))
+    assert "INSERT INTO credits in the database 'ledger'" in (project.folder / "log").read_text()
 
 
 @pytest.mark.parametrize("cause", ["cancel", "timeout", "deadline"])

@@ -33,7 +33,7 @@ from asgiref.sync import sync_to_async
 from django.db import connections, transaction
 from orbit_sdk import App
 from orbit_sdk.contrib.django import compat, task
-from orbit_sdk.contrib.django.atomic import statements
+from orbit_sdk.contrib.django.atomic import holds, statements
 
 statements.LOCK_WAIT_SECONDS = 1
 app = App()
@@ -71,12 +71,23 @@ def app_crash(name):
 
 @task(atomic=True, process=True)
 def crash_before_enqueue(name):
+    holds.HOLD_SECONDS = 1
     transaction.on_commit(lambda: os._exit(1), "ledger")
     transaction.on_commit(partial(credit.enqueue, name), "ledger")
 
 @task(atomic=True)
+def upload_and_send(name):
+    transaction.on_commit(partial(reach, name, "upload"), "ledger")
+    transaction.on_commit(partial(credit.enqueue, name), "ledger")
+
+@task
+def enqueue_credit(name):
+    credit.enqueue(name)
+
+@task(atomic=True)
 def escape(name):
-    return asyncio.run(sync_to_async(write)(name))
+    insert = lambda: connections["ledger"].cursor().execute("INSERT INTO credits VALUES (%s)", [name])
+    asyncio.run(sync_to_async(insert)())
 
 signals = __import__(f"{compat.package}.signals", fromlist=["task_started"])
 signals.task_started.connect(lambda task_result, **_: reach(task_result.args[0], "before"), weak=False)

@@ -1,7 +1,7 @@
 """Runs the `on_commit` callbacks of atomic work.
 
 A crash after the commit loses them, and no retry registers them again. So a callback that only writes to the outbox
-runs before the commit. No other may: a rollback would not undo its effect.
+runs before the commit, and its rows are held until its turn. No other may: a rollback would not undo its effect.
 """
 
 from collections.abc import Callable
@@ -20,8 +20,10 @@ from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.contrib.django.atomic.callees import Attribute, Call, calls_in, value_of
 from orbit_sdk.contrib.django.atomic.escapes import writes_to_outbox
+from orbit_sdk.contrib.django.atomic.holds import Holds
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox.wakeups import runs_commit_hooks
 from orbit_sdk.tasks.controls import Controls
 from orbit_sdk.worker.handling.context import Context
 
@@ -29,6 +31,8 @@ Callback = Callable[[], object]
 
 _METHODS = ("enqueue", "enqueue_many", "delay", "apply_async", "cancel", "signal")
 _WITHOUT_EFFECT = (str, int, float, list, dict, len, timedelta, timezone.now)
+# An enqueue registers callbacks of these modules, for which nothing has to wait.
+_OWN_MODULES = ("orbit_sdk.contrib.django.outbox.wakeups", "orbit_sdk.contrib.celery.transactions")
 _RAISED = "an on_commit callback raised %s"
 _CAN_BE_LOST = (
     "the on_commit callback %s wrote to the outbox after the commit, so a crash could have lost that call. "
@@ -47,24 +51,30 @@ class Callbacks:
         self._connection = connection
         self._start = len(connection.run_on_commit)
         self._remaining: list[Callback] = []
+        self._holds = Holds(ctx, connection.alias)
 
     def before_commit(self) -> None:
         connection = self._connection
+        must_wait = False
         while (entries := connection.run_on_commit[self._start :]) and not connection.needs_rollback:
             del connection.run_on_commit[self._start :]
             has_outbox = connection.alias == router.db_for_write(OutboxEntry)
             for _, callback, *_ in entries:
-                if has_outbox and _only_uses_outbox(callback):
-                    self._call_early(callback)
+                if not (has_outbox and _only_uses_outbox(callback)):
+                    self._remaining.append(partial(self._call_late, callback))
+                    must_wait = must_wait or getattr(callback, "__module__", None) not in _OWN_MODULES
+                elif must_wait and runs_commit_hooks(connection):  # In a TestCase, its turn may never come.
+                    self._holds.add(partial(self._call_early, callback))
+                    self._remaining.append(self._holds.release_next)
                 else:
-                    self._remaining.append(callback)
+                    self._call_early(callback)
 
     def after_commit(self) -> None:
         for callback in self._remaining:
             if self._connection.in_atomic_block:  # of a test, or of a caller of the ImmediateBackend
-                self._connection.on_commit(partial(self._call_late, callback))
+                self._connection.on_commit(callback)
             else:
-                self._call_late(callback)
+                callback()
 
     def _call_early(self, callback: Callback) -> None:
         try:
@@ -83,7 +93,7 @@ class Callbacks:
             return execute(sql, *others)
 
         try:
-            with self._connection.execute_wrapper(watch):
+            with self._holds.renewed(), self._connection.execute_wrapper(watch):
                 callback()
         except BaseException as error:  # Not even SystemExit or Unknown changes the fact that the work is committed.
             self._ctx.log.error(_RAISED, type(error).__name__, exc_info=error)

@@ -1,4 +1,4 @@
-"""Refuses the writes that atomic work makes through another connection than its own, which a retry would repeat."""
+"""Reports the writes that atomic work makes through another connection than its own, which a retry would repeat."""
 
 import inspect
 import os
@@ -16,36 +16,38 @@ from django.db.backends.signals import connection_created
 
 from orbit_sdk import attempt_scope
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.running.django_connections import known_connections
 
-_CODE = "WRITE_OUTSIDE_TRANSACTION"
-_WRITE = re.compile(r"(?:\s|/\*.*?\*/|--[^\n]*)*+(?:INSERT|UPDATE|DELETE|REPLACE|MERGE|TRUNCATE)\b", re.I | re.S)
+_WRITE = re.compile(
+    r"(?:\s|/\*.*?\*/|--[^\n]*)*+"
+    r"(?P<verb>(?:INSERT|UPDATE|DELETE|REPLACE|MERGE|TRUNCATE)\b(?:\s+(?:OR\s+\w+|IGNORE|INTO|FROM|TABLE|ONLY)\b)*)"
+    r'\s*(?P<table>(?:"[^"]*"|`[^`]*`|[\w.$])*)',
+    re.I | re.S,
+)
 _REPEATABLE_WRITERS = ("logging", "django.core.cache.backends.db")  # modules whose writes do no harm twice
 _OTHER_THREAD = (
-    "another thread tried to write to the database {own!r}, outside the atomic transaction. "
+    "{write} in the database {own!r} from another thread is outside the atomic transaction, so it can repeat. "
     "Write in the function's own thread, and use async_to_sync() instead of asyncio.run()"
 )
 _OTHER_DATABASE = (
-    "the function tried to write to the database {other!r}, but its atomic transaction is in {own!r}. "
+    "{write} in the database {other!r} is outside the atomic transaction in {own!r}, so it can repeat. "
     "Set atomic={other!r}, or put a write that may repeat inside transaction.atomic({other!r}, durable=True)"
 )
 
 
 @contextmanager
-def confined_to(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Raise Fail at a write outside the connection's transaction, and again at the end, in case nobody saw it."""
+def reporting_escapes(ctx: Context, connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Warn of writes outside the connection's transaction, once for each database, table and kind of statement."""
     _watch_other_threads()
     for one in connections.all(initialized_only=True):
         _watch(one)
-    guard = _Guard(connection)
+    guard = _Guard(ctx, connection)
     try:
         with attempt_scope.entered(attempt_scope.current()._replace(write_guard=guard.check)):
             yield
     finally:
-        refusal = guard.close()
-    if refusal is not None:
-        raise Fail(_CODE, refusal)
+        guard.close()
 
 
 def writes_to_outbox(sql: str) -> bool:
@@ -53,31 +55,33 @@ def writes_to_outbox(sql: str) -> bool:
 
 
 class _Guard:
-    """Refuses a write only while that still fails the work, and so not after its end or in a forked process."""
+    """Reports a write only while the attempt's log takes it, and so not after the work or in a forked process."""
 
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+    def __init__(self, ctx: Context, connection: BaseDatabaseWrapper) -> None:
+        self._ctx = ctx
         self._own = connection
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._is_closed = False
-        self._refusal: str | None = None
+        self._reported: set[str] = set()
 
     def check(self, connection: BaseDatabaseWrapper, sql: str) -> None:
-        if connection is self._own or not _WRITE.match(sql) or os.getpid() != self._pid:
+        if connection is self._own or not (found := _WRITE.match(sql)) or os.getpid() != self._pid:
             return
         is_other_database = connection.alias != self._own.alias
         if _may_repeat(connection) or (is_other_database and writes_to_outbox(sql)):
             return
-        message = _OTHER_DATABASE if is_other_database else _OTHER_THREAD
+        write = " ".join([*found["verb"].split(), re.sub('["`]', "", found["table"])])  # The rest can contain secrets.
+        template = _OTHER_DATABASE if is_other_database else _OTHER_THREAD
+        message = template.format(write=write, own=self._own.alias, other=connection.alias)
         with self._lock:
-            if not self._is_closed:
-                self._refusal = message.format(own=self._own.alias, other=connection.alias)
-                raise Fail(_CODE, self._refusal)
+            if self._is_closed or message in self._reported:
+                return
+            self._reported.add(message)
+        self._ctx.log.warning("WRITE_OUTSIDE_TRANSACTION: %s", message)
 
-    def close(self) -> str | None:
-        with self._lock:
-            self._is_closed = True
-            return self._refusal
+    def close(self) -> None:
+        self._is_closed = True
 
 
 def _may_repeat(connection: BaseDatabaseWrapper) -> bool:

@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.atomic.callbacks import Callbacks
 from orbit_sdk.contrib.django.atomic.databases import database_of, has_records, is_temporary, missing_table
-from orbit_sdk.contrib.django.atomic.escapes import confined_to
+from orbit_sdk.contrib.django.atomic.escapes import reporting_escapes
 from orbit_sdk.contrib.django.atomic.statements import lock_record, store_result
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
@@ -76,7 +76,7 @@ class _Completion:
             if token <= record.fences.get(self._ctx.task.task_id, 0):
                 raise Fail("ATTEMPT_FENCED", "Orbit has concluded that this attempt did not commit", retryable=True)
             callbacks = Callbacks(self._ctx, self._connection)
-            with confined_to(self._connection):
+            with reporting_escapes(self._ctx, self._connection):
                 result = function()
             callbacks.before_commit()
             self._store(record, result)

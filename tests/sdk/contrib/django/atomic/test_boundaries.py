@@ -1,9 +1,8 @@
-"""What belongs to the transaction of an atomic task or step, and what is refused because it would not."""
+"""What belongs to the transaction of an atomic task or step, and what is reported because it does not."""
 
 import asyncio
 import logging
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 
@@ -26,7 +25,6 @@ from orbit_sdk.testing import orbit_in_memory, run_handler
 from tests.support.sdk.backend import settings_of
 
 pytestmark = [pytest.mark.django_db, pytest.mark.each_engine]
-REFUSED = "WRITE_OUTSIDE_TRANSACTION"
 
 
 @pytest.fixture(autouse=True)
@@ -149,8 +147,14 @@ def routed(settings, tmp_path):
 
 
 def update():
-    """Matches no row, so that nothing outlasts the test if it is not refused."""
+    """Matches no row, so that nothing outlasts the test."""
     Group.objects.filter(pk=0).update(name="escaped")
+
+
+def warnings_in(caplog):
+    return [
+        one.getMessage() for one in caplog.records if one.levelname == "WARNING" and "can repeat" in one.getMessage()
+    ]
 
 
 def in_pool(function, *args):
@@ -170,27 +174,31 @@ class TestEscapingWrites:
             lambda: in_pool(lambda: connection.cursor().execute("/* a */ delete from auth_group where id = 0")),
         ],
     )
-    def test_a_write_in_another_thread_fails_the_work(self, run, escape):
+    @pytest.mark.server_only("SQLite has one writer at a time")
+    def test_a_write_in_another_thread_is_reported(self, run, escape, caplog):
         def work():
-            write()
             escape()
+            write()
 
-        ran = run(work)
+        assert run(work).outcome == "SUCCEEDED"
 
-        assert (ran.outcome, ran.error.code) == ("FAILED", REFUSED)
-        assert not Group.objects.filter(name="written").exists()
+        (warning,) = warnings_in(caplog)
+        assert "auth_group in the database 'default' from another thread" in warning
+        assert Group.objects.filter(name="written").exists()
 
-    def test_a_write_to_another_database_is_refused_even_if_the_error_is_caught(self, run, routed):
+    def test_writes_to_another_database_happen_and_each_kind_is_reported_once(self, run, routed, caplog):
         def work():
-            with suppress(Exception):
-                Group.objects.get_or_create(name="routed")
+            write("first")
+            write("second")
+            connections["other"].cursor().execute("update auth_group set name='secret'")
 
-        error = run(work).error
+        assert (run(work).outcome, Group.objects.filter(name="secret").count()) == ("SUCCEEDED", 2)
 
-        assert (error.code, Group.objects.count()) == (REFUSED, 0)
-        assert "'other'" in error.message
+        inserted, updated = warnings_in(caplog)
+        assert "INSERT INTO auth_group in the database 'other'" in inserted
+        assert "update auth_group in the database 'other'" in updated
 
-    def test_another_database_takes_reads_logs_cache_entries_and_durable_blocks(self, run, routed):
+    def test_reads_logs_cache_entries_and_durable_blocks_are_not_reported(self, run, routed, caplog):
         class ToDatabase(logging.Handler):
             def emit(self, record):
                 write("logged")
@@ -203,6 +211,7 @@ class TestEscapingWrites:
 
         assert (run(work).outcome, cache.get("groups")) == ("SUCCEEDED", 2)
         write("afterwards")
+        assert warnings_in(caplog) == []
 
     def test_async_to_sync_stays_in_the_transaction(self, run):
         assert run(lambda: async_to_sync(Group.objects.all().acreate)(name="a").name).result == "a"

@@ -1,0 +1,156 @@
+"""Keeps what an `on_commit` callback wrote to the outbox from being sent before the callback's turn.
+
+A held row is dated in the future, which relays of every release respect. The worker keeps moving that date while the
+earlier callbacks run, so the row becomes due by itself after a crash.
+"""
+
+import re
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+from django.db import Error as DatabaseError
+from django.db import connections, transaction
+from django.db.models import F, QuerySet, Value
+from django.db.models.signals import post_save
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+from orbit_sdk.contrib.django.outbox.batches import KEYS_PER_QUERY
+from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.worker.databases.guard import own_statements
+from orbit_sdk.worker.handling.context import Context
+
+HOLD_SECONDS = 30.0
+RENEW_SECONDS = 5.0
+_INSERTS_ENTRIES = re.compile(rf"INSERT INTO \W{OutboxEntry._meta.db_table}\W")
+_KEY_DIGEST = re.compile("[0-9a-f]{64}")
+_NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote to it will be sent within %d s: %s"
+
+
+class Holds:
+    """Those of one transaction, in the order of their callbacks."""
+
+    def __init__(self, ctx: Context, alias: str) -> None:
+        self._ctx = ctx
+        self._alias = alias
+        self._held: deque[_Rows] = deque()
+        self._renew_at = time.monotonic() + RENEW_SECONDS
+
+    def add(self, callback: Callable[[], object]) -> None:
+        """Run the callback in the open transaction, and hold the rows that it inserts."""
+        rows = _Rows(self._alias)
+        with rows.collecting():
+            callback()
+        if not connections[self._alias].needs_rollback:
+            rows.hold()
+        self._held.append(rows)
+
+    def release_next(self) -> None:
+        with self._logging_errors():
+            self._held.popleft().release()
+
+    @contextmanager
+    def renewed(self) -> Iterator[None]:
+        """Keep the holds from running out during the block."""
+        if not self._held:
+            yield
+            return
+        has_ended = threading.Event()
+        thread = threading.Thread(target=self._renew_until, args=[has_ended], name="orbit-holds", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()  # A late renewal would undo a release.
+
+    def _renew_until(self, has_ended: threading.Event) -> None:
+        while not has_ended.wait(self._renew_at - time.monotonic()):
+            with self._logging_errors():
+                for rows in self._held:
+                    rows.make_due_in(HOLD_SECONDS)
+            release_connections()
+            self._renew_at = time.monotonic() + RENEW_SECONDS
+
+    @contextmanager
+    def _logging_errors(self) -> Iterator[None]:
+        """The work is committed, so an error must not fail it."""
+        try:
+            with own_statements():
+                yield
+        except DatabaseError as error:
+            self._ctx.log.warning(_NOT_UPDATED, HOLD_SECONDS, error)
+
+
+class _Rows:
+    """The entries and commands that one callback inserted."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self._connection = connections[alias]
+        self._digests: list[str] = []
+        self._command_ids: list[int] = []
+        self._digests_by_burst: dict[str, list[str]] = {}
+        self._destinations: set[str] = set()
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        post_save.connect(self._note_command, OutboxCommand)
+        try:
+            with self._connection.execute_wrapper(self._note_entries):
+                yield
+        finally:
+            post_save.disconnect(self._note_command, OutboxCommand)
+
+    def hold(self) -> None:
+        """A debounced entry also leaves its burst, in which relays send or supersede entries that are not due."""
+        for entries in self._entries(self._digests):
+            for digest, burst, destination in entries.values_list("key_digest", "burst", "destination"):
+                self._destinations.add(destination)
+                if burst is not None:
+                    self._digests_by_burst.setdefault(burst, []).append(digest)
+            if self._digests_by_burst:
+                entries.update(burst=None)
+        self.make_due_in(HOLD_SECONDS)
+
+    def release(self) -> None:
+        with transaction.atomic(self._alias):
+            for burst, digests in self._digests_by_burst.items():
+                for entries in self._entries(digests):
+                    entries.update(burst=burst)
+            self.make_due_in(0)
+            for destination in self._destinations:
+                wake_relay_on_commit(self._alias, destination)
+
+    def make_due_in(self, seconds: float) -> None:
+        """`created_at` moves too, because delays, expiry and the order of cancels count from it."""
+        moment = timezone.now() + timedelta(seconds=seconds)
+        lead = F("created_at") - F("next_attempt_at")  # It orders the calls of a batch.
+        for entries in self._entries(self._digests):
+            entries.update(next_attempt_at=Value(moment) - lead, created_at=moment)  # MySQL assigns from left to right.
+        commands = OutboxCommand.objects.using(self._alias).filter(pk__in=self._command_ids, attempts=0)
+        commands.update(next_attempt_at=moment, created_at=moment)
+
+    def _entries(self, digests: list[str]) -> Iterator[QuerySet[OutboxEntry]]:
+        untried = OutboxEntry.objects.using(self._alias).filter(attempts=0, task_id="")
+        for first in range(0, len(digests), KEYS_PER_QUERY):
+            yield untried.filter(key_digest__in=digests[first : first + KEYS_PER_QUERY])
+
+    def _note_command(self, instance: OutboxCommand, using: str, **signal_arguments: object) -> None:
+        if connections[using] is self._connection:  # Other threads send the signal too.
+            self._command_ids.append(instance.pk)
+            self._destinations.add(instance.destination)
+
+    def _note_entries(self, execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
+        """Most entries are inserted with plain SQL, which sends no signal and returns no IDs."""
+        result = execute(sql, params, many, context)
+        if _INSERTS_ENTRIES.search(str(sql)):
+            values = (value for row in (params if many else [params]) for value in row)
+            self._digests += [value for value in values if isinstance(value, str) and _KEY_DIGEST.fullmatch(value)]
+        return result

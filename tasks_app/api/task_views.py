@@ -14,7 +14,7 @@ from tasks_app.api import long_polling, visibility
 from tasks_app.api.context import CLIENT_GONE, header_once, header_values
 from tasks_app.api.documents import attempt_document, batch_document, receipt_document, step_document, task_summary
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
-from tasks_app.api.enqueue_times import ENQUEUED, enqueue_times
+from tasks_app.api.enqueue_times import ENQUEUED, FROM_ACCEPTANCE, enqueue_times, indexes_from_acceptance
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
@@ -66,7 +66,13 @@ class TaskEndpoint(Endpoint):
         return self.respond(data, status=201, headers={"Location": f"/v1/tasks/{receipt.task_id}"})
 
     def submission(
-        self, key: str, submit: SubmitRequest, traceparent: str | None = None, enqueued_at: int | None = None
+        self,
+        key: str,
+        submit: SubmitRequest,
+        traceparent: str | None = None,
+        enqueued_at: int | None = None,
+        *,
+        from_acceptance: bool = False,
     ) -> Submission:
         content = digest(submit, self.principal.policy)
         return Submission(
@@ -76,6 +82,7 @@ class TaskEndpoint(Endpoint):
             actor=self.actor,
             traceparent=traceparent or self.context.traceparent,
             enqueued_at=enqueued_at,
+            from_acceptance=from_acceptance,
         )
 
     @contextlib.contextmanager
@@ -176,6 +183,7 @@ class TaskBatch(TaskEndpoint):
         body="BatchRequest",
         parameters=[
             ENQUEUED,
+            FROM_ACCEPTANCE,
             Parameter(
                 "Orbit-Item-Traceparents",
                 STRING,
@@ -195,9 +203,11 @@ class TaskBatch(TaskEndpoint):
         items = read_batch(self.document)
         traces = read_item_traceparents(header_once(self.http, "orbit-item-traceparents"), len(items))
         times = enqueue_times(self.http, len(items))
+        exempt = indexes_from_acceptance(self.http, len(items))
         with self.batch_budget() as is_over:
             submissions = [
-                self.submission(*item, trace, at) for item, trace, at in zip(items, traces, times, strict=True)
+                self.submission(*item, traces[index], times[index], from_acceptance=index in exempt)
+                for index, item in enumerate(items)
             ]
             results = batches.accept_all(self.principal, submissions, is_over=is_over)
             if self._principal_is_cached:

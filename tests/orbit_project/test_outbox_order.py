@@ -122,3 +122,17 @@ def test_more_queues_than_fit_a_batch_take_turns(
         sender.run_once()
 
     assert len({task.queue_id for task in orbit.list_tasks()}) == len(queues)
+
+
+@pytest.mark.parametrize("is_before_1_6", [True, False])
+def test_only_an_entry_from_before_1_6_outlives_its_period_in_the_outbox(send: SendBatch, is_before_1_6: bool) -> None:
+    call("late", unique_key="k", expires_in_ms=60_000)
+    OutboxEntry.objects.update(created_at=timezone.now() - HOUR)
+    if is_before_1_6:
+        OutboxEntry.objects.update(fairness_hash=16**15)  # the highest hash that 1.5.0 writes
+    send()
+    call("next", unique_key="k")
+
+    send()
+
+    assert (task_of("next") == task_of("late") != "") is is_before_1_6  # No call joins an expired task.

@@ -28,6 +28,7 @@ class Entry(NamedTuple):
     created_at: datetime  # in UTC, but naive
     burst: str | None = None
     traceparent: str | None = None
+    fairness_hash: int = 0
 
 
 class Database(Protocol):
@@ -62,7 +63,8 @@ class EntryTable(Table[Entry]):
         columns = ", ".join(map(self._database.quoted, self._database.entry_columns))
         table, placeholders = self._database.by_index("PRIMARY"), ", ".join(["%s"] * len(ids))
         rows = self._database.execute(f"SELECT state, {columns} FROM {table} WHERE id IN ({placeholders})", *ids)
-        return [Entry(*row) for state, *row in rows if state == "PENDING"]
+        names = self._database.entry_columns
+        return [Entry(**dict(zip(names, row, strict=True))) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
         # If the index has all the columns of the query, MariaDB can read its pending entries instead of seeking the

@@ -52,7 +52,7 @@ from tasks_app.runtime.periodic import Loop
 from tasks_app.shared.outbox.bursts import Bursts, NewerTask
 from tasks_app.shared.outbox.cancels import not_behind_cancels
 from tasks_app.shared.outbox.exports import ExportedEntry
-from tasks_app.shared.outbox.key_rotation import KeyRotation
+from tasks_app.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
 from tasks_app.shared.outbox.pruning import Pruner, SentEntry, sent_query
 from tasks_app.states import NOT_STARTED
 from tasks_app.wire.trace_context import read_traceparent
@@ -144,15 +144,17 @@ class Outbox:
 
     def export(self) -> Iterator[ExportedEntry]:
         """Yield the sent and pending entries, for a recovery."""
-        statement = (
-            f"SELECT id, {self.quoted('key')}, request, task_id, created_at FROM {self.by_index('PRIMARY')}"
-            " WHERE id > %s AND state <> 'REFUSED'"
-        )
         try:
+            hash_column = "fairness_hash" if self._has_index(KEY_INDEX) else "0"
+            statement = (
+                f"SELECT id, {self.quoted('key')}, request, task_id, created_at, {hash_column}"
+                f" FROM {self.by_index('PRIMARY')} WHERE id > %s AND state <> 'REFUSED'"
+            )
             destination_filter, last_id = "AND destination = ''" if self._has_destinations() else "", 0
             while rows := self.execute(f"{statement} {destination_filter} ORDER BY id LIMIT {EXPORT_ENTRIES}", last_id):
-                for _, key, request, task_id, created_at in rows:
-                    yield ExportedEntry(key, request, task_id, created_at.replace(tzinfo=UTC).isoformat())
+                for _, key, request, task_id, created_at, fairness_hash in rows:
+                    enqueued_at = created_at.replace(tzinfo=UTC).isoformat()
+                    yield ExportedEntry(key, request, task_id, enqueued_at, counts_from_acceptance(fairness_hash))
                 last_id = rows[-1][0]
         finally:
             self._databases.close_all()
@@ -271,11 +273,16 @@ class Outbox:
         valid = []
         changes: dict[int, Changes] = {}
         correction = clock_correction(from_datetime(datetime.now(UTC)))
-        for entry_id, key, request, attempts, created_at, _, traceparent in entries:
+        for entry_id, key, request, attempts, created_at, _, traceparent, fairness_hash in entries:
             enqueued_at = from_datetime(created_at.replace(tzinfo=UTC)) + correction
             try:
                 submission = submission_of(principal, known, key, request)
-                submission = replace(submission, traceparent=read_traceparent(traceparent), enqueued_at=enqueued_at)
+                submission = replace(
+                    submission,
+                    traceparent=read_traceparent(traceparent),
+                    enqueued_at=enqueued_at,
+                    from_acceptance=counts_from_acceptance(fairness_hash),
+                )
                 valid.append((entry_id, attempts, request, submission))
             except OrbitError as error:
                 changes[entry_id] = self._changes(entry_id, attempts, error)

@@ -15,6 +15,7 @@ from orbit_sdk.models.tasks import Receipt, SubmitTask
 from orbit_sdk.states import BatchStatus
 
 ENQUEUED_HEADER = "Orbit-Enqueued"
+FROM_ACCEPTANCE_HEADER = "Orbit-From-Acceptance"
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,7 @@ class BatchItem:
     task: SubmitTask
     traceparent: str | None = field(default=None, compare=False)  # the trace to continue, if not the current one
     enqueued_at: datetime | None = None  # when it was stored: its periods count from then, and later bulk cancels apply
+    from_acceptance: bool = False  # its periods count from acceptance, even with `enqueued_at`
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,10 @@ def batch_headers(items: Sequence[BatchItem]) -> dict[str, str]:
         return {}
     now = datetime.now(UTC)
     times = [now, *(item.enqueued_at or now for item in items)]
-    return {ENQUEUED_HEADER: ",".join(str(max(0, round(time.timestamp() * 1_000_000))) for time in times)}
+    headers = {ENQUEUED_HEADER: ",".join(str(max(0, round(time.timestamp() * 1_000_000))) for time in times)}
+    if indexes := [str(index) for index, item in enumerate(items) if item.from_acceptance]:
+        headers[FROM_ACCEPTANCE_HEADER] = ",".join(indexes)
+    return headers
 
 
 _CODE_OF_STATUS = {BatchStatus.UNKNOWN: "UNAVAILABLE", BatchStatus.NOT_ATTEMPTED: "BATCH_STOPPED"}

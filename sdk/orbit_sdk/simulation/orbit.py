@@ -23,6 +23,7 @@ from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.wire import Request, Response, without_none
 from orbit_sdk.errors import ConnectionLost, InvalidRequest
+from orbit_sdk.models.batches import FROM_ACCEPTANCE_HEADER
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.attempts import LocalAttempt, offer_of
@@ -249,7 +250,7 @@ class _MemoryTransport:
             case "POST /v1/tasks":
                 return self._accepted(key, self._submit(key, document))
             case "POST /v1/tasks:batch":
-                return self._submit_batch(document["items"], enqueue_times(request.headers))
+                return self._submit_batch(document["items"], request.headers)
             case "GET /v1/tasks":
                 states = [value for name, value in request.query if name == "state"]
                 return _page(self._find_tasks(query, states), query)
@@ -340,18 +341,21 @@ class _MemoryTransport:
                 return {"deleted": self._plans.delete(document["name"])}
         return None
 
-    def _submit(self, key: str, document: Json, enqueued_at: datetime | None = None) -> Json:
+    def _submit(
+        self, key: str, document: Json, enqueued_at: datetime | None = None, *, from_acceptance: bool = False
+    ) -> Json:
         """Returns the receipt. Raises Refused, with UNAVAILABLE for a simulated unknown commit outcome."""
         if self._faults.unknown_commits and ("task.submit", key) not in self._store.records:
             if self._faults.unknown_commits.pop(0):
-                self._store.accept("task.submit", key, document, enqueued_at)
+                self._store.accept("task.submit", key, document, enqueued_at, from_acceptance=from_acceptance)
             raise Refused("UNAVAILABLE", "the outcome of the request is unknown")
-        return self._store.accept("task.submit", key, document, enqueued_at)
+        return self._store.accept("task.submit", key, document, enqueued_at, from_acceptance=from_acceptance)
 
     def _accepted(self, key: str, receipt: Json) -> Json:
         return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt, "idempotency_key": key}
 
-    def _submit_batch(self, items: list[Json], times: Mapping[int, datetime]) -> Json:
+    def _submit_batch(self, items: list[Json], headers: Mapping[str, str]) -> Json:
+        times, exempt = enqueue_times(headers), headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")
         results: list[Json] = []
         stopped = False
         for index, item in enumerate(items):
@@ -359,7 +363,8 @@ class _MemoryTransport:
             result: Json = {"status": "NOT_ATTEMPTED", "error": _BATCH_STOPPED}
             if not stopped:
                 try:
-                    result = {"status": "ACCEPTED", "receipt": self._submit(key, item["task"], times.get(index))}
+                    receipt = self._submit(key, item["task"], times.get(index), from_acceptance=str(index) in exempt)
+                    result = {"status": "ACCEPTED", "receipt": receipt}
                 except Refused as refusal:
                     stopped = refusal.status == 503
                     result = {"status": "UNKNOWN" if stopped else "REJECTED", "error": refusal.error}

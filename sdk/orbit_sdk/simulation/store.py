@@ -218,7 +218,13 @@ class Store:
     # -- Accepting
 
     def accept(
-        self, operation: str, key: str, document: dict[str, Any], enqueued_at: datetime | None = None
+        self,
+        operation: str,
+        key: str,
+        document: dict[str, Any],
+        enqueued_at: datetime | None = None,
+        *,
+        from_acceptance: bool = False,
     ) -> dict[str, Any]:
         """Returns the receipt."""
         queue = self.queue(document["queue_id"])
@@ -232,7 +238,7 @@ class Store:
         holder = self._holder(document)
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
         replaced = self._replaced_by(submission)
-        in_outbox = timedelta(0) if enqueued_at is None else self._time_since(enqueued_at)
+        in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
         task = self._new_task(queue, document, submission, replaced, in_outbox)
         has_expired = task.deadline_at is not None and task.deadline_at <= task.created_at
         is_canceled = enqueued_at is not None and any(covers(task, enqueued_at) for covers in self.standing_cancels)
@@ -244,6 +250,8 @@ class Store:
         if is_full and replaced is None and not is_canceled and not has_expired:
             message = "queue unfinished task limit reached; retry later using the original identity"
             raise Refused("QUEUE_FULL", message, field="queue_id")
+        if self._follows_stopping_task(task):
+            task.state = TaskState.SCHEDULED
         self.tasks[task.task_id] = task
         self.add_event(task, EventType.ACCEPTED)
         receipt = {**as_json(task, Receipt), "deduplicated": False}
@@ -263,6 +271,12 @@ class Store:
         self.run_maintenance()
         unfinished = (task for task in self.tasks.values() if task.state not in ENDS and not task.cancel_requested)
         return next((task for task in unfinished if _unique_scope(task.document) == scope), None)
+
+    def _follows_stopping_task(self, task: TaskRow) -> bool:
+        """Whether a canceled task with the same unique key is still running."""
+        scope = _unique_scope(task.document)
+        stopping = (one for one in self.tasks.values() if one.state is TaskState.RUNNING and one.cancel_requested)
+        return scope is not None and any(_unique_scope(one.document) == scope for one in stopping)
 
     def _replaced_by(self, submission: dict[str, Any]) -> TaskRow | None:
         """The task of the same debounce burst that has never started."""
@@ -440,7 +454,7 @@ class Store:
         for task in self.tasks.values():
             if task.state is TaskState.SCHEDULED and task.wait is not None and self._is_wait_over(task, task.wait):
                 task.available_at = now
-            if task.state is TaskState.SCHEDULED and task.available_at <= now:
+            if task.state is TaskState.SCHEDULED and task.available_at <= now and not self._follows_stopping_task(task):
                 task.state, task.wait = TaskState.READY, None
             if task.state in _NOT_STARTED and task.deadline_at is not None and task.deadline_at <= now:
                 self.move(task, TaskState.EXPIRED)

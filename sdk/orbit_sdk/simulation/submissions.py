@@ -8,6 +8,7 @@ from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.derived_keys import is_derived
 from orbit_sdk.states import PRIORITY_RANGES, Policy
 
 _MS_PER_DAY = 86_400_000
@@ -71,6 +72,8 @@ def check_name(text: object, field: str) -> None:
 
 def digest_of(submission: dict[str, Any]) -> bytes:
     """Equal for submissions with the same content, also if they come from different attempts of a parent."""
+    if is_derived(submission.get("unique_key")):
+        submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
     return canonical({**submission, "available_at": available_at, "parent_fencing_token": None, "restore_token": None})
 

@@ -14,6 +14,7 @@ from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks.wrappers import Forwarding, forwarding_of
 
 _DECORATORS_MAX = 32  # Closures can call each other in a circle.
+_KINDS: Mapping[type, str] = {bool: "flag", int: "number", float: "number", str: "text"}
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
@@ -28,6 +29,8 @@ class Parameters:
     var_keyword: str = "**"
     # A decorator may pass the argument in such a position to another parameter, which has another default.
     presumed_positions: frozenset[str] = frozenset()
+    # Those of them whose default suits no later parameter, so a call that passes it means this one.
+    distinct_defaults: frozenset[str] = frozenset()
     # Each signature that a call must fit, with the positional arguments and keywords that are added on the way to it.
     required: tuple[tuple[Signature, int, frozenset[str]], ...] = ()
     differ_from_signature: bool = False
@@ -53,16 +56,17 @@ class Parameters:
 
     def defaults_for(self, args: Sequence[object]) -> dict[str, object]:
         """The values that a call with these positional arguments could omit without changing its meaning."""
-        doubtful = self.presumed_positions.intersection(self.positional[: len(args)])
+        doubtful = self.presumed_positions.intersection(self.positional[: len(args)]) - self.distinct_defaults
         return {name: value for name, value in self.defaults.items() if name not in doubtful}
 
     def behind_middleware(self) -> "Parameters":
         """Middleware may insert arguments, which moves the caller's to later parameters with other defaults."""
         optional = [name for name in self.positional if name in self.defaults]
-        doubtful = {
-            name for name, later in combinations(optional, 2) if self.defaults[name] is not self.defaults[later]
-        }
-        return replace(self, presumed_positions=self.presumed_positions | doubtful) if doubtful else self
+        defaults = self.defaults
+        moves = [(name, later) for name, later in combinations(optional, 2) if defaults[name] is not defaults[later]]
+        doubtful = self.presumed_positions | {name for name, _ in moves}
+        ambiguous = self.presumed_positions | {name for name, later in moves if _suits(defaults[name], defaults[later])}
+        return replace(self, presumed_positions=doubtful, distinct_defaults=doubtful - ambiguous)
 
     def spellings(
         self, args: Sequence[object], kwargs: Mapping[str, object]
@@ -90,6 +94,12 @@ NO_PARAMETERS = Parameters()
 def parameters_of(function: Callable[..., Any], *, takes_context: bool) -> Parameters:
     read = _read_once if inspect.isfunction(function) else _read  # Another callable may not be hashable.
     return read(function, takes_context)
+
+
+def _suits(value: object, default: object) -> bool:
+    """Whether `value` could be meant for a parameter with this default. Only flags, numbers and text are told apart."""
+    kinds = {_KINDS.get(type(value)), _KINDS.get(type(default))}
+    return None in kinds or len(kinds) == 1 or (isinstance(default, bool) and value in (0, 1))
 
 
 def _read(function: Callable[..., Any], takes_context: bool) -> Parameters:

@@ -26,6 +26,7 @@ from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.domain.upkeep import short_history
 from tasks_app.domain.upkeep.retention import cutoff_of
 from tasks_app.errors import OrbitError, Unavailable
+from tasks_app.instants import US_PER_MS
 from tasks_app.models import IdempotencyRecord, Operation, Task
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times
 from tasks_app.shared.generated_keys import is_outbox_key
@@ -39,6 +40,7 @@ class Entry(NamedTuple):
     request: str
     task_id: str  # empty while the entry is pending
     enqueued_at: int
+    from_acceptance: bool = False  # whether its delay and deadline count from acceptance
     has_task: bool = False  # It joined a task that Orbit still has, so only its receipt is lost.
 
     @property
@@ -154,15 +156,26 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
     request = replace(original.request, parent_task_id=None, parent_fencing_token=None)  # That attempt has ended.
     if fate is Fate.UNKNOWN:
         request = replace(request, debounce=None)
+    if entry.from_acceptance and request.debounce is None:
+        request = _with_remaining_periods(request, entry, now_us)
     return replace(
         original,
         request=request,
         actor=ACTOR,
         enqueued_at=min(entry.enqueued_at, entry.submitted_at),
+        from_acceptance=entry.from_acceptance,
         recovered_id=entry.task_id or new_task_id(original, now_us),
         fencing_token=0 if fate is Fate.NOT_DUE else period.token,
         if_held=IfHeld.TAKE_OVER if entry.task_id else IfHeld.JOIN,
     )
+
+
+def _with_remaining_periods(request: SubmitRequest, entry: Entry, now_us: int) -> SubmitRequest:
+    """Keeps the times of the first acceptance. The deadline of a pending entry has not been set yet."""
+    available_at, deadline_at = resolve_times(request, entry.submitted_at)
+    if deadline_at is not None and entry.task_id:
+        request = replace(request, expires_in_ms=max(0, deadline_at - now_us) // US_PER_MS + 1)
+    return replace(request, available_at=available_at, delay_ms=None)
 
 
 def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str, OrbitError]:

@@ -45,6 +45,7 @@ from tasks_app.databases.transactions import Tx, database_now_us, reading, run_t
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
+from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
 from tasks_app.domain.upkeep import deleted_plans, short_history
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
@@ -276,7 +277,9 @@ def _keys_of_tasks(name: str, model: type[Burst | UniqueKey], table: str, key: s
     def delete(tx: Tx, keys: Sequence[str], cutoff: int) -> int:
         """Checks the rows again under their locks, because a submit may have reused one for a new task."""
         free = with_ids(model, keys).select_for_update(skip_locked=True)
-        ended = _ended_keys(list(free.values_list("pk", "task_id")), cutoff)
+        rows = list(free.values_list("pk", "task_id"))
+        needed = with_key_of_stopping_task(tx, [task_id for _, task_id in rows if task_id is not None])
+        ended = _ended_keys([(key_id, task_id) for key_id, task_id in rows if task_id not in needed], cutoff)
         return _delete(tx, table, key, ended) if ended else 0
 
     return Kind(name, lambda: 0, find, delete)

@@ -4,6 +4,7 @@ import json
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 from django.db import transaction
 from django.db.models import F
 
-from orbit_sdk import Debounce, InvalidRequest, OrbitClient, SubmitTask, Worker
+from orbit_sdk import Debounce, IdempotencyConflict, InvalidRequest, OrbitClient, SubmitTask, Worker
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -99,6 +100,7 @@ def test_a_unique_call_after_the_cancel_of_a_running_task_runs(orbit: OrbitClien
             old.cancel()
             new = add.enqueue(1)
         send(orbit)
+        assert orbit.get_task(new.id).state == "SCHEDULED"
         may_end.set()
         running.join()
 
@@ -116,6 +118,30 @@ def test_a_call_that_expired_in_the_outbox_does_not_take_later_calls_with_it(orb
     send(orbit)
 
     assert [orbit.get_task(result.id).state for result in (old, new)] == ["EXPIRED", "READY"]
+
+
+def test_an_entry_from_before_1_6_counts_its_periods_from_acceptance(orbit: OrbitClient, add: Any) -> None:
+    new, old = (add.using(expires_in=HOUR).enqueue(number) for number in range(2))
+    outbox.with_reference(old.id).update(fairness_hash=0)
+    spend_two_hours()
+
+    send(orbit)
+
+    assert [orbit.get_task(result.id).state for result in (new, old)] == ["EXPIRED", "READY"]
+
+
+def test_a_repeated_call_is_no_conflict_if_another_release_derived_its_key(orbit: OrbitClient, queue: str) -> None:
+    first, again = (SubmitTask(queue, "h", [1, False], unique_key=f"args:{digit * 32}") for digit in "01")
+    entry = outbox.add(queue, first)
+    send(orbit)
+
+    assert orbit.submit_task(queue, again).receipt.deduplicated
+    assert outbox.add(queue, again) == entry
+    for other in (replace(again, payload=[2]), replace(again, unique_key="args:own"), replace(again, unique_key=None)):
+        with pytest.raises(IdempotencyConflict):
+            orbit.submit_task(queue, other)
+        with pytest.raises(outbox.OutboxConflict):
+            outbox.add(queue, other)
 
 
 def test_a_repeated_key_and_a_resend_stay_duplicates(orbit: OrbitClient, queue: str, add: Any) -> None:

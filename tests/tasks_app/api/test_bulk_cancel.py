@@ -200,11 +200,12 @@ def test_a_credential_that_cannot_list_tasks_can_neither_cancel_nor_count_them(t
     assert answer.error["details"][0]["action"] == "tasks:read"
 
 
-def relay(caller: Caller, queue_ids: list[str], header: str):
+def relay(caller: Caller, queue_ids: list[str], header: str, from_acceptance: str | None = None):
     items = [
         {"idempotency_key": f"relayed-{index}", "task": task_body(queue_id)} for index, queue_id in enumerate(queue_ids)
     ]
-    return caller.post("/v1/tasks:batch", {"items": items}, headers={"Orbit-Enqueued": header})
+    exempt = {} if from_acceptance is None else {"Orbit-From-Acceptance": from_acceptance}
+    return caller.post("/v1/tasks:batch", {"items": items}, headers={"Orbit-Enqueued": header, **exempt})
 
 
 @pytest.mark.parametrize("clock_error_hours", [-1, 1])
@@ -222,3 +223,15 @@ def test_relayed_tasks_are_canceled_within_the_scope_whatever_the_relays_clock(t
 def test_malformed_enqueue_times_are_refused(tenant: Tenant):
     for header in ("1", "1,2,3", "1,-2", "1,soon", f"1,{10**19}"):
         relay(Caller.of(tenant), [tenant.queue_id], header).expect(400)
+    for indexes in ("1", "-1", "0,", "all"):
+        assert relay(Caller.of(tenant), [tenant.queue_id], "1,1", indexes).expect(400).fields == [
+            "Orbit-From-Acceptance"
+        ]
+
+
+def test_a_cancel_covers_an_item_whose_periods_count_from_acceptance(caller: Caller, tenant: Tenant):
+    cancel(caller, all=True)
+
+    (item,) = relay(caller, [tenant.queue_id], f"{database_now_us()},{10**15}", "0").expect(200).data["items"]
+
+    assert item["receipt"]["task_id"] in canceled()

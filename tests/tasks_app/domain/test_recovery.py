@@ -418,3 +418,12 @@ def test_bad_input_is_refused_before_any_change(tenant, outbox, tmp_path):
 def test_an_empty_database_is_refused(database):
     with f.refused(CommandError, "load the backup"):
         recover()
+
+
+def test_the_deadline_of_an_entry_from_before_1_6_counts_from_its_first_acceptance(tenant, outbox):
+    calls = [entry(key, is_sent=key == "sent", expires_in_ms=2 * HOUR // 1000) for key in ("sent", "pending")]
+
+    recover(outbox(*(call._replace(from_acceptance=True) for call in calls)))
+
+    hours_left = {json.loads(row.payload): round((row.deadline_at - f.now()) / HOUR) for row in f.rows_of("orbit_task")}
+    assert hours_left == {"sent": 1, "pending": 2}

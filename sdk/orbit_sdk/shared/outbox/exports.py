@@ -13,6 +13,7 @@ class ExportedEntry(NamedTuple):
     request: str
     task_id: str  # empty while the entry is pending
     enqueued_at: str  # RFC 3339
+    from_acceptance: bool = False  # whether its delay and deadline count from acceptance
 
 
 def write_export(file: TextIO, entries: Iterable[ExportedEntry]) -> None:
@@ -28,9 +29,9 @@ def read_export(file: TextIO) -> Iterator[ExportedEntry]:
     for number, line in enumerate(file, start=2):
         if line == _LAST_LINE and not file.read(1):
             return
-        match json.loads(line):
+        match members := json.loads(line):
             case {"key": str(key), "request": str(request), "task_id": str(task_id), "enqueued_at": str(enqueued_at)}:
-                yield ExportedEntry(key, request, task_id, enqueued_at)
+                yield ExportedEntry(key, request, task_id, enqueued_at, members.get("from_acceptance") is True)
             case _:
                 raise ValueError(f"line {number} is not an outbox entry")
     raise ValueError("the file is incomplete")

@@ -89,6 +89,11 @@ class KeyRotation(Generic[EntryT]):
         return due_by_key
 
 
+def counts_from_acceptance(fairness_hash: int) -> bool:
+    """Whether a release before 1.6 wrote the entry. Those hashed no queue, and began periods at acceptance."""
+    return fairness_hash < FIRST_WITH_QUEUE
+
+
 def _queue_of(fairness_hash: int) -> Queue:
     if fairness_hash < FIRST_WITH_QUEUE:
         return range(FIRST_WITH_QUEUE)

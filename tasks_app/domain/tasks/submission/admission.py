@@ -14,7 +14,7 @@ from tasks_app import errors
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import idempotency_locks, standing_cancels
+from tasks_app.domain.tasks import idempotency_locks, standing_cancels, stopping
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.standing_cancels import Order
@@ -137,7 +137,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     request = submission.request
     snapshot.principal.require(submission.action)
 
-    receipt = _earlier_receipt(snapshot, submission)
+    receipt = _earlier_receipt(tx, snapshot, submission)
     if receipt is not None:
         return Accepted(receipt, task=None)
 
@@ -145,7 +145,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     queue = _require_queue(snapshot, request)
     _require_unused_key(snapshot, submission)
     burst = snapshot.bursts.open_for(request)
-    _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.enqueued_at), burst))
+    _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), burst))
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
 
@@ -154,6 +154,9 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
     if receipt is not None:
         return Accepted(receipt, task=None, has_joined=True)
+    if snapshot.unique_keys.must_wait(request):
+        available_at = max(task.available_at, stopping.next_check_at(tx.now_us, task.deadline_at))
+        task = replace(task, state=TaskState.SCHEDULED, available_at=available_at)
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
     _raise_if_error(snapshot.unique_keys.refusal(submission))
@@ -187,11 +190,12 @@ def _raise_if_error(error: OrbitError | None) -> None:
         raise error
 
 
-def _earlier_receipt(snapshot: Snapshot, submission: Submission) -> Receipt | None:
+def _earlier_receipt(tx: Tx, snapshot: Snapshot, submission: Submission) -> Receipt | None:
     record = snapshot.records.get(submission.key)
     if record is None:
         return None
-    return duplicates.receipt_of(snapshot.principal, record, submission.digest)
+    digest = duplicates.comparable_digest(tx, snapshot.principal, record, submission)
+    return duplicates.receipt_of(snapshot.principal, record, digest)
 
 
 def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> QueueRow:
@@ -266,7 +270,7 @@ def _build_task(
     tx: Tx, submission: Submission, priority: int, parent: TaskRow | None, burst: OpenBurst | None
 ) -> TaskView:
     request = submission.request
-    available_at, deadline_at = resolve_times(request, tx.now_us, burst, enqueued_at=submission.enqueued_at)
+    available_at, deadline_at = resolve_times(request, tx.now_us, burst, enqueued_at=submission.periods_start_at)
     return TaskView(
         task_id=submission.recovered_id or new_task_id(submission, tx.now_us),
         queue_id=request.queue_id,

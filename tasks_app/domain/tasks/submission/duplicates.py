@@ -1,6 +1,7 @@
 """Recognizes a repeated submission by its idempotency key."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from tasks_app.databases import dialect
@@ -10,6 +11,8 @@ from tasks_app.domain.tasks import idempotency_locks
 from tasks_app.domain.tasks.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.models import IdempotencyRecord, Operation
+from tasks_app.rules import submission_request
+from tasks_app.shared.derived_keys import is_derived
 from tasks_app.states import Action
 
 
@@ -29,6 +32,16 @@ def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt |
         return None
     principal.require_queue(record.queue_id)
     return Receipt(record.task_id, record.queue_id, record.created_at, deduplicated=True)
+
+
+def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: Submission) -> bytes:
+    """The submission's digest, with the unique key of the record's task if both keys are derived from arguments."""
+    if submission.digest == bytes(record.digest) or not is_derived(submission.request.unique_key):
+        return submission.digest
+    (first_key,) = tx.row("SELECT unique_key FROM orbit_task WHERE task_id = %s", [record.task_id]) or (None,)
+    if not is_derived(first_key):
+        return submission.digest
+    return submission_request.digest(replace(submission.request, unique_key=first_key), principal.policy)
 
 
 def find_receipt(

@@ -17,6 +17,7 @@ from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.references import reference_of
+from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
 from tasks_app.domain.tasks.submission.values import IfHeld, Receipt, Submission
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
@@ -40,6 +41,7 @@ class UniqueKeyHeld(FailedPrecondition):
 class _Task(NamedTuple):
     receipt: Receipt  # for the submissions that join it
     holds_key: bool
+    delays_next: bool = False  # this task, or an earlier one with its key, is still stopping
 
 
 class UniqueKeys:
@@ -68,6 +70,11 @@ class UniqueKeys:
         if submission.if_held is IfHeld.REFUSE and (holder := self._holder(submission.request)) is not None:
             return UniqueKeyHeld.about("unique_key", "is held by an unfinished task", task_id=holder.task_id)
         return None
+
+    def must_wait(self, request: SubmitRequest) -> bool:
+        """Whether a canceled task with the request's key is still running."""
+        task = self._newest_task(request)
+        return task is not None and task.delays_next
 
     def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool) -> None:
         """Notes an admitted task. Unless it ends at once, it takes its key."""
@@ -98,9 +105,12 @@ class UniqueKeys:
             tx.script(statements)
 
     def _holder(self, request: SubmitRequest) -> Receipt | None:
-        key_id = _key_id(request)
-        task = None if key_id is None else self._tasks.get(self._newest[key_id] or "")
+        task = self._newest_task(request)
         return task.receipt if task is not None and task.holds_key else None
+
+    def _newest_task(self, request: SubmitRequest) -> _Task | None:
+        key_id = _key_id(request)
+        return None if key_id is None else self._tasks.get(self._newest[key_id] or "")
 
 
 def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
@@ -140,10 +150,15 @@ def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
         f" WHERE task_id IN ({dialect.placeholders(task_ids)})",
         [tx.now_us, *sorted(task_ids)],
     )
-    return {
+    tasks = {
         task_id: _Task(Receipt(task_id, queue_id, created_at, deduplicated=True), state in UNFINISHED and not is_ending)
         for task_id, queue_id, created_at, state, is_ending in rows
     }
+    # A task that was canceled or expired may itself have been waiting for an earlier one.
+    given_up = [task_id for task_id, *_, state, is_ending in rows if is_ending or state in ("CANCELED", "EXPIRED")]
+    for task_id in with_key_of_stopping_task(tx, given_up):
+        tasks[task_id] = tasks[task_id]._replace(delays_next=True)
+    return tasks
 
 
 def _key_id(request: SubmitRequest) -> str | None:

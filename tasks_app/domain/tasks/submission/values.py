@@ -50,6 +50,12 @@ class Submission:
     fencing_token: int = 0  # raised if the task may have run before a restore; see `rules/restores.py`
     recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
     if_held: IfHeld = IfHeld.JOIN
+    from_acceptance: bool = False  # `enqueued_at` counts only for bulk cancels
+
+    @property
+    def periods_start_at(self) -> int | None:
+        """The start of its delay and deadline. None means at acceptance."""
+        return None if self.from_acceptance else self.enqueued_at
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks import restored
+from tasks_app.domain.tasks import restored, stopping
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
 from tasks_app.domain.tasks.inquiry_rows import Declarations
 from tasks_app.domain.tasks.rows import TaskRow, due_by_application_sql, lock
@@ -61,9 +61,11 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
 
         ledger = Ledger(tx)  # Collects the state changes, and writes them all in `flush`.
         declarations = Declarations(tx, rows.values())
+        first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
+        waiting = stopping.with_key_of_stopping_task(tx, first_starts)
         changed = 0
         for row in rows.values():
-            if _apply_due_transition(ledger, row, declarations):
+            if _apply_due_transition(ledger, row, declarations, must_wait=row.task_id in waiting):
                 changed += 1
         ledger.flush()
         crash_points.point("sweep.before_commit")
@@ -74,7 +76,7 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
     return changed
 
 
-def _apply_due_transition(ledger: Ledger, row: TaskRow, declarations: Declarations) -> bool:
+def _apply_due_transition(ledger: Ledger, row: TaskRow, declarations: Declarations, *, must_wait: bool) -> bool:
     """Applies what is due to one locked task; False if nothing is due any more."""
     now = ledger.tx.now_us
     if row.state in NOT_STARTED and row.is_past_deadline(now):
@@ -83,6 +85,8 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow, declarations: Declaratio
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         if restored.must_not_start(row):
             restored.make_unknown(ledger, row)
+        elif must_wait:
+            ledger.note(row, changes={"available_at": stopping.next_check_at(now, row.deadline_at)})
         else:
             ledger.move(row, TaskState.READY)
     elif row.yield_has_ended(now):  # A READY task that was hidden for a while, to let higher priorities run.

@@ -70,6 +70,18 @@ def test_a_unique_key_stays_until_its_task_ends_and_a_joined_call_until_it_is_de
         assert (count("orbit_unique_key"), count("orbit_joined_call")) == kept
 
 
+def test_a_unique_key_stays_while_an_earlier_task_is_stopping(tenant: Tenant, in_days) -> None:
+    submit(tenant, unique_key="k")
+    cancel(tenant, stopping := run_one(tenant))
+    cancel(tenant, submit(tenant, unique_key="k"))
+    in_days(1, prune)
+    assert count("orbit_unique_key") == 1
+    in_days(1 / 86_400)  # Its lease is still valid then.
+    finish(stopping)
+    in_days(1, prune)
+    assert count("orbit_unique_key") == 0
+
+
 def test_each_sort_of_row_has_its_own_period(tenant: Tenant, in_days) -> None:
     upgrade()
     finished(tenant)

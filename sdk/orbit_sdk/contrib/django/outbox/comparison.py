@@ -5,6 +5,7 @@ from typing import Any
 from orbit_sdk import limits
 from orbit_sdk.contrib.django.destinations import policy_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Literal, Numbers, canonical, decode
+from orbit_sdk.shared.derived_keys import is_derived
 from orbit_sdk.shared.outbox.erasures import ERASED, erased
 from orbit_sdk.states import Policy, RetryMode
 
@@ -39,6 +40,8 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
 def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
     complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
     complete.pop("restore_token", None)
+    if is_derived(members.get("unique_key")):
+        complete["unique_key"] = True
     if ERASED in complete:
         complete["payload"] = complete.pop(ERASED)
     if "available_at" not in members:  # Orbit refuses the two together.

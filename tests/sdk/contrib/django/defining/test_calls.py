@@ -206,6 +206,34 @@ def test_different_calls_do_not_join_if_middleware_moves_their_arguments(orbit, 
     assert [orbit.get_task(result.id).result for result in results] == [[1, True, True], [1, True, False]]
 
 
+def sync_pages(account, full=False, pages=10):
+    return [account, full, pages]
+
+
+def fetch_in(session, account, cursor=None, pages=10):
+    return [account, cursor, pages]
+
+
+def list_in(session, account, offset=0, notify=True):
+    return [account, offset, notify]
+
+
+def test_passing_a_default_by_position_equals_omitting_it_behind_middleware(orbit, settings):
+    settings.TASKS = settings_of(MIDDLEWARE=[restore_caller])
+    calls = [call(1), call(1, False), call(1, False, 10)]
+    app_task = App(Config(middleware=[restore_caller])).task(unique=True)(sync_pages)
+
+    assert count_tasks(orbit, task(unique=True)(sync_pages).enqueue_many(calls)) == 1
+    assert {app_task.request(*one).unique_key for one in calls} == {"args:3e2eed67343e28b158879da16bcd0ee6"}
+
+
+@pytest.mark.parametrize(("function", "value"), [(fetch_in, None), (list_in, 0)])
+def test_a_default_that_suits_a_later_parameter_counts_behind_middleware(orbit, settings, function, value):
+    settings.TASKS = settings_of(MIDDLEWARE=[add_session])
+
+    assert count_tasks(orbit, task(unique=True)(function).enqueue_many([call(1, 5), call(1, 5, value)])) == 2
+
+
 def test_an_ignored_parameter_may_be_passed_by_position(orbit, define):
     syncing = define(unique=True, ignore_in_keys=["full"])(sync)
 

@@ -13,6 +13,7 @@ from tasks_app.domain.tasks.inquiry_rows import open_inquiry
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeyHeld
+from tasks_app.domain.tasks.sweeps.sweeps import sweep_due
 from tasks_app.errors import AlreadyExists, IdempotencyConflict, PermissionDenied, QueueFull
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.models import PlanFiring, Task
@@ -55,6 +56,27 @@ def test_a_running_task_gives_up_its_key_when_it_is_asked_to_stop(tenant: Tenant
     new = unique(tenant)
     f.finish(old)
     assert unique(tenant) == new != f.id_of(old)
+    assert_sound()
+
+
+def state_when_due(task_id: str) -> TaskState:
+    Task.objects.filter(pk=task_id).update(available_at=f.row(task_id).created_at)
+    sweep_due()
+    return f.state(task_id)
+
+
+@pytest.mark.parametrize("fields", [{}, {"delay_ms": 1}, {"handler_version": "2", "fairness_key": "a"}])
+def test_the_next_task_starts_when_the_canceled_one_has_stopped(tenant: Tenant, fields: dict):
+    old = f.running(tenant, unique_key="k")
+    f.cancel(tenant, old)
+    f.cancel(tenant, unique(tenant))
+    new = unique(tenant, **fields)
+    assert f.state(new) is state_when_due(new) is TaskState.SCHEDULED
+    for other in ({"handler": "other"}, {"unique_key": "K"}, {"queue_id": f.make_queue(tenant)}):
+        assert state_when_due(unique(tenant, delay_ms=1, **other)) is TaskState.READY
+    assert_sound()
+    f.finish(old)
+    assert state_when_due(new) is TaskState.READY
     assert_sound()
 
 

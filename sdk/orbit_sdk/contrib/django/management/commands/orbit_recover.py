@@ -25,6 +25,7 @@ from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.fingerprints import OUTBOX_VARIABLE
 from orbit_sdk.shared.outbox.exports import ExportedEntry, write_export
+from orbit_sdk.shared.outbox.key_rotation import counts_from_acceptance
 
 PAGE_ENTRIES = 500
 FINISHED_STATUSES = (0, 3)  # With 3, the server has listed entries that it cannot recover.
@@ -122,5 +123,7 @@ def _entries(using: str, destination: str) -> Iterator[ExportedEntry]:
     last_id = 0
     while page := list(entries.filter(pk__gt=last_id).order_by("pk")[:PAGE_ENTRIES]):
         for entry in page:
-            yield ExportedEntry(entry.key, entry.request, entry.task_id, entry.created_at.astimezone(UTC).isoformat())
+            enqueued_at = entry.created_at.astimezone(UTC).isoformat()
+            from_acceptance = counts_from_acceptance(entry.fairness_hash)
+            yield ExportedEntry(entry.key, entry.request, entry.task_id, enqueued_at, from_acceptance)
         last_id = page[-1].pk

@@ -58,6 +58,7 @@ class DueEntry(NamedTuple):
     created_at: datetime  # as the database driver returns it
     next_attempt_at: datetime  # likewise
     priority: int
+    fairness_hash: int
 
 
 class Work(NamedTuple):

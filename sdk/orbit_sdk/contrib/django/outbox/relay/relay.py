@@ -53,7 +53,7 @@ from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
 from orbit_sdk.shared.outbox.cancels import not_behind_cancels
 from orbit_sdk.shared.outbox.erasures import erase_due, erase_ended
-from orbit_sdk.shared.outbox.key_rotation import KeyRotation
+from orbit_sdk.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
 from orbit_sdk.shared.outbox.pruning import Pruner, Release
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
@@ -314,7 +314,13 @@ class Relay:
         release_pooled_connections()
         try:
             items = [
-                BatchItem(entry.key, decode_request(entry.request), entry.traceparent, self._table.enqueued_at(entry))
+                BatchItem(
+                    entry.key,
+                    decode_request(entry.request),
+                    entry.traceparent,
+                    self._table.enqueued_at(entry),
+                    from_acceptance=counts_from_acceptance(entry.fairness_hash),
+                )
                 for entry in entries
             ]
             result = self._client.submit_tasks(items)

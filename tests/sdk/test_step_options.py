@@ -51,10 +51,14 @@ def test_using_refuses_an_option_that_would_have_no_effect(options, message):
     assert (run.outcome, message in run.error.message) == ("FAILED", True)
 
 
-def test_a_reconcile_function_that_cannot_be_asked_does_not_vanish_in_kwargs():
-    run = run_handler(lambda ctx, payload: ctx.step("pay", time_out, once=True, reconcile=print), None)
+def test_a_function_with_kwargs_receives_its_own_reconcile_with_a_warning(caplog):
+    def own(**given):
+        return given["reconcile"](given["reconcile_after"])
 
-    assert (run.outcome, run.error.code) == ("FAILED", "ConfigError")
+    run = run_handler(lambda ctx, payload: ctx.step("pay", own, once=True, reconcile=abs, reconcile_after=-2), None)
+
+    assert (run.outcome, run.result) == ("SUCCEEDED", 2)
+    assert "'pay' runs without the option reconcile" in caplog.text
 
 
 @pytest.mark.parametrize("keyword", [{"atomic": True}, {"reconcile": print}, {"reconcile": "shop.find"}])

@@ -24,7 +24,7 @@ def take_options(
 ) -> StepOptions:
     """Return the step's options, and leave in `kwargs` what its function receives."""
     atomic = _take_atomic(function, kwargs, once=once)
-    reconcile, reconcile_after = _take_reconcile(function, kwargs, once=once)
+    reconcile, reconcile_after = _take_reconcile(function, kwargs)
     for keyword, option in (("atomic", atomic), ("reconcile", reconcile)):
         value = kwargs.get(keyword)
         if not option and (value is True or isinstance(value, str) or callable(value)):
@@ -52,13 +52,9 @@ def _selects_database(value: object) -> bool:
     return value is True or (isinstance(value, str) and value in settings.DATABASES)
 
 
-def _take_reconcile(function: StepFunction, kwargs: dict[str, object], *, once: bool) -> list[object]:
+def _take_reconcile(function: StepFunction, kwargs: dict[str, object]) -> list[object]:
     """The values of `reconcile` and `reconcile_after`."""
-    is_option = False
-    if callable(given := kwargs.get("reconcile")):
-        parameter = _parameter_for(function, "reconcile")
-        is_named = parameter is not None and parameter.kind is not Parameter.VAR_KEYWORD
-        is_option = (once and not is_named) or is_reconcile_function(given)
+    is_option = is_reconcile_function(kwargs.get("reconcile"))
     return [
         kwargs.pop(option) if option in kwargs and (is_option or _parameter_for(function, option) is None) else None
         for option in ("reconcile", "reconcile_after")

@@ -1,48 +1,69 @@
 """Keeps Django from mailing ADMINS about each failed attempt. They get an alert if the task fails for good.
 
 Django logs the attempt as an error, which its default logging mails. Other handlers still get the record, and so does
-a mail handler that the project has put on the logger of tasks itself.
+a mail handler that the project has put on the logger of tasks itself. The project's other mail handlers get the final
+failure, because the alert does not contain the exception.
 """
 
 import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 
+from django.conf import settings
 from django.utils.log import AdminEmailHandler
 
-from orbit_sdk.contrib.django.compat import BACKPORT, DjangoBackend, TaskResult, TaskResultStatus
+from orbit_sdk.contrib.django.compat import BACKPORT, DjangoBackend, TaskResultStatus
 from orbit_sdk.contrib.django.destinations import SendsToOrbit
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.states import TaskState
 
 _LOGGERS = ("django.tasks", BACKPORT)
-_is_muted = ContextVar("orbit_error_mail_is_muted", default=False)
+_muted_handlers: ContextVar[tuple[logging.Handler, ...]] = ContextVar("orbit_muted_mail_handlers", default=())
 
 
-def without_error_mail(backend: DjangoBackend, result: TaskResult) -> AbstractContextManager[None]:
+def without_error_mail(backend: DjangoBackend, result: OrbitTaskResult) -> AbstractContextManager[None]:
     """The context in which to send a signal about `result`."""
-    return _muted() if result.status == TaskResultStatus.FAILED and isinstance(backend, SendsToOrbit) else nullcontext()
+    if result.status != TaskResultStatus.FAILED or not isinstance(backend, SendsToOrbit):
+        return nullcontext()
+    return _muted(is_final=result.metadata.get("orbit_state") == TaskState.FAILED)
 
 
 @contextmanager
-def _muted() -> Iterator[None]:
-    for name in _LOGGERS:
-        for handler in _inherited_handlers(logging.getLogger(name)):
-            if isinstance(handler, AdminEmailHandler):
-                handler.addFilter(_may_mail)  # A handler keeps a filter only once.
-    token = _is_muted.set(True)
+def _muted(*, is_final: bool) -> Iterator[None]:
+    candidates = _default_handlers() if is_final else _inherited_handlers()
+    handlers = tuple(handler for handler in candidates if isinstance(handler, AdminEmailHandler))
+    for handler in handlers:
+        handler.addFilter(_MayMail(handler))  # A handler keeps equal filters only once.
+    token = _muted_handlers.set(handlers)
     try:
         yield
     finally:
-        _is_muted.reset(token)
+        _muted_handlers.reset(token)
 
 
-def _inherited_handlers(logger: logging.Logger) -> Iterator[logging.Handler]:
-    while logger.parent is not None:
-        logger = logger.parent
-        yield from logger.handlers
+def _default_handlers() -> list[logging.Handler]:
+    """Those of Django's default logging. A project that configures the logger `django` replaces them."""
+    is_replaced = not settings.LOGGING_CONFIG or (
+        isinstance(settings.LOGGING, dict) and "django" in settings.LOGGING.get("loggers", ())
+    )
+    return [] if is_replaced else [one for one in logging.getLogger("django").handlers if one.name == "mail_admins"]
 
 
-def _may_mail(record: logging.LogRecord) -> bool:
-    if not _is_muted.get() or record.name not in _LOGGERS:
-        return True
-    return any(isinstance(handler, AdminEmailHandler) for handler in logging.getLogger(record.name).handlers)
+def _inherited_handlers() -> Iterator[logging.Handler]:
+    for name in _LOGGERS:
+        logger = logging.getLogger(name)
+        while logger.parent is not None:
+            logger = logger.parent
+            yield from logger.handlers
+
+
+@dataclass(frozen=True)
+class _MayMail:
+    handler: logging.Handler
+
+    def __call__(self, record: logging.LogRecord) -> bool:
+        if self.handler not in _muted_handlers.get() or record.name not in _LOGGERS:
+            return True
+        return any(isinstance(handler, AdminEmailHandler) for handler in logging.getLogger(record.name).handlers)

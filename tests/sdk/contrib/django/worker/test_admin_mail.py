@@ -223,23 +223,37 @@ def test_a_server_that_knows_only_incidents_still_has_them_mailed(orbit: OrbitCl
 
 
 @pytest.mark.parametrize(
-    ("backend", "is_own_handler", "count"), [(BACKEND, False, 0), (BACKEND, True, 1), (IMMEDIATE, False, 1)]
+    ("backend", "configured", "count"),
+    [(BACKEND, None, 0), (BACKEND, "", 1), (BACKEND, "django", 1), (BACKEND, compat.package, 3), (IMMEDIATE, None, 1)],
 )
-def test_django_mails_an_attempt_only_on_request_or_for_another_backend(
-    db, settings, monkeypatch, caplog, backend: str, is_own_handler: bool, count: int
+def test_the_projects_logging_decides_which_failed_attempts_django_mails(
+    db, settings, monkeypatch, caplog, request, backend: str, configured: str | None, count: int
 ):
-    logger, parent = logging.getLogger(compat.package), logging.Logger("django")  # noqa: LOG001
-    parent.addHandler(caplog.handler)
-    monkeypatch.setattr(logger, "parent", parent)
-    monkeypatch.setattr(logger, "handlers", [])
-    (logger if is_own_handler else parent).addHandler(handler := AdminEmailHandler())
-    handler.setLevel(logging.ERROR)
+    def mail_handler() -> AdminEmailHandler:
+        handler = AdminEmailHandler()
+        handler.name, handler.level = "mail_admins", logging.ERROR
+        return handler
+
+    parent = logging.getLogger("django")
+    monkeypatch.setattr(logging.getLogger(compat.package), "parent", parent)
+    monkeypatch.setattr(parent, "propagate", True)
+    monkeypatch.setattr(parent, "handlers", [] if configured else [mail_handler()])  # Django's default
+    settings.LOGGING_CONFIG, settings.LOGGING = "logging.config.dictConfig", {}
+    if configured is not None:
+        settings.LOGGING = {"loggers": {configured: {"handlers": ["mail_admins"]}}}
+        logging.getLogger(configured).addHandler(own := mail_handler())
+        request.addfinalizer(lambda: logging.getLogger(configured).removeHandler(own))
     with orbit_in_memory() as orbit:
         settings.ADMINS, settings.TASKS = ADMINS, settings_of(backend)
-        fresh_tasks().fail.enqueue()
         if backend == BACKEND:
-            orbit.run_pending()
-    assert len(mail.outbox) == count and "state=FAILED" in caplog.text
+            fresh_tasks().fail.using(retry=3).enqueue()
+            for _ in range(3):
+                orbit.run_pending()
+                orbit.advance(3600)
+        else:
+            fresh_tasks().fail.enqueue()
+    assert caplog.text.count("state=FAILED") == (3 if backend == BACKEND else 1)
+    assert ["Traceback" in message.body for message in mail.outbox] == [True] * count
 
 
 FAILING_TASKS = """

@@ -69,6 +69,10 @@ class Upkeep(ABC):
         `before_migration` leaves out the faults that `migrate` fixes.
         """
 
+    def warnings(self) -> list[str]:
+        """What the operator should fix in a migrated database, although Orbit can use it."""
+        return []
+
     @abstractmethod
     def summary(self) -> str:
         """Describes the version and settings of a server without faults."""

@@ -52,6 +52,8 @@ class Command(DjangoMigrate):
                 self._migrate(connection, options)
         except MigrationLockTimeout:
             raise CommandError("timed out waiting for another process to finish migrating this database") from None
+        for warning in backend_of(connection).upkeep.warnings():
+            self.stderr.write(f"warning: {warning}")
 
     def _migrate(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
         """Retries a migration that was rolled back because it could not lock a table."""

@@ -18,6 +18,7 @@ from orbit_project.serving.processes.handover import Receiver
 from orbit_project.serving.processes.supervisor import Supervisor
 from orbit_project.serving.roles import ROLES, compose, parse_roles
 from tasks_app.databases.assertions import require_supported_database
+from tasks_app.databases.backend import backend_of
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import readiness
@@ -119,6 +120,8 @@ class Command(BaseCommand):
         """Rejects a database with unsafe settings. If it is unreachable, the node starts and `/readyz` reports that."""
         try:
             require_supported_database(connection)
+            for warning in backend_of(connection).upkeep.warnings():
+                self.stderr.write(f"warning: {warning}")
             for problem in filter(None, readiness.findings().values()):
                 self.stderr.write(f"not ready yet: {problem}")
         except ImproperlyConfigured as error:

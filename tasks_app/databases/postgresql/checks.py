@@ -27,8 +27,8 @@ _SERVER: Final = f"""
         {IS_DURABLE}, current_setting('standard_conforming_strings')::bool,
         current_setting('DateStyle'), (SELECT reset_val FROM pg_settings WHERE name = 'search_path')
 """
-# The logins that can read every table, but could not read those that this role creates in a new schema.
-_BACKUP_ROLES: Final = """
+# The logins that can read every table, except in Orbit's schema.
+_BACKUP_ROLES: Final = f"""
     SELECT string_agg(quote_ident(rolname), ', ' ORDER BY rolname) FROM pg_roles AS r
     WHERE rolcanlogin AND rolname <> session_user AND has_database_privilege(r.oid, current_database(), 'CONNECT')
         AND NOT pg_has_role(r.oid, current_user, 'USAGE') AND NOT pg_has_role(r.oid, 'pg_read_all_data', 'USAGE')
@@ -36,7 +36,13 @@ _BACKUP_ROLES: Final = """
             SELECT bool_and(has_schema_privilege(r.oid, n.oid, 'USAGE') AND has_table_privilege(r.oid, t.oid, 'SELECT'))
             FROM pg_class AS t JOIN pg_namespace AS n ON n.oid = relnamespace
             WHERE relkind IN ('r', 'p') AND nspname !~ '^(pg_|information_schema$)' AND relname !~ '^orbit_outbox_'
+                AND nspname <> '{SCHEMA}'
                 AND t.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
+        )
+        AND EXISTS (
+            SELECT FROM pg_class AS t WHERE relnamespace = to_regnamespace('{SCHEMA}') AND relkind IN ('r', 'p', 'S')
+                AND NOT (has_schema_privilege(r.oid, relnamespace, 'USAGE')
+                    AND has_table_privilege(r.oid, t.oid, 'SELECT'))
         )
 """
 
@@ -71,6 +77,27 @@ def faults(connection: BaseDatabaseWrapper) -> list[str]:
         *_setting_faults(server),
         *_search_path_faults(connection, server),
         *(_schema_faults(connection, server) or _table_faults(connection, server) or _sharing_faults(connection)),
+    ]
+
+
+def warnings(connection: BaseDatabaseWrapper) -> list[str]:
+    """pg_dump fails at a schema that it cannot read. The tables hold secrets, so Orbit grants nothing by itself."""
+    (roles,) = first_row(connection, _BACKUP_ROLES)
+    if roles is None:
+        return []
+    database, owners = first_row(
+        connection,
+        "SELECT quote_ident(current_database()), string_agg(DISTINCT relowner::regrole::text, ', ')"
+        f" FROM pg_class WHERE relnamespace = to_regnamespace('{SCHEMA}')",
+    )
+    grants = [f"GRANT USAGE ON SCHEMA {SCHEMA}"]
+    for kind in ("TABLES", "SEQUENCES"):
+        grants.append(f"GRANT SELECT ON ALL {kind} IN SCHEMA {SCHEMA}")
+        grants.append(f"ALTER DEFAULT PRIVILEGES FOR ROLE {owners} IN SCHEMA {SCHEMA} GRANT SELECT ON {kind}")
+    statements = "; ".join(f"{grant} TO {roles}" for grant in grants)
+    return [
+        f"pg_dump fails for {roles}, who can read every table except those in the schema {SCHEMA}. If such a role makes"
+        f" backups, connect to {database} as its owner. Run: {statements}"
     ]
 
 
@@ -137,8 +164,6 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
     )
     if may_use is None:
         problem, statement = "create the schema", f"CREATE SCHEMA {SCHEMA} AUTHORIZATION {server.role}"
-        if backup_faults := _backup_faults(connection, server, statement):
-            return backup_faults
         is_allowed = may_create
     else:
         problem, statement = "use the schema", f"GRANT USAGE, CREATE ON SCHEMA {SCHEMA} TO {server.role}"
@@ -146,20 +171,6 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
     if is_allowed:
         return []
     return [f"{server.role} may not {problem} {SCHEMA}. Connect to {server.database} as its owner. Run: {statement}"]
-
-
-def _backup_faults(connection: BaseDatabaseWrapper, server: Server, creation: str) -> list[str]:
-    """pg_dump fails at a schema that it cannot read. The tables hold secrets, so Orbit grants nothing by itself."""
-    (roles,) = first_row(connection, _BACKUP_ROLES)
-    if roles is None:
-        return []
-    grant = f"ALTER DEFAULT PRIVILEGES FOR ROLE {server.role} IN SCHEMA {SCHEMA} GRANT SELECT ON"
-    return [
-        f"creating the schema {SCHEMA} would make pg_dump fail for {roles}, who can read every table so far. Connect to"
-        f" {server.database} as its owner. If no such role makes backups, the first statement is enough."
-        f" Run: {creation}; GRANT USAGE ON SCHEMA {SCHEMA} TO {roles}; {grant} TABLES TO {roles};"
-        f" {grant} SEQUENCES TO {roles}"
-    ]
 
 
 def _table_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:

@@ -26,6 +26,9 @@ class PostgreSQLUpkeep(Upkeep):
     def faults(self, *, before_migration: bool) -> list[str]:
         return checks.faults(self.connection)
 
+    def warnings(self) -> list[str]:
+        return checks.warnings(self.connection)
+
     def summary(self) -> str:
         sql = f"SELECT current_setting('server_version'), {checks.IS_DURABLE}"
         version, durable = first_row(self.connection, sql)

@@ -1,6 +1,9 @@
 """A database that Orbit cannot use is refused with the statement that fixes it."""
 
+from io import StringIO
+
 import pytest
+from django.core.management import call_command
 from django.db import connection
 
 from tasks_app.databases.assertions import server_faults
@@ -65,22 +68,31 @@ def test_a_role_that_may_not_create_the_schema_migrates_once_it_exists(url, name
     assert admin.execute("SELECT app FROM orbit.django_migrations").fetchall() == [("sessions",)]
 
 
-def test_the_schema_is_not_created_until_the_role_that_makes_backups_can_read_it(url, name, admin, use):
+def test_migrate_warns_until_the_role_that_makes_backups_can_read_the_schema(url, name, admin, use):
+    def migrate():
+        errors = StringIO()
+        call_command("migrate", "contenttypes", verbosity=0, skip_checks=True, stderr=errors)
+        return errors.getvalue()
+
     backup = f"{name}_backup"
     admin.execute(f"CREATE ROLE {backup} LOGIN; CREATE TABLE public.one (); CREATE TABLE public.other ()")
     use(url)
     try:
         admin.execute(f"GRANT CONNECT ON DATABASE {name} TO {backup}; GRANT SELECT ON public.one TO {backup}")
-        assert server_faults(connection) == []  # It cannot dump the database.
         admin.execute(f"GRANT SELECT ON public.other TO {backup}")
+        warning = migrate()
+        admin.execute(f"REVOKE SELECT ON public.other FROM {backup}")
+        assert migrate() == ""  # It cannot dump the database anyway.
+        admin.execute(f"GRANT SELECT ON public.other TO {backup}")
+        assert migrate() == warning
 
-        (fault,) = server_faults(connection)
         with connect(url) as owner:
-            owner.execute(fix(fault))
+            owner.execute(fix(warning))
             owner.execute("CREATE TABLE orbit.item (id serial)")
 
-        assert server_faults(connection) == []
+        assert migrate() == ""
         admin.execute(f"SET ROLE {backup}; SELECT FROM orbit.item, orbit.item_id_seq")
+        admin.execute("SELECT FROM orbit.django_migrations, orbit.django_migrations_id_seq")
     finally:
         admin.execute(f"RESET ROLE; DROP OWNED BY {backup}; DROP ROLE {backup}")
 

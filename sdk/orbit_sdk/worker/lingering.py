@@ -6,7 +6,7 @@ block, the outcome is reported without them, and the attempt *lingers*.
 
 from orbit_sdk.worker.running.execution import KnownOutcome
 from orbit_sdk.worker.session.attempts import Attempt
-from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.session.lease_clock import LeaseClock, elapsed
 
 WAIT_SECONDS = 1.0  # How long an outcome waits for its observers.
 RECEIVERS_SECONDS = 30.0  # The same if they include a project's signal receivers, which are documented to come first.
@@ -17,7 +17,8 @@ HANG_SECONDS = 60.0  # After this long, they are not expected to end.
 class LingeringAttempts:
     """Except for `note_outcome`, it is used in the connection's event loop only."""
 
-    def __init__(self) -> None:
+    def __init__(self, leases: LeaseClock) -> None:
+        self._leases = leases
         self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}
         self._reported_at: dict[Attempt, float] = {}
 
@@ -25,7 +26,9 @@ class LingeringAttempts:
         return len(self._reported_at)
 
     def note_outcome(self, attempt: Attempt, outcome: KnownOutcome, has_receivers: bool) -> None:
-        due_at = elapsed() + (RECEIVERS_SECONDS if has_receivers else WAIT_SECONDS)
+        due_at = elapsed() + WAIT_SECONDS
+        if has_receivers:
+            due_at = max(due_at, min(elapsed() + RECEIVERS_SECONDS, self._leases.time_limit(attempt)))
         self._known.setdefault(attempt, (due_at, outcome))
 
     def take_due(self, now: float, drain_ends_at: float) -> list[tuple[Attempt, KnownOutcome]]:

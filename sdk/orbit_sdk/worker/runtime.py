@@ -97,7 +97,7 @@ class Runtime:
         self._processes = ProcessHandlers(credentials)
         self._database_threads = DatabaseThreads()
         self._stuck = stuck.StuckHandlers()
-        self._lingering = LingeringAttempts()
+        self._lingering = LingeringAttempts(self.protocol.leases)
         self._run_in: dict[str, RunIn] = {}  # Keyed by attempt id, like `_contexts`.
         self._contexts: dict[str, Context] = {}
         self._ended: deque[tuple[Attempt, Report | None]] = deque()

@@ -14,7 +14,7 @@ from django.db import connections
 
 from orbit_sdk import Context, Worker, WorkerStuck
 from orbit_sdk.worker import stuck
-from orbit_sdk.worker.running import django_connections, traces
+from orbit_sdk.worker.running import django_connections, execution, traces
 from tests.sdk.fake_node import QUEUE, FakeNode
 from tests.sdk.worker.running import MakeWorker
 from tests.support import wire
@@ -74,6 +74,20 @@ def test_an_outcome_is_reported_while_an_observer_blocks(node, worker, release, 
     release.set()
     assert worker.close() == 0
     assert node.attempts_in(wire.Finish) == [attempt]
+
+
+@pytest.mark.parametrize("limit", [{"attempt_timeout_ms": 1000}, {"deadline_at": "2020-01-01T00:00:00.000000Z"}])
+def test_an_outcome_does_not_wait_for_receivers_beyond_the_tasks_time(node, worker, release, monkeypatch, limit):
+    monkeypatch.setattr("orbit_sdk.worker.lingering.RECEIVERS_SECONDS", 3600)
+
+    @worker.handler("h")
+    def handle(ctx: Context, payload: Any) -> None:
+        execution.will_return(1, has_receivers=True)
+        release.wait(120)
+
+    worker.start()
+
+    assert node.report_of(node.submit(**limit)).result == "1"
 
 
 def test_blocked_observers_pause_the_worker_until_they_end(node, make_worker, release, monkeypatch):

@@ -42,6 +42,12 @@ class LeaseClock:
             attempt.hard_deadline = now + timeout_ms / 1000 + FINISH_GRACE_SECONDS
         attempt.renew_at = now + self.lease_seconds / 3
 
+    def time_limit(self, attempt: Attempt) -> float:
+        """When the attempt times out or its task expires. The server ends its lease soon afterwards."""
+        deadline = attempt.task.get("deadline_at")
+        expires_at = math.inf if deadline is None else parse_instant(deadline).timestamp() - self._server_offset
+        return min(expires_at, attempt.hard_deadline - FINISH_GRACE_SECONDS)
+
     def end_if_requested_at(self, attempt: Attempt, sent_at: float) -> float:
         """The end of a lease that was requested at `sent_at`."""
         return min(sent_at + self.lease_seconds, attempt.hard_deadline)

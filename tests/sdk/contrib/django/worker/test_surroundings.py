@@ -128,12 +128,11 @@ def test_tasks_are_reported_and_leave_nothing_behind(project: Project, flags: tu
         assert ended("has_span.enqueue('die')") is True
         assert observed("slow") == [["SUCCESSFUL", True], ["FAILED", True], ["SUCCESSFUL", True]]
         assert observed("block") == [["SUCCESSFUL", False], ["FAILED", False], ["SUCCESSFUL", False]]
-        assert ended("succeeds.using(timeout=1).enqueue('block')") == 1
         web(f"len({tasks}.blocks_the_loop.enqueue_many([((), {{}})] * 2))")
         wait_for_states("orbit_attempt", "WAITING", 1)
         assert ended("double.enqueue(1)") == 2
         (project.folder / "release").touch()
-        wait_for_states("orbit_task", "SUCCEEDED", 9)
+        wait_for_states("orbit_task", "SUCCEEDED", 8)
     assert ended("leaves_an_orphan.enqueue()") == 3
     ended("waits_for_a_program.enqueue(0)")  # starts the process, which could take longer than the timeout
     assert ended("waits_for_a_program.using(timeout=3).enqueue(300)", "status") != "SUCCESSFUL"

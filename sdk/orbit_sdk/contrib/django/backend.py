@@ -51,11 +51,11 @@ from orbit_sdk.contrib.django.defining.task import (
     as_invalid_task,
     copy_task,
 )
-from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
+from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, alias_in, destination_of
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.building import class_path, worker_ids
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
-from orbit_sdk.contrib.django.server.connection import create_client, is_configured
+from orbit_sdk.contrib.django.server.connection import create_client, has_development_entries, is_configured
 from orbit_sdk.contrib.django.server.login_keys import configured_keys
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import is_id
@@ -152,6 +152,10 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     def policy(self) -> Policy:
         """The namespace's policy, or AGED if this process does not know it."""
         return self.known_policy() or Policy.AGED
+
+    def _has_development_entries(self) -> bool:
+        """Whether this process marks its outbox entries for the development server."""
+        return has_development_entries(self.options)
 
     def known_policy(self) -> Policy | None:
         """The namespace's policy, if this process knows it. Makes no request, because `enqueue` needs it."""
@@ -386,6 +390,6 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         # Tests that pass a client may forbid database queries.
         entry = None if "CLIENT" in self.options else building.find_entry(result_id)
         # Entries from before the column existed have the main destination, whichever alias wrote them.
-        if entry is not None and entry.destination not in (MAIN, destination_of(self.alias)):
+        if entry is not None and alias_in(entry.destination) not in (MAIN, alias_in(destination_of(self.alias))):
             raise compat.TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")
         return entry

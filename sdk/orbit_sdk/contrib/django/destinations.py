@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
 
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
+DEVELOPMENT = ":development"  # follows the destination if the development server shares the outbox with another
 
 
 class SendsToOrbit:
@@ -37,9 +38,23 @@ def orbit_backends() -> dict[str, "OrbitBackend"]:
 
 def destination_of(alias: str | None) -> str:
     """The value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
+    if alias is None and not (settings.DEBUG and _is_tasks_setting(getattr(settings, "TASKS", None))):
+        return MAIN
+    backends = orbit_backends()
+    backend = next(iter(backends.values()), None) if alias is None else backends.get(alias)
+    suffix = DEVELOPMENT if backend is not None and backend._has_development_entries() else ""
+    return _first_alike(alias, backends) + suffix
+
+
+def alias_in(destination: str) -> str:
+    """The alias that a destination names, or MAIN."""
+    return destination.removesuffix(DEVELOPMENT)
+
+
+def _first_alike(alias: str | None, backends: dict[str, "OrbitBackend"]) -> str:
     if alias is None:
         return MAIN
-    connections = {name: _connection(backend.options) for name, backend in orbit_backends().items()}
+    connections = {name: _connection(backend.options) for name, backend in backends.items()}
     if alias not in connections:
         return alias if connections else MAIN  # a backend that was built without the TASKS setting
     first_alike = next(name for name in connections if connections[name] == connections[alias])
@@ -48,8 +63,8 @@ def destination_of(alias: str | None) -> str:
 
 def policy_of(destination: str) -> Policy | None:
     """The policy of the destination's namespace, if this process knows it. Makes no request."""
-    backends = orbit_backends()
-    backend = next(iter(backends.values()), None) if destination == MAIN else backends.get(destination)
+    backends, alias = orbit_backends(), alias_in(destination)
+    backend = next(iter(backends.values()), None) if alias == MAIN else backends.get(alias)
     return None if backend is None else backend.known_policy()
 
 
@@ -70,6 +85,11 @@ def policy_in_settings() -> Policy | None:
         return None  # The project may have no tasks library, and use the name TASKS for something else.
     main = next(iter(orbit_backends().values()), None)
     return main.policy if main is not None and main.options.get("POLICY") else None
+
+
+def _is_tasks_setting(value: object) -> bool:
+    """A project that only uses the outbox may use the name TASKS for something else."""
+    return isinstance(value, dict) and all(isinstance(one, dict) and "BACKEND" in one for one in value.values())
 
 
 def _connection(options: dict[str, Any]) -> tuple[object, ...]:

@@ -10,7 +10,7 @@ from django.db import connections, router
 from django.db.models import Count
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
+from orbit_sdk.contrib.django.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 
 UNREAD_MINUTES = 10
@@ -95,11 +95,14 @@ def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
         state=OutboxState.PENDING, attempts=0, next_attempt_at__lt=due_before
     )
     if alias == router.db_for_write(OutboxEntry):
-        unread = unread.exclude(destination=MAIN)  # `manage.py orbit` sends these when it starts.
+        unread = unread.exclude(destination__in=(MAIN, destination_of(None)))  # `manage.py orbit` sends these.
     for destination, count in unread.values_list("destination").annotate(Count("id")).order_by("destination"):
         command = f"manage.py orbit_outbox_relay --database {alias}"
-        hint = f"Run `{command}`." if destination == MAIN else f"Run `{command} --backend {destination}`."
-        if destination not in (MAIN, *map(destination_of, orbit_backends())):
+        backend = alias_in(destination)
+        hint = f"Run `{command}`." if backend == MAIN else f"Run `{command} --backend {backend}`."
+        if destination.endswith(DEVELOPMENT):
+            hint = f"They are for the development server, so use its settings. {hint}"
+        elif destination not in (MAIN, *map(destination_of, orbit_backends())):
             hint = f"Restore TASKS[{destination!r}] with the OPTIONS of the process that enqueued them. {hint}"
         yield Warning(
             f"No relay has read {count:,} of the outbox entries in the database {alias!r} for more than "

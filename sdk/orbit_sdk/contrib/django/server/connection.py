@@ -29,6 +29,20 @@ def development_credentials() -> Path:
     return development_folder() / "credentials.json"
 
 
+def shared_outbox_marker() -> Path:
+    """The file that exists once the development server has found that another server uses the outbox."""
+    return development_folder() / "shared-outbox"
+
+
+def uses_development_node(options: Mapping[str, Any]) -> bool:
+    is_default = environment_names_development_node() or (settings.DEBUG and not is_configured({}))
+    return is_default and not is_in_options(options)
+
+
+def has_development_entries(options: Mapping[str, Any]) -> bool:
+    return settings.DEBUG and uses_development_node(options) and shared_outbox_marker().exists()
+
+
 def is_configured(options: Mapping[str, Any]) -> bool:
     """Whether the options or the environment configure a server, so that no development node is needed."""
     in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))

@@ -6,10 +6,10 @@ from django.db import Error as DatabaseError
 from django.db import connections, router, transaction
 from django.db.models import Model, QuerySet
 
-from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.pooling import release_connections
-from orbit_sdk.contrib.django.server.connection import is_development_node, is_in_options
+from orbit_sdk.contrib.django.server.connection import is_development_node, is_in_options, shared_outbox_marker
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
@@ -20,18 +20,29 @@ from orbit_sdk.worker.databases.guard import own_statements
 _log = logging.getLogger("orbit_sdk.node")
 
 
-def guard_for(credentials: Credentials, using: str | None = None) -> ProjectGuard:
-    return DevelopmentGuard(using) if is_development_node(credentials) else ProjectGuard(using)
+def guard_for(credentials: Credentials, alias: str | None, using: str | None = None) -> ProjectGuard:
+    """Call this before creating a relay, because it can change the destination of the backend `alias`."""
+    return development_guard(alias, using) if is_development_node(credentials) else ProjectGuard(using)
+
+
+@own_statements()
+def development_guard(alias: str | None, using: str | None = None) -> "DevelopmentGuard":
+    guard = DevelopmentGuard(using, alias)
+    try:
+        guard.choose_entries()
+    except DatabaseError as error:  # If the outbox is shared, the guard objects before the relay reads it.
+        _log.warning("cannot check whether another server uses the project's outbox: %s", error)
+    finally:
+        release_connections()
+    return guard
 
 
 @own_statements()
 def admit_worker(guard: ProjectGuard) -> None:
     """Raises ConfigError if the guard objects. A worker can start while the project's database is down."""
     database = connections[router.db_for_write(OutboxEntry)]
-    if database.settings_dict["ENGINE"] == "django.db.backends.dummy":
-        return
     try:
-        is_migrated = ProjectDatabase._meta.db_table in database.introspection.table_names()
+        is_migrated = _is_migrated(database.alias)
         if is_migrated and (objection := guard.objection()):
             raise ConfigError(objection)
         if is_migrated and ProjectDatabase.objects.using(database.alias).exists():
@@ -42,16 +53,53 @@ def admit_worker(guard: ProjectGuard) -> None:
         release_connections()
 
 
+def _is_migrated(using: str) -> bool:
+    database = connections[using]
+    is_configured = database.settings_dict["ENGINE"] != "django.db.backends.dummy"
+    return is_configured and ProjectDatabase._meta.db_table in database.introspection.table_names()
+
+
 class DevelopmentGuard(ProjectGuard):
-    """Keeps the development server from a database that any other has marked. It leaves no mark of its own."""
+    """Keeps the development server from the entries of any other that has marked the database. It leaves no mark."""
+
+    def __init__(self, using: str | None = None, alias: str | None = None) -> None:
+        super().__init__(using)
+        self._alias = alias
+        self._destination = destination_of(alias)
+
+    def choose_entries(self) -> None:
+        """In a shared outbox, give the processes that use the development server a destination of their own."""
+        if _is_migrated(self._using) and self._is_shared() and not self.is_copy():
+            shared_outbox_marker().parent.mkdir(exist_ok=True)
+            shared_outbox_marker().touch()
+            self._destination = destination_of(self._alias)
+
+    def notice(self) -> str:
+        """What to tell the developer if the outbox is shared, or an empty string."""
+        if not self._destination.endswith(DEVELOPMENT):
+            return ""
+        try:
+            pending = OutboxEntry.objects.using(self._using).filter(state=OutboxState.PENDING)
+            count, confirmation = pending.filter(destination=alias_in(self._destination)).count(), self._confirmation()
+        except DatabaseError as error:
+            return f"the project's outbox cannot be read: {error}"
+        finally:
+            release_connections()
+        return (
+            "another Orbit server has used the project's outbox, so the development server takes only the entries "
+            f"that are marked for it, as new ones with DEBUG are. It leaves the others ({count} pending). If this "
+            f"database is only for development, run `manage.py {confirmation}` to take them too"
+        )
 
     def objection(self) -> str:
-        if not any(marks.exists() for marks in self._marks()):
+        if self._destination != destination_of(self._alias):
+            return "the development server's part of the outbox has changed; restart this command"
+        if not self._is_shared() or (self._destination.endswith(DEVELOPMENT) and not self.is_copy()):
             return super().objection()
+        restart = "" if self.is_copy() else "Restart `manage.py orbit` with DEBUG, and it takes only its own. "
         return (
             "another Orbit server has used the project's outbox, so the development server would take its tasks. "
-            'Configure that server with DEBUG too, for example with "NODE": {} in the OPTIONS of TASKS. If this '
-            f"database is only for development, run `manage.py {self._confirmation()}`"
+            f"{restart}If this database is only for development, run `manage.py {self._confirmation()}`"
         )
 
     def confirm(self) -> None:
@@ -59,6 +107,13 @@ class DevelopmentGuard(ProjectGuard):
             super().confirm()
             for marks in self._marks():
                 marks.delete()
+            for model in (OutboxEntry, OutboxCommand):
+                for alias in (MAIN, *orbit_backends()):
+                    model.objects.using(self._using).filter(destination=alias + DEVELOPMENT).update(destination=alias)
+        shared_outbox_marker().unlink(missing_ok=True)
+
+    def _is_shared(self) -> bool:
+        return any(marks.exists() for marks in self._marks())
 
     def _compare(self) -> None:
         if objection := self.objection():

@@ -12,7 +12,7 @@ from django.db import Error as DatabaseError
 from orbit_sdk import in_memory
 from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.destinations import alias_in, orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.results.orbit_tables import Row, orbit_tables
 from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks
@@ -41,6 +41,7 @@ class TaskStatus:
 def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
     """Yield the status of each task of these sent entries. Raises OrbitError, possibly after some of them."""
     backends = orbit_backends()
+    destination = alias_in(destination)
     backend = backends.get(destination) if destination else next(iter(backends.values()), None)
     if destination and backend is None:
         raise ConfigError(f"{destination!r} is not an OrbitBackend in TASKS")

@@ -106,7 +106,7 @@ class ProjectService:
         return burst
 
     def _relay(self) -> Relay:
-        guard = guard_for(self.client.credentials)
+        guard = guard_for(self.client.credentials, self._alias)
         return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
     def may_relay(self) -> bool:

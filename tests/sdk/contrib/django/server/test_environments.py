@@ -6,19 +6,24 @@ import sqlite3
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.utils import timezone
 
+from orbit_sdk import SubmitTask
+from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.server.connection import find_credentials
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
-from orbit_sdk.contrib.django.server.guards import admit_worker
+from orbit_sdk.contrib.django.server.guards import admit_worker, guard_for
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.errors import ConfigError
 from orbit_sdk.reloading import run_reloading
 from orbit_sdk.worker.databases.guard import _is_own
 from tasks_app.domain.audit import SYSTEM
@@ -75,9 +80,44 @@ def load_dump() -> None:
 
 
 @pytest.mark.each_engine
-@pytest.mark.parametrize("use", [start_node, start_relay, load_dump])
-def test_the_development_server_refuses_the_outbox_of_another_until_it_is_confirmed(development, use):
+@pytest.mark.parametrize("use", [start_node, start_relay])
+def test_the_development_server_sends_only_its_own_entries_of_a_shared_outbox(development, settings, capsys, use):
+    def submit(key: str, *, debug: bool) -> None:
+        settings.DEBUG = debug
+        with transaction.atomic():
+            outbox.submit(key, SubmitTask(queue="default", handler="h", payload=None, priority=5))
+
+    def relayed() -> set[str]:
+        with patch.object(Relay, "_send") as send:
+            guard = guard_for(find_credentials({}), "default")
+            Relay(Mock(), backend="default", before_round=guard.require_original).run_once()
+        return {entry.key for call in send.call_args_list for entry in call.args[0]}
+
     use()
+    submit("before", debug=False)
+    settings.DEBUG = True
+    for command in (["orbit"], ["orbit_tasks_worker", "--no-relay"]):
+        with pytest.raises(AssertionError, match="started"):
+            call_command(*command)
+    submit("after", debug=False)
+    submit("own", debug=True)
+
+    assert relayed() == {"own"}
+    call_command(*re.findall(r"\(1 pending\).*`manage.py (.*)`", capsys.readouterr().err)[0].split())
+    assert relayed() == {"before", "after", "own"}
+
+
+def test_a_running_development_relay_stops_when_another_server_first_uses_the_outbox(development):
+    guard = guard_for(find_credentials({}), "default")
+    start_node()
+
+    with pytest.raises(ConfigError, match="Restart"):
+        guard.require_original()
+
+
+@pytest.mark.each_engine
+def test_the_development_server_refuses_a_copied_outbox_until_it_is_confirmed(development):
+    load_dump()
 
     for command in (["orbit"], ["orbit_tasks_worker", "--no-relay"], RELAY):
         with pytest.raises(CommandError, match="another Orbit server has used") as refusal:

@@ -20,7 +20,7 @@ from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, list_queues_in_credentials
-from orbit_sdk.contrib.django.server.guards import DevelopmentGuard, admit_worker, guard_for
+from orbit_sdk.contrib.django.server.guards import admit_worker, development_guard, guard_for
 from orbit_sdk.contrib.django.server.options import project_folder
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
 from orbit_sdk.contrib.django.worker.serving import ProjectService
@@ -144,7 +144,10 @@ class Command(BaseCommand):
         """Run a node during the block, which gets the environment variables that lead to it."""
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
-        admit_worker(DevelopmentGuard())
+        guard = development_guard(alias)
+        admit_worker(guard)
+        if notice := guard.notice():
+            self._warn(notice)
         folder, credentials = connection.development_folder(), connection.development_credentials()
         # The node and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
@@ -173,7 +176,7 @@ class Command(BaseCommand):
         """Run the background jobs, and either the worker or the supervisor of the worker processes."""
         service = ProjectService(options["backend"], self._warn)
         with service.client:
-            admit_worker(guard_for(service.client.credentials))
+            admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
             if connection.is_development_node(service.client.credentials):

@@ -7,7 +7,9 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.server.connection import environment_names_development_node, is_configured, is_in_options
+from orbit_sdk.contrib.django.server.connection import (
+    uses_development_node,
+)
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.guards import DevelopmentGuard
 from orbit_sdk.contrib.django.server.identity import confirm_database
@@ -39,9 +41,8 @@ class Command(BaseCommand):
 
 
 def _uses_development_server() -> bool:
-    is_default = environment_names_development_node() or (settings.DEBUG and not is_configured({}))
     options = [backend.options for backend in orbit_backends().values()] or [{}]
-    return is_default and not all(map(is_in_options, options))
+    return any(map(uses_development_node, options))
 
 
 def _namespace_of(alias: str) -> str | None:

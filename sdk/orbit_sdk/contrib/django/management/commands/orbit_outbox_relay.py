@@ -68,7 +68,7 @@ class Command(BaseCommand):
             _client(options["backend"]) as client,
         ):
             make_missing_queues(client)
-            guard = guard_for(client.credentials, options["database"])
+            guard = guard_for(client.credentials, options["backend"], options["database"])
             relay = Relay(
                 client,
                 using=options["database"],

@@ -76,7 +76,7 @@ def test_an_outcome_is_reported_while_an_observer_blocks(node, worker, release, 
     assert node.attempts_in(wire.Finish) == [attempt]
 
 
-@pytest.mark.parametrize("limit", [{"attempt_timeout_ms": 1000}, {"deadline_at": "2020-01-01T00:00:00.000000Z"}])
+@pytest.mark.parametrize("limit", [{"attempt_timeout_ms": 1000}, {"deadline_at": 1_600_000_000_000_000}])
 def test_an_outcome_does_not_wait_for_receivers_beyond_the_tasks_time(node, worker, release, monkeypatch, limit):
     monkeypatch.setattr("orbit_sdk.worker.lingering.RECEIVERS_SECONDS", 3600)
 

@@ -1,10 +1,11 @@
 """The recorded releases. To add one: `python -m tests.releases.archive COMMIT`.
 
-Each has two files in `recorded/`: its source code and its public interface. They are committed because shallow clones
-and source archives have no git history.
+Each has two files in `recorded/`: its source code with its guides, and its public interface. They are committed because
+shallow clones and source archives have no git history.
 """
 
 import argparse
+import functools
 import hashlib
 import io
 import lzma
@@ -21,6 +22,7 @@ ROOT = HERE.parents[1]
 RECORDED = HERE / "recorded"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in RECORDED.glob("*.tar.xz"))
 CODE = ("manage.py", "orbit_project", "tasks_app", "workers_app", "lifecycle_app", "sdk/orbit_sdk")
+MANUAL = ("README.md", "docs/guides")
 LEFT_OUT = (":!*/templates/*", ":!*/locale/*", ":!*/static/*")
 
 
@@ -31,7 +33,7 @@ def record(commit: str) -> None:
         surface = surface_of(Path(folder))
     RECORDED.mkdir(exist_ok=True)
     (RECORDED / f"{name}.txt").write_text(surface)
-    code = _git("archive", name, *CODE, *LEFT_OUT)
+    code = _git("archive", name, *CODE, *MANUAL, *LEFT_OUT)
     (RECORDED / f"{name}.tar.xz").write_bytes(lzma.compress(code, preset=9 | lzma.PRESET_EXTREME))
 
 
@@ -39,6 +41,7 @@ def latest() -> str:
     return max(RELEASES, key=_committed_at)
 
 
+@functools.cache
 def version_of(release: str) -> str:
     with tarfile.open(RECORDED / f"{release}.tar.xz") as archive:
         files = [archive.extractfile(member) for member in archive if member.name.endswith("/version.py")]

@@ -8,10 +8,12 @@ def breaks(released: str, current: str) -> Iterator[str]:
     current_facts = _parse(current)
     for name, before in _parse(released).items():
         if name not in current_facts:
-            yield f"{name}: removed"
+            if not name.startswith("constant "):  # Its value is public, but its name is not.
+                yield f"{name}: removed"
             continue
         now = current_facts[name]
-        for fact in sorted(before - now):
+        yield from (f"{name}: {change}" for change in _changed_defaults(before, now))
+        for fact in sorted(fact for fact in before - now if ":=" not in fact):
             is_passed_on = "**" in now and fact.isidentifier()  # `**options` accepts any keyword
             if not fact.startswith("!") and not is_passed_on:
                 yield f"{name}: {fact} removed"
@@ -20,6 +22,13 @@ def breaks(released: str, current: str) -> Iterator[str]:
             # An old caller never sends a new optional object, so that object may have required fields.
             if fact.startswith("!") and (not parent or parent in before):
                 yield f"{name}: {fact[1:]} is now required"
+
+
+def _changed_defaults(before: set[str], now: set[str]) -> Iterator[str]:
+    defaults = dict(fact.split(":=", 1) for fact in sorted(now) if ":=" in fact)
+    for option, value in (fact.split(":=", 1) for fact in sorted(before - now) if ":=" in fact):
+        if option in defaults or option in now:
+            yield f"the default of {option} changed from {value} to {defaults.get(option, 'no value')}"
 
 
 def _parse(surface: str) -> dict[str, set[str]]:

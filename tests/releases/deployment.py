@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
-from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, latest, schema_digest, unpack
+from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, latest, schema_digest, unpack, version_of
 from tests.support import engine
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
@@ -23,13 +24,24 @@ not_on_postgresql = pytest.mark.skipif(
 LATEST = latest()
 
 
-def _case(release: str, *marks: pytest.MarkDecorator) -> object:
-    return pytest.param(release, marks=marks if release == LATEST else (*marks, pytest.mark.old_release))
+def _case(release: str, *marks: pytest.MarkDecorator, is_in_ci: bool = False) -> object:
+    return pytest.param(release, marks=marks if is_in_ci or release == LATEST else (*marks, pytest.mark.old_release))
+
+
+def releases_since(version: str) -> list[str]:
+    return [release for release in RELEASES if Version(version_of(release)) >= Version(version)]
 
 
 EACH_RELEASE = [_case(release) for release in RELEASES]
-WITH_POSTGRESQL = [_case(release) for release in RELEASES if release not in WITHOUT_POSTGRESQL]
-RELEASED_SERVERS = [*WITH_POSTGRESQL, *(_case(release, not_on_postgresql) for release in WITHOUT_POSTGRESQL)]
+# CI opens the data of every release on SQLite, which all of them support.
+RELEASED_SERVERS = [
+    _case(
+        release,
+        *([not_on_postgresql] if release in WITHOUT_POSTGRESQL else []),
+        is_in_ci=engine.chosen_engine() == engine.SQLITE,
+    )
+    for release in RELEASES
+]
 
 
 def features(release: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 A line is `KIND NAME: FACT FACT ...`. Later code must keep every line and every fact. A fact that starts with `!` names
 something that the caller must supply, so the rule is reversed: later code may drop it but may not add one.
+The fact `name:=value` is a default.
 
 This is a script without imports from `tests`, because it also runs on the code of earlier releases.
 """
@@ -9,6 +10,7 @@ This is a script without imports from `tests`, because it also runs on the code 
 import dataclasses
 import enum
 import importlib
+import importlib.util
 import inspect
 import json
 import os
@@ -16,6 +18,7 @@ import re
 import sys
 import tomllib
 from collections.abc import Iterable, Iterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +28,7 @@ Entry = tuple[str, Iterable[str]]
 PACKAGES = ("orbit_sdk", "orbit_sdk.app", "orbit_sdk.models", "orbit_sdk.testing", "orbit_sdk.worker")
 # Names that the documentation uses and no package exports. A release is recorded with those that it has.
 DOCUMENTED = {
+    "orbit_sdk.contrib.celery": ["Unsupported"],
     "orbit_sdk.contrib.django": ["OrbitBackend", "Task", "TaskContext", "TaskResult", "task"],
     "orbit_sdk.contrib.django.backend": ["OrbitBackend", "OrbitTaskCanceled", "OrbitTaskExpired", "OrbitTaskFailed"],
     "orbit_sdk.contrib.django.models": ["OutboxEntry"],
@@ -50,7 +54,7 @@ def main() -> None:
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "orbit_sdk.contrib.django"]
     django.setup()
     found: dict[str, set[str]] = {}
-    for source in (python_names, cli, commands, packaging, variables, urls, http_api, messages, metrics):
+    for source in (python_names, cli, commands, packaging, variables, urls, http_api, messages, metrics, constants):
         for name, facts in source():
             found.setdefault(name, set()).update(facts)
     for name, facts in sorted(found.items()):
@@ -60,6 +64,8 @@ def main() -> None:
 def python_names() -> Iterator[Entry]:
     exported = {package: getattr(importlib.import_module(package), "__all__", []) for package in PACKAGES}
     for module_name, names in [*exported.items(), *DOCUMENTED.items()]:
+        if importlib.util.find_spec(module_name) is None:
+            continue
         module = importlib.import_module(module_name)
         present = [name for name in names if hasattr(module, name)]
         yield f"import {module_name}", present
@@ -114,6 +120,34 @@ def parameters(function: Any) -> Iterator[str]:
             yield f"{position}:{parameter.name}"
         if parameter.default is parameter.empty:
             yield f"!{parameter.name}"
+        else:
+            yield from default(parameter.name, parameter.default)
+
+
+def default(name: str, value: Any) -> Iterator[str]:
+    """Leaves out functions and sentinels, which have no value to compare."""
+    if isinstance(value, enum.Enum):
+        value = value.value
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    if isinstance(value, Path | timedelta):
+        value = str(value).replace(os.getcwd(), ".")
+    if dataclasses.is_dataclass(type(value)):
+        for field in dataclasses.fields(value):
+            yield from default(f"{name}.{field.name}", getattr(value, field.name))
+    elif value is None or isinstance(value, str | int | float | tuple | list | dict):
+        text = json.dumps(value, separators=(",", ":"), sort_keys=True, default=str)
+        yield f"{name}:={text}".replace(" ", r"\u0020")
+
+
+def constants() -> Iterator[Entry]:
+    """Many options are None in a signature, and get their value from a constant with DEFAULT in its name."""
+    for name, module in list(sys.modules.items()):
+        package = name.partition(".")[0]
+        if package in ("orbit_sdk", *SERVER_PACKAGES):
+            for constant, value in vars(module).items():
+                if "DEFAULT" in constant.split("_") and isinstance(value, int | float):
+                    yield f"constant {package} {constant}", default("value", value)
 
 
 def cli() -> Iterator[Entry]:
@@ -127,6 +161,7 @@ def cli() -> Iterator[Entry]:
         yield path, [f"{'!' * argument.required}argument{number}" for number, argument in enumerate(arguments)]
         yield path, [f"argument{number}" for number in range(len(arguments))]
         for option in options:
+            yield path, [] if option.required else default(option.opts[0], option.default)
             yield path, [*option.opts, *option.secondary_opts, *([f"!{option.opts[0]}"] if option.required else [])]
         for name, subcommand in getattr(command, "commands", {}).items():
             yield from walk(f"{path} {name}", subcommand)
@@ -149,7 +184,7 @@ def commands() -> Iterator[Entry]:
                     yield from walk(f"{path} {subcommand}", subparser)
             elif name not in common:
                 yield path, [name, *(f"{name}={choice}" for choice in action.choices or ())]
-                yield path, [f"!{name}"] if action.required else []
+                yield path, [f"!{name}"] if action.required else default(name, action.default)
 
     for name, app in get_commands().items():
         if name.startswith("orbit"):
@@ -171,7 +206,7 @@ def variables() -> Iterator[Entry]:
     declared = importlib.import_module(".".join(module.with_suffix("").parts)).VARIABLES
 
     for variable in declared.values() if isinstance(declared, dict) else declared:
-        yield f"setting {variable.name}", []
+        yield f"setting {variable.name}", default("value", variable.default)
     yield "environment sdk", matches(r'"(ORBIT_[A-Z_]+)"', ["sdk/orbit_sdk"])
 
 
@@ -197,6 +232,8 @@ def http_api() -> Iterator[Entry]:
             route = f"route {method.upper()} {re.sub(r'{[^}]+}', '{}', path)}"
             yield route, []
             for parameter in (resolved(document, each) for each in operation.get("parameters", [])):
+                if "default" in parameter.get("schema", {}):
+                    yield route, default(parameter["name"], parameter["schema"]["default"])
                 if parameter["in"] != "path":
                     yield route, [parameter["name"], *([f"!{parameter['name']}"] if parameter.get("required") else [])]
             for content in operation.get("requestBody", {}).get("content", {}).values():
@@ -235,6 +272,8 @@ def fields(document: dict[str, Any], schema: Any, *, is_input: bool, path: str =
     if not isinstance(schema, dict):
         return
     schema = resolved(document, schema)
+    if "default" in schema:
+        yield from default(path, schema["default"])
     for value in [schema["const"]] if "const" in schema else schema.get("enum", []):
         yield f"{path}={value}".replace(" ", "_")
     for name, member in schema.get("properties", {}).items():

@@ -1,13 +1,14 @@
-"""The names, parameters, flags, settings, routes, messages and metrics of each release still exist."""
+"""The names, flags, settings, routes, messages and metrics of each release still exist, with their defaults."""
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_sdk import Config, NotFound, QueueConfig, StartRate
-from tests.releases.archive import RECORDED, RELEASES, ROOT, surface_of
+from tests.releases.archive import CODE, RECORDED, RELEASES, ROOT, latest, surface_of
 from tests.releases.breaks import breaks
 from tests.support.python import run_python
 from tests.support.server import orbit_environ
@@ -24,6 +25,14 @@ ACCEPTED = {
         r"call Task(Canceled|Expired|NotSucceeded|OutcomeUnknown): ((1:)?words removed|outcome is now required)",
     ],
 }
+# The releases disagree about these defaults, so only the latest one's value can be kept.
+RELEASED_WITH_TWO_DEFAULTS = [
+    r"call Relay(\.run)?: the default of (using|kept) .*",
+    r"call orbit_in_memory: the default of policy .*",
+    r"call \w+\.set_queue_key: the default of (max_running|start_rate|weight) .*",
+    r"command orbit_outbox_relay: the default of --(database|interval) .*",
+    r"setting ORBIT_DATABASE_URL: the default .*",
+]
 PRODUCTION = {"ORBIT_SECRET_KEY": "s" * 32}
 
 
@@ -32,11 +41,12 @@ def current() -> str:
     return surface_of(ROOT)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_public_interface_of_a_release_is_kept(release: str, current: str) -> None:
     found = breaks((RECORDED / f"{release}.txt").read_text(), current)
 
-    accepted = ACCEPTED.get(release, [])
+    accepted = ACCEPTED.get(release, []) + (RELEASED_WITH_TWO_DEFAULTS if release != latest() else [])
     assert [one for one in found if not any(re.fullmatch(pattern, one) for pattern in accepted)] == []
 
 
@@ -48,12 +58,26 @@ def test_the_public_interface_of_a_release_is_kept(release: str, current: str) -
         ("call f: 0:a a", "call f: 0:b 1:a a b", ["call f: 0:a removed"]),
         ("call f: a", "call f: !a a", ["call f: a is now required"]),
         ("call f: !a a", "call f: a", []),
+        ("call f: a a:=1", "call f: a a:=1 b b:=2", []),
+        ("call f: a a:=1", "call f: a", ["call f: the default of a changed from 1 to no value"]),
         ("message m: a", "message m: !a.b a a.b", ["message m: a.b is now required"]),
         ("message m: a", "message m: !b.c a b b.c", []),
     ],
 )
 def test_only_incompatible_changes_are_reported(before: str, now: str, expected: list[str]) -> None:
     assert list(breaks(before, now)) == expected
+
+
+@pytest.mark.slow
+def test_a_changed_default_in_the_code_is_reported(tmp_path: Path) -> None:
+    for name in (*CODE, "docs", "pyproject.toml", "sdk/pyproject.toml"):
+        (shutil.copytree if (ROOT / name).is_dir() else shutil.copy)(ROOT / name, tmp_path / name)
+    with (tmp_path / "sdk/orbit_sdk/limits.py").open("a") as limits:
+        limits.write("RETRY_ATTEMPTS_DEFAULT = 4\n")
+
+    found = list(breaks((RECORDED / f"{latest()}.txt").read_text(), surface_of(tmp_path)))
+
+    assert "constant orbit_sdk RETRY_ATTEMPTS_DEFAULT: the default of value changed from 3 to 4" in found
 
 
 def test_helpers_of_exported_classes_give_the_released_results() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from orbit_project.config.database_urls import parse_database_url
 from tests.releases.archive import ROOT, version_of
-from tests.releases.deployment import RELEASED_SERVERS, WITH_POSTGRESQL, Programs, checkout_of, deployed, features
+from tests.releases.deployment import RELEASED_SERVERS, Programs, checkout_of, deployed, features, releases_since
 from tests.support.databases import private_database
 from tests.support.deadlines import end_current_leases
 from tests.support.ports import free_port
@@ -42,8 +42,22 @@ def database_setting(url: str) -> str:
     return json.dumps({"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login})
 
 
-def assert_periods_are_kept(report: str) -> None:
-    for kind, days in {"tasks": 30, "succeeded": 30, "events": 30, "receipts": 90, "generated keys": 90}.items():
+def project_with_server(name: str, release: str, database_url: str, folder: Path) -> Programs:
+    programs = Programs(checkout_of(release), folder, url="", credentials=folder / "unused")
+    programs.includes_server = True
+    programs.environ |= {
+        "DJANGO_SETTINGS_MODULE": f"{name}.settings",
+        "BANK_DATABASE": database_setting(database_url),
+        "BANK_BIND": f"127.0.0.1:{free_port()}",
+    }
+    return programs
+
+
+def assert_periods_are_kept(release: str, report: str) -> None:
+    periods = {"tasks": 30, "succeeded": 30, "events": 30, "receipts": 90, "generated keys": 90}
+    if release in releases_since("1.6.0"):
+        periods |= {"succeeded": 7, "generated keys": 7}
+    for kind, days in periods.items():
         assert f"{kind}: 0 would be deleted (kept for {days} days)" in report
 
 
@@ -77,21 +91,15 @@ def test_work_stored_by_a_release_is_finished_after_an_upgrade(
                 programs.run("-m", "django", "check", "--fail-level", "WARNING")
                 programs.run("-m", "shop.phases", "check_results")
         manage(deployment.database_url, "orbit_check")
-        assert_periods_are_kept(manage(deployment.database_url, "orbit_prune", "--dry-run").stdout)
+        assert_periods_are_kept(release, manage(deployment.database_url, "orbit_prune", "--dry-run").stdout)
 
 
-@pytest.mark.parametrize("release", WITH_POSTGRESQL)
+@pytest.mark.parametrize("release", releases_since("1.5.0"))
 @pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
 def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
     release: str, project_database: str, tmp_path: Path
 ) -> None:
-    programs = Programs(checkout_of(release), tmp_path, url="", credentials=tmp_path / "unused")
-    programs.includes_server = True
-    programs.environ |= {
-        "DJANGO_SETTINGS_MODULE": "bank.settings",
-        "BANK_DATABASE": database_setting(project_database),
-        "BANK_BIND": f"127.0.0.1:{free_port()}",
-    }
+    programs = project_with_server("bank", release, project_database, tmp_path)
     programs.run("-m", "django", "migrate", "--run-syncdb")
     assert version_of(release) in programs.run("-m", "django", "orbit_server", "shell", "--command", PRINT_VERSION)
     with programs.running(*ORBIT) as service:
@@ -108,4 +116,25 @@ def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
     with programs.running(*ORBIT):
         programs.run("-m", "bank.phases", "check_tasks")
     programs.run("-m", "django", "orbit_server", "orbit_check")
-    assert_periods_are_kept(programs.run("-m", "django", "orbit_server", "orbit_prune", "--dry-run"))
+    assert_periods_are_kept(release, programs.run("-m", "django", "orbit_server", "orbit_prune", "--dry-run"))
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("release", releases_since("1.6.0"))
+@pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
+def test_a_project_with_celery_finishes_its_work_after_an_upgrade(
+    release: str, project_database: str, tmp_path: Path
+) -> None:
+    programs = project_with_server("billing", release, project_database, tmp_path)
+    programs.run("-m", "billing.phases", "migrate")
+    with programs.running(*ORBIT, "--queue", "default", "--queue", "celery"):
+        programs.run("-m", "billing.phases", "leave_tasks")
+    programs.run("-m", "billing.phases", "leave_outbox_entries")
+
+    programs.checkout = ROOT
+    programs.run("-m", "billing.phases", "migrate")
+    (tmp_path / "upgraded").touch()
+
+    with programs.running(*ORBIT):
+        programs.run("-m", "billing.phases", "check_tasks")
+    programs.run("-m", "django", "orbit_server", "orbit_check")

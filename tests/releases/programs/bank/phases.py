@@ -62,6 +62,7 @@ def check_tasks():
     joined = tasks.pay_out.enqueue("suspended")  # The current SDK must compute the release's unique key.
     wait_until(lambda: unsent() == 0)
     joined.signal("approved")
+    enqueue(tasks.credit, "new")
     for name, (function, result_id) in saved().items():
         result = getattr(tasks, function).get_result(result_id)
         result.wait(timeout=SECONDS)

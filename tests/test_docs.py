@@ -32,6 +32,7 @@ def _rows(text: str, heading: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
 
 
+@pytest.mark.smoke
 def test_documentation_has_no_broken_links():
     broken = [
         f"{page.relative_to(ROOT)}: {link}"
@@ -43,6 +44,7 @@ def test_documentation_has_no_broken_links():
     assert broken == []
 
 
+@pytest.mark.smoke
 def test_links_to_sections_name_a_heading():
     def anchors(page: Path) -> set[str]:
         headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
@@ -87,6 +89,7 @@ def test_the_guide_to_the_api_explains_every_error_code_with_its_status():
     assert {code.strip("`"): int(status) for code, status, *_ in _rows(HTTP_API, "Errors")} == STATUS
 
 
+@pytest.mark.smoke
 def test_the_commands_of_the_guide_to_the_api_work(orbit_server: RunningOrbit, tmp_path: Path):
     credentials = bootstrap(
         orbit_server.site.database_url, application="guide", namespace="n", more=("--queue", "work")

@@ -21,9 +21,11 @@ def test_a_package_is_built_with_the_version_that_the_code_reports(folder):
     assert built.strip() == VERSION == __version__
 
 
+@pytest.mark.smoke
 def test_the_version_is_above_that_of_the_last_release():
     assert Version(VERSION) > Version(archive.version_of(archive.latest()))
 
 
+@pytest.mark.smoke
 def test_the_changelog_has_a_section_for_the_version():
     assert f"## {VERSION}" in (ROOT / "CHANGELOG.md").read_text()

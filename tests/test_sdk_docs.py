@@ -20,6 +20,7 @@ def shell(orbit_server: RunningOrbit, tmp_path: Path) -> Shell:
     return Shell.in_new_namespace(tmp_path, orbit_server, "email", "work")
 
 
+@pytest.mark.smoke
 def test_the_app_of_the_python_tutorial_prints_what_the_page_shows(shell: Shell) -> None:
     shop, submit, _, _ = blocks("start/python.md", "python")
     shell.write("shop.py", shop)
@@ -31,6 +32,7 @@ def test_the_app_of_the_python_tutorial_prints_what_the_page_shows(shell: Shell)
     assert [printed] == blocks("start/python.md", "text")
 
 
+@pytest.mark.smoke
 def test_the_client_of_the_python_tutorial_gets_its_workers_result(shell: Shell) -> None:
     _, _, worker, client = blocks("start/python.md", "python")
 
@@ -40,6 +42,7 @@ def test_the_client_of_the_python_tutorial_gets_its_workers_result(shell: Shell)
     assert printed == "{'pdf': 'invoices/4711.pdf'}\n"
 
 
+@pytest.mark.smoke
 @pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="needs curl and jq")
 def test_the_http_tutorial_submits_a_task_and_reads_its_result(shell: Shell) -> None:
     _, submit, read_state, _, read_result = blocks("start/http.md", "sh")
@@ -52,6 +55,7 @@ def test_the_http_tutorial_submits_a_task_and_reads_its_result(shell: Shell) -> 
     assert json.loads(printed) == {"state": "SUCCEEDED", "result": {"pdf": "invoices/4711.pdf"}}
 
 
+@pytest.mark.smoke
 def test_the_first_program_of_the_steps_guide_runs(shell: Shell) -> None:
     lines = shell.python(shell.write("order.py", blocks("guides/steps.md", "python")[1])).splitlines()
 

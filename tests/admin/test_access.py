@@ -30,6 +30,7 @@ def pages_with_secret(client) -> set[str]:
     return found
 
 
+@pytest.mark.smoke
 def test_a_viewer_sees_no_task_contents_on_any_page(world: World, viewer, operator):
     offer = world.started(payload=json.dumps({"card": SECRET}))
     renew(offer, percent=40, message=f"charging {SECRET}")

@@ -58,6 +58,7 @@ class TestTheWalk:
 
 @pytest.mark.parametrize("name", sorted(CASES))
 class TestEveryVerb:
+    @pytest.mark.smoke
     def test_it_is_done_once_when_the_form_is_in_order_and_names_who_did_it(self, world: World, client_of, name):
         case, (_, action) = CASES[name], actions()[name]
         target = case.make(world)

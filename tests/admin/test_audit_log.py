@@ -1,5 +1,6 @@
 """The audit log's list names the actor and the object of each entry."""
 
+import pytest
 from django.contrib.auth.models import Permission
 
 from tasks_app.databases.transactions import run_transaction
@@ -9,6 +10,7 @@ from tests.admin.world import World, detail, send, text, url
 AUDIT_LOG = url("auditentry_changelist")
 
 
+@pytest.mark.smoke
 def test_an_entry_links_to_its_object_by_name(world: World, client_of):
     client, queue = client_of("operator"), world.queue()
     send(client, "queue.pause", queue, reason="maintenance")

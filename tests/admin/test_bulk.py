@@ -51,6 +51,7 @@ class TestTheConfirmation:
         for action in ("replay", "dismiss"):
             assert "No matching task can be" in text(operator.get(confirmation(action, "")))
 
+    @pytest.mark.smoke
     def test_sent_twice_it_is_one_operation_with_one_entry(self, world: World, operator):
         world.failed()
         form = drawn(operator, confirmation())

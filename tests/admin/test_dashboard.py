@@ -56,6 +56,7 @@ def chart_data(page: str) -> list[dict[str, Any]]:
 
 
 class TestFigures:
+    @pytest.mark.smoke
     def test_totals_include_the_failure_rate_and_the_change_since_last_week(self, world: World, viewer):
         world.started()
         record(world, minutes_ago=90, accepted=1500, succeeded=30, failed=10, waits_ms=[2000] * 20)

@@ -15,6 +15,7 @@ from tests.support.admin.lists import EXPORT, csv_rows, download
 from tests.tasks_app.factories import make_tenant, submit
 
 
+@pytest.mark.smoke
 def test_the_file_has_every_match_beyond_the_limits_of_a_page(world: World, operator, monkeypatch):
     monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 5)
     monkeypatch.setattr(paging, "BATCH_ROWS", 2)

@@ -1,5 +1,6 @@
 """The page of task functions."""
 
+import pytest
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
@@ -32,6 +33,7 @@ def test_each_column_sorts_across_pages(world: World, viewer, monkeypatch):
     assert (names(viewer), names(viewer, page="2")) == ("cb", "a")
 
 
+@pytest.mark.smoke
 def test_the_figures_add_up_the_versions_within_the_period(world: World, viewer):
     record_runs(world, "a", [20], accepted=1)
     record_runs(world, "a", [700] * 9, accepted=2, version="2", minutes_ago=90)
@@ -73,6 +75,7 @@ def test_the_report_reads_no_task(world: World):
     assert 0 < len(sent) <= 6 and not any("orbit_task" in query["sql"] for query in sent)
 
 
+@pytest.mark.smoke
 def test_a_pause_shows_in_the_table_on_the_dashboard_and_on_its_tasks(world: World, operator, viewer, client_of):
     waiting, _other = world.ready(), world.ready(handler="other")
     pause = address("handler.pause", waiting.handler)

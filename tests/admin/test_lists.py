@@ -35,6 +35,7 @@ class TestPages:
     def three_a_page(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(TaskAdmin, "list_per_page", 3)
 
+    @pytest.mark.smoke
     @pytest.mark.parametrize("oldest", [False, True])
     def test_forth_and_back_shows_every_row_once(self, world: World, viewer, oldest: bool):
         made = [submit(world.tenant) for _ in range(8)]
@@ -97,6 +98,7 @@ class TestPages:
 
 
 class TestQuestions:
+    @pytest.mark.smoke
     def test_each_filter_finds_its_tasks_and_no_others(self, world: World, viewer):
         unknown, dead = world.unknown().task_id, world.failed().task_id
         running, slow, stopping = (world.started().task.task_id for _ in range(3))

@@ -45,6 +45,7 @@ def undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class TestEveryPage:
+    @pytest.mark.smoke
     @pytest.mark.each_engine
     def test_every_list_and_every_row_opens(self, world: World, client_of):
         """In Chinese; the other tests open enough of them in English."""
@@ -91,6 +92,7 @@ class TestEveryPage:
             own = page.split("<main")[-1] if "<main" in page else page
             assert not re.findall(r"\son\w+=", own)
 
+    @pytest.mark.smoke
     def test_strangers_get_the_login_page_alone(self, world: World):
         places = (url("dead_letters"), url("queue_backlog"), url("auditentry_export", "csv"))
         for place in (START, *places, detail(world.ready())):

@@ -40,6 +40,7 @@ def test_an_edit_does_not_make_retries_on_request_safe(world: World):
 
 
 class TestAdd:
+    @pytest.mark.smoke
     def test_the_plan_submits_what_was_entered_and_is_added_once(self, world: World, administrator):
         entered = {"timezone": "Asia/Shanghai", "payload": EXACT_PAYLOAD, "max_attempts": "4", "priority": "2"}
         response = add(administrator, world, **entered)

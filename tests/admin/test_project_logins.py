@@ -73,6 +73,7 @@ def index_with(assertion: str, client: Client | None = None) -> tuple[int, str |
 
 
 class TestAssertions:
+    @pytest.mark.smoke
     def test_one_known_key_is_enough(self):
         assert index_with(sign(ALICE, INDEX, [UNKNOWN_KEY, OLD_KEY])) == (200, "accepted")
 

@@ -3,6 +3,7 @@
 import re
 from typing import Any
 
+import pytest
 from django.test import Client
 
 from tasks_app.admin.task_actions import resolve_selection
@@ -38,6 +39,7 @@ def offered(client: Client, **query: str) -> set[str]:
     return buttons
 
 
+@pytest.mark.smoke
 def test_one_group_is_resolved_with_an_audit_entry_for_each_task(world: World, operator):
     chosen = [world.unknown().pk for _ in range(2)]
     other_handler = f.submit(world.tenant, handler="a&b")

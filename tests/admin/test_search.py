@@ -118,6 +118,7 @@ def test_other_lists_do_not_cut_a_search_either(world: World, viewer, monkeypatc
     assert [event.type for event in events] == ["FAILED", "STARTED", "ACCEPTED"]
 
 
+@pytest.mark.smoke
 def test_the_page_says_how_it_interpreted_the_search_and_offers_the_alternatives(world: World, viewer):
     exact, longer = (submit(world.tenant, key=key) for key in ("order-1", "order-10"))
     page = listed(viewer, "?q=order-1")

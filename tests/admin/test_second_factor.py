@@ -49,6 +49,7 @@ def test_without_the_code_the_password_opens_nothing(user: User, written: str):
     assert answer.status_code == 200 and "Enter the one-time code" in answer.content.decode()
 
 
+@pytest.mark.smoke
 def test_a_code_opens_once(user: User, written: str):
     code = f"{totp(TOTPDevice.objects.get(user=user).bin_key):06}"
     assert log_in(code).status_code == 302

@@ -93,6 +93,7 @@ def test_the_domain_checks_permissions_and_restrictions(world: World):
         tenants.add_queue(restricted, World(make_tenant()).namespace(), QueueSettings("new"))
 
 
+@pytest.mark.smoke
 def test_new_objects_get_the_entered_settings(world: World, administrator):
     add(administrator, "application", name="shop", max_running="7", starts="50", period="2", period_unit="60000")
     application = Application.objects.get(name="shop")

@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+import pytest
 from django.test import Client
 
 from tasks_app.admin.task_actions import task_forms
@@ -14,6 +15,7 @@ from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 
 
+@pytest.mark.smoke
 def test_a_form_that_is_sent_twice_submits_one_task_in_the_operators_name(world: World, operator: Client):
     form = filled(operator, world)
 

@@ -67,6 +67,7 @@ def run(work: Work) -> None:
 
 
 class TestTimeline:
+    @pytest.mark.smoke
     def test_a_workflow_has_named_steps_children_and_a_pending_wait(self, world: World, operator):
         workflow = workflows.awaiting_approval(world)
         assert rows(operator, workflow) == [

@@ -27,6 +27,7 @@ def test_only_the_rows_of_orbit_itself_belong_to_no_tenant():
     assert shared == {"node", "recoveryrun", "bulkoperation"}
 
 
+@pytest.mark.smoke
 def test_lists_and_rows_of_others_are_not_there(world: World, other: World, administrator):
     mine, theirs = world.failed(payload='{"mine": 1}'), other.failed(payload='{"canary": 1}')
     world.plan(), other.plan(), world.credential(), other.credential()

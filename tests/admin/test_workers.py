@@ -33,6 +33,7 @@ def deploy(world: World) -> None:
     worker(world, "custom", None, ("MAIL.SEND", "V1"))
 
 
+@pytest.mark.smoke
 def test_workers_are_filtered_by_handler_and_version(deploy: None, viewer):
     assert names(viewer, handler_name="mail.send") == {"old", "new", "gone"}
     assert names(viewer, handler_name="mail.send", connected="1") == {"old", "new"}

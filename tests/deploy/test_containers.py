@@ -122,6 +122,7 @@ def test_a_compose_node_with_a_public_host_name_is_healthy_and_answers_other_con
     assert (public.status, metrics.status) == (200, 200)
 
 
+@pytest.mark.smoke
 def test_the_commands_for_containers_create_an_admin_and_a_credential(fresh_site: Site, tmp_path: Path):
     [block] = shell_blocks("Containers")
     lines = block.replace("\\\n", "").replace("/tmp/", f"{tmp_path}/").splitlines()

@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.each_engine, pytest.mark.processes, pytest.mark.slow]
 
 SECONDS = 60.0
 BOUNDARIES = ("before_commit", "committed")
+MAIN_POINT = ("step.before_commit", 2)  # The card is charged, but the step is not recorded.
 POINTS = [
     *((f"step.{boundary}", passing) for passing in (1, 2) for boundary in BOUNDARIES),  # BEGUN, DONE
     *((f"{verb}.{boundary}", 1) for verb in ("finish", "signal", "children") for boundary in BOUNDARIES),
@@ -49,8 +50,9 @@ def until_answered(node: Mortal, call: Callable[[], Answer]) -> Answer:
     raise AssertionError(f"no definite answer within {SECONDS} s")
 
 
-@pytest.mark.parametrize(("point", "passing"), POINTS)
-@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("point", "passing"), [pytest.param(*one, marks=[pytest.mark.smoke] if one == MAIN_POINT else []) for one in POINTS]
+)
 def test_a_kill_at_a_commit_charges_nobody_twice_and_leaves_nobody_waiting(
     site: Site, point: str, passing: int
 ) -> None:

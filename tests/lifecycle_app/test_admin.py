@@ -92,6 +92,7 @@ def text(response: Any) -> str:
 
 
 class TestLooking:
+    @pytest.mark.smoke
     def test_the_list_shows_what_waits_for_a_decision_oldest_first(self, site: Site, client: Client):
         for gid in (3, 1):
             site.unknown(gid)

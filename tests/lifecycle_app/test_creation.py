@@ -18,6 +18,7 @@ S = IntentState
 
 
 class TestWeeklyLimit:
+    @pytest.mark.smoke
     def test_the_sum_of_the_week_plus_open_reservations_is_bounded_per_requester(self, site: Site):
         site.limit(3)
         site.submitted(1)

@@ -23,6 +23,7 @@ def assigned(site: Site) -> dict[int, str | None]:
 
 
 class TestChoosingTheNode:
+    @pytest.mark.smoke
     def test_the_connected_one_with_the_fewest_unfinished_rows(self, site: Site):
         site.connect("a")
         site.connect("b")

@@ -14,6 +14,7 @@ S, D = IntentState, Decision
 
 
 class TestUnknown:
+    @pytest.mark.smoke
     def test_submitted_writes_row_metering_and_state_once(self, site: Site):
         site.play.will("prepare", GID, "size:5")
         intent = site.unknown(GID)

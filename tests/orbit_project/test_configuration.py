@@ -81,6 +81,7 @@ def problems_of(environ: dict[str, str]) -> dict[str, str]:
     return dict(line.split(": ", 1) for line in str(caught.value).splitlines())
 
 
+@pytest.mark.smoke
 def test_every_variable_has_its_published_default():
     numbers = {name: None if default is None else str(default) for name, (default, _, _) in NUMBERS.items()}
 

@@ -44,6 +44,7 @@ def test_many_nodes_may_migrate_at_once(tmp_path):
         assert manage(url, "migrate", "--check").returncode == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.mariadb_only("SQLite rolls an interrupted migration back")
 @pytest.mark.database
 def test_an_interrupted_migration_is_finished_by_the_next_run():

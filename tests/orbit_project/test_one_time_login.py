@@ -25,6 +25,7 @@ def status(link: str, **meta: str) -> int:
     return Client().get(link, **meta).status_code
 
 
+@pytest.mark.smoke
 def test_a_link_logs_in_and_leads_to_the_operators_site(link):
     browser = Client()
 

@@ -31,6 +31,7 @@ pytestmark = pytest.mark.each_engine
 PLACE = "mysql://shop:hunter2@db/shop"
 
 
+@pytest.mark.smoke
 @pytest.mark.database
 @pytest.mark.usefixtures("transactional_db")
 def test_what_a_project_committed_becomes_one_task_and_what_cannot_be_is_refused() -> None:

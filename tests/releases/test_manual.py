@@ -6,7 +6,7 @@ from tests.releases.archive import HERE
 from tests.releases.deployment import LATEST, checkout_of
 from tests.sdk.shell import Shell
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PAGES_NOT_RUN = {
     "operation-intents.md",  # Its examples name a fixed port and credentials file.

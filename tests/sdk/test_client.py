@@ -41,6 +41,7 @@ DEDUPLICATED = accepted_object(receipt=receipt_object(deduplicated=True))
 # -- Submitting
 
 
+@pytest.mark.smoke
 def test_a_submit_sends_the_request_of_the_contract(api: FakeApi, client: OrbitClient) -> None:
     api.success(accepted_object(), 201)
     payload = {"big": 9007199254740993, "d": Decimal("1.10")}

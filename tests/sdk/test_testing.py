@@ -19,6 +19,7 @@ def a_worker(orbit: InMemoryOrbit) -> Worker:
 # -- run_handler
 
 
+@pytest.mark.smoke
 def test_a_handler_runs_in_process() -> None:
     def handle(ctx: Context, payload: Any) -> Any:
         ctx.progress(50, "half way")

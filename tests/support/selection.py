@@ -1,6 +1,6 @@
 """Decides on which engines a test runs, and whether `make test` leaves it to `make test-all`."""
 
-from collections.abc import Set
+from collections.abc import Mapping, Set
 
 import pytest
 
@@ -23,22 +23,22 @@ ABOVE_THE_DOMAIN = tuple(
         *("tasks_app/api/", "tasks_app/management/"),
     )
 )
+# The markers of every test. It is set only if pytest was given no paths.
+WHOLE_SUITE = pytest.StashKey[dict[str, set[str]]]()
 
 
 def mark(items: list[pytest.Item], engine: str) -> None:
     """Adds the markers by which `tools.suite` selects tests, and skips those that cannot run on this engine."""
-    covered: set[str] = set()
+    tests = {}
     for item in items:
-        markers = _mark_requirements(item)
+        markers = tests[item.nodeid] = _mark_requirements(item)
         _skip_if_unsupported(item, markers, engine)
         if engine not in engines_of(item.nodeid, markers):
             item.add_marker("other_engine")
-            continue
-        feature = quick_feature(item.nodeid, markers, engine)
-        if feature is None or feature in covered:
+        elif not is_quick(item.nodeid, markers, engine):
             item.add_marker("extended")
-        else:
-            covered.add(feature)
+    if items and items[0].config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+        items[0].config.stash[WHOLE_SUITE] = tests
 
 
 def engines_of(test: str, markers: Set[str]) -> set[str]:
@@ -53,19 +53,24 @@ def engines_of(test: str, markers: Set[str]) -> set[str]:
     return {POSTGRESQL}
 
 
-def quick_feature(test: str, markers: Set[str], engine: str) -> str | None:
-    """The group of which `make test` runs the first test on this engine, or None if it leaves this test out."""
-    function = test.partition("[")[0]
-    if markers & {"serial", "old_release"} or (markers & {"slow", "browser"} and "smoke" not in markers):
-        return None
-    if "main_job" in markers and _is_of_domain(test, markers):
-        return function
-    if engine != (POSTGRESQL if POSTGRESQL in engines_of(test, markers) else SQLITE):
-        return None
-    file_or_class = function.rpartition("::")[0]
-    feature = function if "smoke" in markers else file_or_class
-    # A test in memory does not stand in for one with a real node.
-    return f"{feature} with a node" if "processes" in markers else feature
+def is_quick(test: str, markers: Set[str], engine: str) -> bool:
+    """Whether `make test` runs a test on this engine, which is one of the test's engines."""
+    if markers & {"serial", "old_release"}:
+        return False
+    if "main_job" in markers and "slow" not in markers and _is_of_domain(test, markers):
+        return True
+    return "smoke" in markers and engine == (POSTGRESQL if POSTGRESQL in engines_of(test, markers) else SQLITE)
+
+
+def areas_without_quick_test(tests: Mapping[str, Set[str]]) -> list[str]:
+    """The folders of which `make test` runs nothing, given each test's markers. A folder is a feature area."""
+    areas = {test: test.partition("::")[0].rpartition("/")[0] for test in tests}
+    covered = {
+        areas[test]
+        for test, markers in tests.items()
+        if any(is_quick(test, markers, engine) for engine in engines_of(test, markers))
+    }
+    return sorted(set(areas.values()) - covered)
 
 
 def _is_of_domain(test: str, markers: Set[str]) -> bool:

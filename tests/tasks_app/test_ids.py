@@ -23,6 +23,7 @@ def fresh_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ids, "_last", 0)
 
 
+@pytest.mark.smoke
 def test_an_id_is_a_uuid_of_version_7_without_hyphens():
     made = uuid.UUID(hex=ids.new_id(NOW))
     assert (made.version, made.variant) == (7, uuid.RFC_4122)

@@ -1,12 +1,13 @@
-"""Which tests the suite runs where, when it may skip a part, and what its summary says."""
+"""Which tests the suite runs where, and what its summary says."""
 
 import subprocess
 import sys
 
 import pytest
 
-from tests.support.selection import engines_of
-from tools.suite import inputs, parts
+from tests.support.project_environments import django_versions
+from tests.support.selection import WHOLE_SUITE, areas_without_quick_test, engines_of
+from tools.suite import parts
 from tools.suite.__main__ import argument_parser, choose
 from tools.suite.runner import can_start
 from tools.suite.summary import Result, summarize
@@ -49,23 +50,28 @@ def test_fault_runs_wait_for_the_other_parts():
     assert can_start(first, [])
 
 
-def test_a_pass_counts_until_an_input_changes_or_the_part_fails(tmp_path):
-    path = tmp_path / "passed.json"
-    (tmp_path / "0001.py").write_text("a")
-    before = inputs.digest(["*.py"], tmp_path)
-    inputs.Record(path).save("part", before, has_passed=True)
-    assert inputs.Record(path).has_passed("part", inputs.digest(["*.py"], tmp_path))
+def test_ci_runs_the_main_workflow_on_each_django():
+    chosen = choose(*argument_parser().parse_known_args(["--all", "--rest"]))
 
-    (tmp_path / "0001.py").write_text("b")
-    assert not inputs.Record(path).has_passed("part", inputs.digest(["*.py"], tmp_path))
-
-    inputs.Record(path).save("part", before, has_passed=False)
-    assert not inputs.Record(path).has_passed("part", before)
+    assert {part.django or "5.2" for part in chosen} == set(django_versions())
 
 
-def test_an_input_that_was_renamed_is_an_error(tmp_path):
-    with pytest.raises(ValueError, match="no file matches the input gone"):
-        inputs.digest(["gone/*.py"], tmp_path)
+@pytest.mark.smoke
+def test_every_feature_area_has_a_test_in_the_quick_suite(pytestconfig):
+    if WHOLE_SUITE not in pytestconfig.stash:
+        pytest.skip("needs the whole suite to be collected")
+
+    assert areas_without_quick_test(pytestconfig.stash[WHOLE_SUITE]) == [], "mark each area's main test as `smoke`"
+
+
+def test_an_area_needs_a_marked_test_that_really_runs():
+    tests = {
+        "tests/marked/test_a.py::test_b[c/d]": {"smoke"},
+        "tests/unmarked/test_a.py::test_b": set(),
+        "tests/serial/test_a.py::test_b": {"smoke", "serial"},
+    }
+
+    assert areas_without_quick_test(tests) == ["tests/serial", "tests/unmarked"]
 
 
 def test_the_summary_names_failures_and_only_counts_skips(tmp_path):

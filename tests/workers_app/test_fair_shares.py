@@ -29,6 +29,7 @@ def work(worker: Worker) -> None:
         assert (worker.status("renew", offer), worker.status("finish", offer)) == ("RENEWED", "COMMITTED")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("locked", "verb"), [*(("task", verb) for verb in DONE), ("queue", "finish"), ("queue", "release")]
 )

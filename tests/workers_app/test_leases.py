@@ -28,6 +28,7 @@ def short_leases(start_node: Callable[..., Node]) -> Node:
     )
 
 
+@pytest.mark.smoke
 def test_scheduled_task_becomes_due_and_is_offered(node: Node, worker: Worker) -> None:
     task = node.api.submit(node.queue_id, delay_ms=800).data["task"]
     offer = worker.expect("offer")
@@ -47,6 +48,7 @@ def test_reservation_that_runs_out_is_revoked_and_offered_again(short_leases: No
     assert worker.start(offer) == [{"attempt_id": offer["attempt_id"], "status": "REFUSED", "code": "LEASE_LOST"}]
 
 
+@pytest.mark.smoke
 def test_renewed_lease_outlives_its_first_length(node: Node, worker: Worker) -> None:
     renewed, neglected = (worker.run(attempt_timeout_ms=3_600_000) for _ in range(2))
 

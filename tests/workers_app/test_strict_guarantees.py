@@ -133,6 +133,7 @@ def test_simultaneous_strict_claims_over_two_queues_are_disjoint(strict_tenant: 
     assert len(set(ids)) == len(ids) == 36
 
 
+@pytest.mark.smoke
 def test_a_flood_of_urgent_work_leaves_the_reserved_slot_to_normal_work(strict_tenant: Tenant) -> None:
     """A session of capacity 3 with one slot reserved, while there is always more urgent work than it can take."""
     submit(strict_tenant, 30, priority=9)

@@ -26,6 +26,7 @@ def there(node: Node, second_server: RunningOrbit) -> Iterator[Node]:
         yield made
 
 
+@pytest.mark.smoke
 def test_work_accepted_on_another_node_is_offered_long_before_the_cycle_ends(node: Node, there: Node) -> None:
     worker = there.worker()
     assert worker.receive_for(1.0) == []  # its first claim came back empty

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.each_engine
 # -- offer
 
 
+@pytest.mark.smoke
 def test_offer_reports_everything_that_the_worker_needs(node: Node, worker: Worker) -> None:
     given = {"priority": 3, "payload": {"n": 1}, "attempt_timeout_ms": 60_000}
     task = node.api.task(node.submit(**given, expires_in_ms=600_000))

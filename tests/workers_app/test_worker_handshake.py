@@ -39,6 +39,7 @@ def assert_refused(response: Any, status: int, code: str) -> None:
     assert (response.status_code, body["error"]["code"], len(body["request_id"])) == (status, code, 32)
 
 
+@pytest.mark.smoke
 @in_turn("authorization", [None, "Bearer nonsense", "Basic abc"])
 def test_no_or_bad_credential_is_401(node: Node, authorization: str | None) -> None:
     response = handshake(node, Authorization=authorization)

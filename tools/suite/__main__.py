@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from tests.support import project_environments
 from tools.steps import StepFailed, run_main
-from tools.suite import inputs, parts, runner
+from tools.suite import parts, runner
 from tools.suite.parts import Part
 from tools.suite.preparation import chromium, prepare
 from tools.suite.summary import summarize
@@ -24,20 +24,7 @@ def main() -> int:
         print("skipped: the browser tests, which need Chromium   (apt-get install chromium-headless-shell)")
         chosen = [part for part in chosen if part.title != parts.IN_A_BROWSER.title]
 
-    # Only a whole part with its usual libraries counts for the record.
-    is_recorded = not arguments and not options.django
-    digests = {part.name: inputs.digest(part.inputs) for part in chosen if part.inputs and is_recorded}
-    record = inputs.Record()
-    unchanged = [name for name, digest in digests.items() if options.rest and record.has_passed(name, digest)]
-    for name in unchanged:
-        print(f"skipped: {name}, which has passed with the same inputs")
-
-    results = []
-    for result in runner.run([part for part in chosen if part.name not in unchanged], arguments):
-        if result.counts or result.has_failed:
-            results.append(result)
-        if result.part in digests:
-            record.save(result.part, digests[result.part], has_passed=result.status == 0)
+    results = [result for result in runner.run(chosen, arguments) if result.counts or result.has_failed]
     if not results:
         raise StepFailed("no test was selected", next_command="make test")
     print(f"\n{summarize(results, time.monotonic() - began)}")
@@ -55,7 +42,7 @@ def choose(options: argparse.Namespace, arguments: list[str]) -> list[Part]:
     elif names_tests:
         chosen = parts.WHOLE
     elif options.rest:
-        chosen = [*(part.narrowed("extended") for part in parts.WHOLE), *matrix]
+        chosen = [*(part.narrowed("extended") for part in parts.CURRENT), *parts.ON_NEWER_DJANGO]
     elif options.all:
         chosen = [*parts.WHOLE, *matrix]
     else:

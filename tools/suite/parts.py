@@ -4,7 +4,6 @@ from dataclasses import dataclass, replace
 
 from tests.support.project_environments import NEWEST_PYTHON
 from tools.steps import ROOT
-from tools.suite import inputs
 
 POSTGRESQL, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
 
@@ -20,7 +19,6 @@ class Part:
     has_newest_python: bool = False
     has_projects: bool = False  # Its tests start programs in other environments.
     is_serial: bool = False  # runs alone, after the other parts
-    inputs: tuple[str, ...] = ()  # if given, CI skips the part while these files are unchanged
 
     @property
     def name(self) -> str:
@@ -53,19 +51,27 @@ QUICK = [
     )
 ]
 FAST = Part("fast", SQLITE, f"{HERE} and not slow and not processes and (main_job or not database)", 2, DOMAIN)
-WHOLE = [
+CURRENT = [
     ON_POSTGRESQL,
     ON_MARIADB,
     ON_SQLITE,
     IN_A_BROWSER,
     *(
-        Part("old releases", engine, f"{HERE} and old_release", paths=("tests/releases",), inputs=inputs.OLD_RELEASES)
-        for engine in (MYSQL, SQLITE, POSTGRESQL)
-    ),
-    *(
         Part("fault runs", engine, f"{HERE} and serial", paths=("tests/faults",), is_serial=True)
         for engine in (POSTGRESQL, MYSQL)
     ),
+]
+OLD_RELEASES = [
+    Part("old releases", engine, f"{HERE} and old_release", paths=("tests/releases",))
+    for engine in (MYSQL, SQLITE, POSTGRESQL)
+]
+WHOLE = [*CURRENT, *OLD_RELEASES]
+
+# A project enqueues and runs Django's and Celery's tasks. The other parts do that on Django 5.2.
+WORKFLOW_TESTS = ("tests/sdk/contrib/django/test_shop.py", "tests/sdk/contrib/celery/test_guide.py")
+ON_NEWER_DJANGO = [
+    Part(f"workflow on Django {django}", POSTGRESQL, "smoke", paths=WORKFLOW_TESTS, django=django)
+    for django in ("6.0", "6.1")
 ]
 
 # The tests that depend most on Django's ORM, schema editor and database backends.
@@ -98,10 +104,9 @@ PROJECT_TESTS = tuple(
     str(path.relative_to(ROOT)) for path in sorted(ROOT.glob("tests/**/project_*.py")) if path.parent.name != "support"
 )
 DJANGO_MATRIX = {
+    "workflow": ON_NEWER_DJANGO,
     # These tests start PostgreSQL themselves, so that one run has all three engines.
-    "projects": [
-        Part("Django projects", MYSQL, "", 2, PROJECT_TESTS, has_projects=True, inputs=inputs.DJANGO_PROJECTS)
-    ],
+    "projects": [Part("Django projects", MYSQL, "", 2, PROJECT_TESTS, has_projects=True)],
     "sdk": [
         Part(
             f"SDK on Python {NEWEST_PYTHON}",
@@ -110,12 +115,11 @@ DJANGO_MATRIX = {
             processes=2,
             paths=("tests/sdk",),
             has_newest_python=True,
-            inputs=inputs.SDK,
         )
     ],
     # 5.2 has the oldest version of every library, and 6.1 the newest.
     "server": [
-        Part(f"server on Django {django}", engine, "", paths=paths, django=django, inputs=inputs.SERVER_LIBRARIES)
+        Part(f"server on Django {django}", engine, "", paths=paths, django=django)
         for django, engine, paths in (
             ("5.2", MYSQL, (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)),
             ("6.1", POSTGRESQL, (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)),

@@ -31,6 +31,7 @@ def caller(site: Site) -> Iterator[Caller]:
 
 
 class TestCreate:
+    @pytest.mark.smoke
     def test_a_submitted_operation_is_201_with_everything_shown(self, caller: Caller):
         answer = caller.create(GID).expect(201)
         assert answer.headers["Location"] == "/v1/operations/7"

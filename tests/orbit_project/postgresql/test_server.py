@@ -98,6 +98,7 @@ def test_neon_is_durable_without_fsync(server, use, settings):
         assert "durable" in connection.upkeep.summary()
 
 
+@pytest.mark.smoke
 def test_tls_options_are_enforced(server, use, tmp_path):
     issued = CertificateAuthority(tmp_path).issue("127.0.0.1")
     for source, name in ((issued.certificate, "server.crt"), (issued.key, "server.key")):

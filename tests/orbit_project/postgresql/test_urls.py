@@ -16,6 +16,7 @@ def parameters(url):
     return {"dbname": settings["NAME"], **parts, **settings["OPTIONS"]}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "url",
     [

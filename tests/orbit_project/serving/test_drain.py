@@ -19,6 +19,7 @@ def test_idle_node_exits_with_0_and_stops_its_parts(start_node: StartNode) -> No
     assert re.findall(r"^part (\w+)", node.log, re.MULTILINE) == ["starts", "drains", "stops"]
 
 
+@pytest.mark.smoke
 def test_while_draining_new_requests_are_503_and_open_ones_end_before_the_exit(start_node: StartNode) -> None:
     node = start_node()
     held = node.hold()

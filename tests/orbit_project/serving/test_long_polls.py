@@ -29,6 +29,7 @@ def test_wait_ends_with_its_time_and_the_current_state(node: TinyNode) -> None:
     assert reply.header("X-Orbit-Wait") is None
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("change", ["/change?hint=1", "/change"], ids=["on this node", "on another node"])
 def test_change_ends_the_wait(node: TinyNode, change: str) -> None:
     revision, calls = node.state("revision"), node.state("calls")

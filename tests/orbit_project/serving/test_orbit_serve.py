@@ -97,6 +97,7 @@ def test_any_role_can_be_split_off(node_for: Callable, orbit_site: Site, role: s
         assert api.get("/healthz").status == 200
 
 
+@pytest.mark.smoke
 @pytest.mark.each_engine
 def test_workers_of_one_node_do_what_another_accepted(node_for: Callable, orbit_site: Site) -> None:
     front, back = node_for("api"), node_for("workers")

@@ -104,6 +104,7 @@ def test_the_limit_ends_when_the_loop_is_seldom_late_or_the_quiet_tenant_has_lef
     assert throttle.share == math.inf
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("count", "size"), [(2 * server_limits.THROTTLED_MAX, 0), (50, 512 * 1024)])
 async def test_a_flood_waits_up_to_a_bound_and_a_quiet_tenant_does_not(throttle: Throttle, count: int, size: int):
     run_late(throttle, busy=2, quiet=0.005)

@@ -66,6 +66,7 @@ def test_application_that_fails_in_the_handshake_is_500(node: TinyNode) -> None:
     assert node.ask(handshake("/v1/fail")).status == 500
 
 
+@pytest.mark.smoke
 def test_subprotocol_is_agreed_on_and_compression_is_not(node: TinyNode) -> None:
     with connect(f"{node.ws_url}/v1/echo", subprotocols=["orbit.worker.v1"], compression="deflate") as websocket:  # type: ignore[list-item]
         assert websocket.subprotocol == "orbit.worker.v1"

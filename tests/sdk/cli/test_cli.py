@@ -35,6 +35,7 @@ FRESH = "5" * 32
 # -- submit, batch
 
 
+@pytest.mark.smoke
 def test_submit_sends_the_task_of_a_file(api: FakeApi, orbit: Orbit) -> None:
     api.success(accepted_object(), 201)
     write("task.json", '{"queue": "reports", "handler": "h", "payload": {"n": 9007199254740993, "d": 1.10}}')

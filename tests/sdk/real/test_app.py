@@ -2,11 +2,14 @@
 
 import threading
 
+import pytest
+
 from orbit_sdk import App, Config, Context, Priority
 from tests.support.sdk.real_app import SECONDS
 from tests.support.sdk.real_app import app as app
 
 
+@pytest.mark.smoke
 def test_the_most_urgent_runs_first_across_queues_and_children_inherit(app: App) -> None:
     email = app.config.default_queue.replace("bulk", "email")
     order: list[tuple[str, int]] = []

@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.sdk.real_app import SECONDS
 from tests.support.sdk.real_app import app as app
 from tests.support.server import free_port
@@ -33,6 +35,7 @@ def run_burst(folder, orbit_server, **environ):
     )
 
 
+@pytest.mark.smoke
 def test_it_exits_after_the_tasks_that_tasks_enqueue(app, orbit_server, tmp_path):
     app.ensure_queues()
     queue = app.config.default_queue

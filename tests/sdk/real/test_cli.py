@@ -137,6 +137,7 @@ def test_a_day_with_the_command_line(orbit: Orbit) -> None:
         assert "dismissed" in orbit("task", "dismiss", replayed, "--reason", "known")
 
 
+@pytest.mark.smoke
 def test_a_queue_from_the_command_line(orbit: Orbit) -> None:
     orbit("queue", "create", "队列", "--weight", "5", "--default-priority", "-2")
     (queue,) = [queue for queue in orbit.json("queue", "list")["items"] if queue["name"] == "队列"]
@@ -152,6 +153,7 @@ def test_a_queue_from_the_command_line(orbit: Orbit) -> None:
     assert "队列" in orbit("task", "show", task_id)
 
 
+@pytest.mark.smoke
 def test_a_plan_from_the_command_line(orbit: Orbit) -> None:
     task = {"queue": "email", "handler": "h", "payload": 1}
     schedule = {"cron": "0 3 * * *", "timezone": "Europe/Berlin"}

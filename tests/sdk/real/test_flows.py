@@ -4,12 +4,15 @@ import threading
 from decimal import Decimal
 from typing import Any
 
+import pytest
+
 from orbit_sdk import App, Context, chain, group
 from tests.support.sdk.real_app import SECONDS, app
 
 __all__ = ["app"]
 
 
+@pytest.mark.smoke
 def test_cancel_stops_a_running_part(app: App) -> None:
     running: list[str] = []
     started = threading.Event()

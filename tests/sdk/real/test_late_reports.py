@@ -69,6 +69,7 @@ def test_the_evidence_survives_a_network_outage(
     assert (late.outcome, late.result) == ("SUCCEEDED", "R-77")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("is_draining", [False, True])
 def test_a_handler_that_outlives_its_lease_is_not_repeated_and_resolves_its_task(
     orbit: OrbitClient, queue: str, monkeypatch: pytest.MonkeyPatch, is_draining: bool

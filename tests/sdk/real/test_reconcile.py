@@ -52,6 +52,7 @@ async def find_charge(reference, *, amount):
     return Done([reference, amount])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("process", [False, True])
 def test_done_gives_the_task_its_result(worker: Worker, run, process: bool) -> None:
     worker.handler("charge", process=process, reconcile=lambda ctx, order: Done(f"R-{order}"))(time_out)
@@ -61,6 +62,7 @@ def test_done_gives_the_task_its_result(worker: Worker, run, process: bool) -> N
     assert (task.state, task.result, task.attempts) == (TaskState.SUCCEEDED, "R-7", 1)
 
 
+@pytest.mark.smoke
 def test_not_done_runs_the_task_again(worker: Worker, run) -> None:
     register = worker.handler("charge", reconcile=lambda ctx, order: NotDone(), reconcile_after=0)
     register(lambda ctx, order: time_out() if ctx.attempt == 1 else "R-8")

@@ -40,6 +40,7 @@ def test_a_replay_keeps_a_caught_exception_and_repeats_an_uncaught_one(place: Pl
     assert calls == ["card", "wallet", "mail", "mail"]
 
 
+@pytest.mark.smoke
 def test_signals_and_what_is_recorded_can_be_seen(place: Place) -> None:
     def order(ctx: Context, payload: Any) -> Any:
         paid = ctx.step("charge", lambda: {"id": 7, "sum": payload}, once=True)
@@ -95,6 +96,7 @@ def test_a_person_decides_about_the_open_step(place: Place, happened: bool, canc
     assert ended.result == (None if canceled else [5, 1] if happened else [5, 2])
 
 
+@pytest.mark.smoke
 def test_a_replay_resumes_after_the_completed_steps_by_default(place: Place) -> None:
     charged: list[int] = []
     is_broken = [True]

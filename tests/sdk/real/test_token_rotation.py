@@ -36,6 +36,7 @@ def credential(node, queue, tmp_path):
     return Credential(node, path)
 
 
+@pytest.mark.smoke
 def test_a_client_is_refused_only_until_its_file_has_the_new_token(node, queue, credential):
     task, key = SubmitTask(queue, "unhandled", None), secrets.token_hex()
     with OrbitClient.from_credentials_file(credential.path, url=node.url) as client:

@@ -51,6 +51,7 @@ def submit(orbit: OrbitClient, queue: str, **changes: Any) -> str:
     return orbit.submit_task(f"worker-{secrets.token_hex(8)}", task).task_id
 
 
+@pytest.mark.smoke
 def test_results_and_errors_come_back_digit_for_digit(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     big = 9007199254740993
 
@@ -71,6 +72,7 @@ def test_results_and_errors_come_back_digit_for_digit(orbit: OrbitClient, queue:
     assert (failed.error.code, failed.error.message, failed.error.details) == ("NO", "never", {"big": big})
 
 
+@pytest.mark.smoke
 def test_what_a_handler_writes_can_be_read_while_it_runs_and_afterwards(
     orbit: OrbitClient, queue: str, worker: Worker
 ) -> None:
@@ -91,6 +93,7 @@ def test_what_a_handler_writes_can_be_read_while_it_runs_and_afterwards(
         eventually(lambda: "WARNING the last word" in orbit.task_logs(task_id)[0].text)
 
 
+@pytest.mark.smoke
 def test_a_cancel_reaches_the_running_handler(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     running = threading.Event()
 
@@ -110,6 +113,7 @@ def test_a_cancel_reaches_the_running_handler(orbit: OrbitClient, queue: str, wo
     assert task.state is TaskState.CANCELED
 
 
+@pytest.mark.smoke
 def test_an_attempt_timeout_reaches_the_handler(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     reasons: list[str | None] = []
 
@@ -129,6 +133,7 @@ def test_an_attempt_timeout_reaches_the_handler(orbit: OrbitClient, queue: str, 
     assert (task.state, task.error.code) == (TaskState.FAILED, "ATTEMPT_TIMEOUT")
 
 
+@pytest.mark.smoke
 def test_children_are_accepted_once_and_inherit(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     children: list[str] = []
 
@@ -166,6 +171,7 @@ worker.run(quiet=True)
 """
 
 
+@pytest.mark.smoke
 def test_a_killed_worker_leaves_unknown_or_a_retry_by_the_tasks_policy(
     orbit_server: RunningOrbit, orbit: OrbitClient, queue: str, worker: Worker, tmp_path: Path
 ) -> None:

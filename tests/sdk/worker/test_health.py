@@ -11,6 +11,7 @@ from orbit_sdk.worker.pulse import Beat, Pulse
 from orbit_sdk.worker.supervision.health import Health, parse_address, serving_health
 
 
+@pytest.mark.smoke
 def test_a_command_is_live_but_not_ready_during_its_startup_and_an_outage():
     health = Health()
     assert (health.liveness_problems(), health.readiness_problems()) == ([], ["the command is starting or stopping"])

@@ -32,6 +32,7 @@ def nested(levels: int) -> Any:
     return value
 
 
+@pytest.mark.smoke
 def test_a_report_is_written_as_the_server_reads_it() -> None:
     report = Report("FAILED", code='say "no"', message="ü\n", details='{"n":1.10}', retryable=False, retry_after_ms=250)
 

@@ -26,6 +26,7 @@ def served() -> Iterator[FakeNode]:
             yield node
 
 
+@pytest.mark.smoke
 def test_a_handler_runs_in_a_child_that_is_used_again(served: FakeNode) -> None:
     attempts = [served.submit("tell_pid", {"n": 9007199254740993}) for _ in range(2)]
     results = [json.loads(served.report_of(attempt).result or "") for attempt in attempts]

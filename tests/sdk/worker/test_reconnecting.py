@@ -73,6 +73,7 @@ def test_a_running_attempt_continues_over_a_new_connection_and_is_renewed_at_onc
     assert node.connections == 2
 
 
+@pytest.mark.smoke
 def test_a_report_made_while_the_connection_was_down_is_sent_later(node: FakeNode, worker: Worker) -> None:
     release = holding(worker)
 

@@ -26,6 +26,7 @@ def test_a_resource_key_is_held_for_a_time_after_the_first_request(stopping: Sto
     assert stopping.should_hand_back(110, has_resource_key=True)
 
 
+@pytest.mark.smoke
 def test_a_recycled_worker_keeps_its_tasks_and_can_still_be_stopped(stopping: Stopping) -> None:
     stopping.recycle(0)
 

@@ -54,6 +54,7 @@ def test_each_input_has_one_result_in_order_with_its_index_and_receipt(caller: C
     assert created == sorted(created)
 
 
+@pytest.mark.smoke
 def test_a_batch_of_new_repeat_conflict_over_quota_and_malformed_gives_one_verdict_each_and_the_same_again(
     caller: Caller, tenant: Tenant
 ):

@@ -48,6 +48,7 @@ def waiting_parent(tenant: Tenant, count: int, **child_fields: Any) -> tuple[str
     return f.id_of(offer), child_ids
 
 
+@pytest.mark.smoke
 def test_queued_tasks_are_canceled_and_running_ones_are_asked_to_stop(caller: Caller, tenant: Tenant):
     f.lose(unknown := started(tenant))
     f.finish(started(tenant), Report.SUCCEEDED)

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from tasks_app.instants import parse_rfc3339
 from tasks_app.limits import HORIZON_MS_MAX, MS_PER_DAY
 from tests.support.in_turn import in_turn
@@ -11,6 +13,7 @@ from tests.tasks_app.api.callers import Caller
 DEBOUNCE = {"key": "doc:7", "wait_ms": 60_000}
 
 
+@pytest.mark.smoke
 def test_a_second_submit_replaces_the_first_and_a_repeat_shows_that(caller: Caller):
     first = caller.submit(key="1", debounce=DEBOUNCE).expect(201).data["task"]
     assert parse_rfc3339(first["available_at"]) - parse_rfc3339(first["created_at"]) == 60_000_000

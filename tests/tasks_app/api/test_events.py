@@ -66,6 +66,7 @@ def test_the_feed_lists_positioned_events_in_order_and_returns_a_cursor_at_its_e
     assert caller.items(f"/v1/events?after={answer.data['next_cursor']}") == []
 
 
+@pytest.mark.smoke
 def test_a_reader_that_follows_the_cursors_sees_every_event_once(caller: Caller, tenant: Tenant):
     seen: list[object] = []
     after = ""

@@ -27,6 +27,7 @@ def listed(caller: Caller, query: str) -> list[str]:
     return [task["task_id"] for page in caller.pages(f"/v1/tasks?{query}") for task in page["items"]]
 
 
+@pytest.mark.smoke
 def test_a_task_shows_its_key_only_if_it_has_one(caller: Caller):
     keyed, plain = caller.submitted(fairness_key="客户 42"), caller.submitted()
     assert keyed["fairness_key"] == key_of(caller, keyed["task_id"]) == "客户 42"

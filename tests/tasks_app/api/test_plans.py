@@ -55,6 +55,7 @@ def plan(caller: Caller) -> dict[str, Any]:
 # -- making
 
 
+@pytest.mark.smoke
 def test_a_plan_is_made_with_version_1_active(caller: Caller):
     answer = create(caller)
     plan = answer.expect(201).data["plan"]

@@ -1,9 +1,12 @@
 """Reading a task returns its latest progress."""
 
+import pytest
+
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 
 
+@pytest.mark.smoke
 def test_a_task_shows_the_latest_progress_once_there_is_one(caller: Caller) -> None:
     offer = f.running(caller.tenant)
     path = f"/v1/tasks/{f.id_of(offer)}"

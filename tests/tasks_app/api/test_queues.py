@@ -49,6 +49,7 @@ def test_a_queue_is_made_with_no_limits_and_the_neutral_settings(caller: Caller)
     assert caller.get(f"/v1/queues/{queue['queue_id']}").expect(200).data == {"queue": queue}
 
 
+@pytest.mark.smoke
 def test_a_queue_is_made_with_everything_that_was_given(strict_caller: Caller):
     wanted = {
         "name": "a queue",

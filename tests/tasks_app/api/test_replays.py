@@ -27,6 +27,7 @@ def source(tenant: Tenant) -> str:
 # -- one
 
 
+@pytest.mark.smoke
 def test_a_dead_letter_is_submitted_again_as_a_new_task_and_both_name_each_other(caller: Caller, tenant: Tenant):
     source = failed(tenant, priority=3)
     answer = replay(caller, source).expect(201)

@@ -1,10 +1,13 @@
 """The `sensitive` member of a task over HTTP."""
 
+import pytest
+
 from tasks_app.states import Action
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 
 
+@pytest.mark.smoke
 def test_only_an_explicit_request_returns_the_payload(caller: Caller, tenant):
     task = caller.submit(payload="s3cret", sensitive=True).expect(201).data["task"]
     assert (task["payload"], task["sensitive"], caller.task(task["task_id"])["payload"]) == (None, True, None)

@@ -31,6 +31,7 @@ def submit_text(caller: Caller, payload: str, key: str = "k") -> Any:
     return caller.post("/v1/tasks", content="{" + ",".join(f'"{n}":{v}' for n, v in parts.items()) + "}", key=key)
 
 
+@pytest.mark.smoke
 def test_first_acceptance_is_201_with_location_task_and_receipt(caller: Caller):
     answer = caller.submit(key="order-1").expect(201)
     task, receipt = answer.data["task"], answer.data["receipt"]
@@ -82,6 +83,7 @@ def test_a_payload_comes_back_digit_for_digit(payload: str, caller: Caller):
     assert shown in submit_text(caller, payload).expect(200).body
 
 
+@pytest.mark.smoke
 def test_a_repeat_is_200_with_the_original_receipt_whatever_became_of_the_task(caller: Caller, tenant: Tenant):
     first = caller.submit(key="k").expect(201).data
     repeat = caller.submit(key="k").expect(200)

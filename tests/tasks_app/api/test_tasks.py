@@ -32,6 +32,7 @@ def unknown(tenant: Tenant) -> str:
 # -- GET one
 
 
+@pytest.mark.smoke
 def test_result_and_error_come_back_digit_for_digit(caller: Caller, tenant: Tenant):
     done = factories.submit(tenant)
     factories.finish(factories.run_one(tenant), result='{"n": 1.10, "big": 9007199254740993}')

@@ -2,12 +2,15 @@
 
 from typing import Any
 
+import pytest
+
 from tasks_app.domain.tasks.references import reference_of
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 
 
+@pytest.mark.smoke
 def test_a_second_submit_returns_the_first_task_and_its_reference_finds_it(caller: Caller):
     first = caller.submit(key="1", unique_key="报告").expect(201).data
     second = caller.submit(key="2", unique_key="报告", payload="other").expect(200).data

@@ -84,6 +84,7 @@ class Body:
 # -- all or nothing
 
 
+@pytest.mark.smoke
 def test_a_transaction_that_raises_is_rolled_back(tenant: Tenant):
     def run(tx: Tx) -> None:
         add_key(tx, tenant, "a")

@@ -61,6 +61,7 @@ def session(tenant: Tenant, number: int) -> Tenant:
     return replace(tenant, session_id=f"{number:032x}")
 
 
+@pytest.mark.smoke
 def test_leases_that_expire_over_several_sweeps_give_one_mail_and_one_warning(tenant: Tenant, mail: MailServer, caplog):
     f.submit_many(tenant, 50)
     offers = [*f.run_all(tenant, 25), *f.run_all(tenant, 25)]

@@ -53,6 +53,7 @@ def before(monkeypatch: pytest.MonkeyPatch, module: Any, name: str, action: Any)
     monkeypatch.setattr(module, name, hooked)
 
 
+@pytest.mark.smoke
 def test_a_deleted_plan_keeps_its_history_and_frees_its_name(tenant: Tenant):
     caller, plan = Caller(tenant.token, tenant), make(tenant)
     path = f"/v1/plans/{plan.pk}"

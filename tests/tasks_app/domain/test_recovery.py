@@ -100,6 +100,7 @@ def test_an_unsafe_task_runs_only_after_a_decision_and_with_a_higher_token(tenan
     assert_sound()
 
 
+@pytest.mark.smoke
 def test_safe_tasks_run_again_after_the_resume_and_earlier_pauses_stay(tenant):
     running = f.running(tenant, retry=replace(SAFE, max_attempts=1))
     reserved = f.reserved(tenant, retry=SAFE)

@@ -40,6 +40,7 @@ def receiver() -> Iterator[Receiver]:
         yield one
 
 
+@pytest.mark.smoke
 def test_an_ending_is_delivered_once_signed_and_without_payload_or_result(tenant: Tenant, receiver: Receiver):
     hook = make(tenant, receiver.url)
     task_id = end(tenant, payload='{"secret": 1}')

@@ -40,6 +40,7 @@ def refusal(path: Path, *arguments: str) -> str:
     return failure("orbit_bootstrap", *arguments, "--output", path)
 
 
+@pytest.mark.smoke
 def test_makes_everything_that_is_missing(tmp_path: Path) -> None:
     members = made(tmp_path / "c", *STRICT, *LIMITED, "--queue", "mail", "--queue", "Mail")
 

@@ -21,6 +21,7 @@ def a_month_later(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention.time, "sleep", lambda seconds: None)
 
 
+@pytest.mark.smoke
 def test_says_what_was_deleted_by_kind_and_a_dry_run_what_would_be() -> None:
     assert "tasks: 3 would be deleted" in output("orbit_prune", "--dry-run")
     said = output("orbit_prune")

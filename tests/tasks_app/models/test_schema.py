@@ -24,6 +24,7 @@ NAMES = [(model, "name") for model in (Application, Namespace, Queue, Plan)]
 PROSE = {"pause_reason", "progress_message", "reason", "note"}
 
 
+@pytest.mark.smoke
 @in_turn(("model", "name"), [*NAMES, (Handler, "handler"), (Handler, "handler_version"), (ResourceKey, "resource_key")])
 def test_names_that_look_alike_are_different_and_the_same_name_is_taken_once(
     database: None, model: type[models.Model], name: str

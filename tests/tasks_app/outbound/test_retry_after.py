@@ -59,6 +59,7 @@ def test_a_date_is_compared_with_the_local_clock_if_the_response_has_no_date(rec
     assert int((retry_at - time.time()) * 1000) <= delay_ms <= 600_000
 
 
+@pytest.mark.smoke
 def test_a_webhook_identifies_orbit_and_waits_for_retry_after(tenant: Tenant, receiver: Receiver):
     make(tenant, receiver.url)
     end(tenant)

@@ -16,6 +16,7 @@ policies = st.builds(
 )
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("attempt_n", "expected"),
     [(1, 1_000), (2, 2_000), (3, 4_000), (6, 32_000), (7, 60_000), (8, 60_000), (100, 60_000)],

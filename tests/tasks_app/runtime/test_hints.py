@@ -17,6 +17,7 @@ def nobody_listens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hints, "_listeners", [])
 
 
+@pytest.mark.smoke
 def test_every_listener_receives_every_hint_in_order_until_it_stops():
     first: list[Hint] = []
     second: list[Hint] = []

@@ -24,6 +24,7 @@ def payload_of(body: str) -> JsonNode:
     return parse_document(body.encode()).members()["payload"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("body", "reason"),
     [

@@ -56,6 +56,7 @@ def with_raw(item: Frame, raw: str) -> str:
 # -- Every message
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", CLIENT_FRAMES)
 def test_every_message_is_taken_and_fits_the_published_schema(name: str) -> None:
     assert fits_schema(CLIENT_FRAMES[name])

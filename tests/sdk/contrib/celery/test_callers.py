@@ -125,6 +125,7 @@ def test_errors_are_warnings_while_no_task_goes_to_orbit(process, given):
 # -- Sending
 
 
+@pytest.mark.smoke
 @pytest.mark.each_engine
 def test_a_message_commits_or_rolls_back_with_its_transaction(web):
     web("atomically(lambda: [echo.delay(1), atomically(lambda: echo.delay(2), rollback=True)])")
@@ -145,6 +146,7 @@ def test_a_transaction_may_wait_for_an_earlier_task(web):
     assert "TimeoutError" in web("atomically(lambda one=echo.delay(1): one.get(0.01, interval=0.01))")["raised"]
 
 
+@pytest.mark.smoke
 @pytest.mark.each_engine
 @pytest.mark.parametrize(
     ("given", "is_readable"),
@@ -194,17 +196,20 @@ def test_sending_from_ready_applies_options_and_leaves_no_connection_to_inherit(
     assert web("len(sent('early'))") == 1
 
 
+@pytest.mark.smoke
 def test_annotations_change_only_the_options_that_they_name(web):
     [named], [other] = web("sent(annotated.delay('key')), sent(echo.delay(1))")
 
     assert (named["resource_key"], named["fairness_key"], other["fairness_key"]) == ("key", "named", "all")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("order", "levels"), [(None, [1, 3, 9]), ("rabbitmq", [1, 3, 9]), ("redis", [9, 6, 0])])
 def test_priorities_follow_the_chosen_order(web, order, levels):
     assert web(f"[level(one, {order!r}) for one in (None, 3, 200)]") == levels
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("given", "queue"),
     [
@@ -244,6 +249,7 @@ def test_the_sent_event_does_not_fail_a_call(web):
     assert web("counts()") == [1, 1]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("given", "outcome"),
     [
@@ -267,6 +273,7 @@ def test_a_failed_task_runs_again_with_edited_arguments(web):
 # -- Control commands
 
 
+@pytest.mark.smoke
 def test_a_queue_counts_only_its_due_tasks(web):
     web("echo.delay(1), echo.apply_async([1], countdown=600), echo.apply_async([1], queue='mail')")
 
@@ -301,6 +308,7 @@ def test_an_unsupported_command_is_refused(process, call):
     assert process(call)["raised"].startswith("Unsupported: Orbit does not support")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("given", "hosts"),
     [

@@ -70,6 +70,7 @@ def tasks(orbit: InMemoryOrbit) -> Any:
 # -- Enqueueing
 
 
+@pytest.mark.smoke
 def test_a_task_is_enqueued_and_its_result_comes_back(orbit: InMemoryOrbit, tasks: Any) -> None:
     result = tasks.add.enqueue(1, b=2)
 
@@ -129,6 +130,7 @@ def test_a_replayed_result_leads_to_the_new_task(orbit: InMemoryOrbit, tasks: An
     assert tasks.add.get_result(replay_id).return_value == 3
 
 
+@pytest.mark.smoke
 def test_coroutine_tasks_run(orbit: InMemoryOrbit, tasks: Any) -> None:
     assert finished(orbit, tasks.wait.enqueue(7)).return_value == 7
 

@@ -25,6 +25,7 @@ from orbit_sdk.worker.handling.handlers import Handlers
 from tests.support.sdk.backend import BACKEND, fresh_tasks, settings_of
 
 
+@pytest.mark.smoke
 def test_check_reports_more_queues_than_a_worker_can_serve():
     queues = [f"queue-{number}" for number in range(HELLO_QUEUES_MAX + 1)]
 

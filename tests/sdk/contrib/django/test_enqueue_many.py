@@ -49,6 +49,7 @@ def delivered(orbit: InMemoryOrbit) -> int:
     return len(list(orbit.list_tasks()))
 
 
+@pytest.mark.smoke
 def test_each_call_becomes_a_task_and_results_keep_the_order(orbit: InMemoryOrbit, kind: Kind) -> None:
     task = kind.make(resource_key=lambda a, b: f"account-{a}")
 

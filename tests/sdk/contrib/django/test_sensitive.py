@@ -53,6 +53,7 @@ def app(orbit, db):
     return App(Config(default_queue="default"))
 
 
+@pytest.mark.smoke
 def test_errors_and_logs_mask_the_arguments_and_pass_on_no_variables(app, orbit, caplog):
     @app.task(sensitive=True)
     def send(ctx, link, pin):

@@ -29,6 +29,7 @@ def pause(tenant: Tenant) -> None:
     handlers.pause(tenant.principal, "h", reason="a bug", actor=SYSTEM)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
 @in_turn(("served", "keys"), [(served, keys) for served in (FEW, MANY) for keys in KEYS])
 def test_other_handlers_pass_its_tasks_until_it_is_resumed(database: None, policy: str, served, keys):

@@ -104,6 +104,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.smoke
 @settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
 @given(rates, st.floats(0, 1), steps)
 def test_the_sql_spends_exactly_what_the_pure_bucket_says(

@@ -111,6 +111,7 @@ def test_a_better_waiter_takes_the_place_of_the_open_one(tenant: Tenant):
     assert f.claim_ids(tenant, limit=5) == [urgent]
 
 
+@pytest.mark.smoke
 def test_waiters_are_taken_one_after_the_other_in_order(strict_tenant: Tenant):
     tasks = {priority: waiting(strict_tenant, 1, priority=priority)[0] for priority in (0, 5, -9, 9, 1)}
     taken = []

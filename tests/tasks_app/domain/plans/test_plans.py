@@ -73,6 +73,7 @@ def test_two_of_one_name_at_once_make_one(tenant: Tenant):
     assert sum(isinstance(answer, errors.AlreadyExists) for answer in answers) == 3
 
 
+@pytest.mark.smoke
 def test_intervals_count_from_the_activation(tenant: Tenant, plan: Plan):
     come_due(plan, ago_us=-30 * SECOND)
     plans.add_version(tenant.principal, plan.plan_id, definition(tenant, schedule={"interval_ms": 5000}), actor=SYSTEM)

@@ -56,6 +56,7 @@ def test_starving_priorities_are_found_at_the_front_of_a_long_queue(database: No
     assert found.oldest_at == min(row.available_at for row in factories.rows_of("orbit_task"))
 
 
+@pytest.mark.smoke
 def test_only_the_states_that_are_asked_for_are_counted(tenant: Tenant):
     factories.submit(tenant)
     factories.finish(factories.run_one(tenant))

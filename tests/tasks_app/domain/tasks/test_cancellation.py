@@ -15,6 +15,7 @@ from tests.tasks_app.factories import Tenant
 S = TaskState
 
 
+@pytest.mark.smoke
 def test_the_holder_is_notified(tenant: Tenant, reserved: Offer, running: Offer, told: list[Hint]):
     for offer, kind, reason in (
         (reserved, HintKind.ATTEMPT_REVOKED, "CANCELED"),

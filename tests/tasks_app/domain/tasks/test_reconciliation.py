@@ -29,6 +29,7 @@ def test_a_waiter_of_the_key_waits_until_the_unknown_one_is_settled(tenant: Tena
     assert f.claim_ids(tenant) == [waiting]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("decision", "state", "unfinished"),
     [(Decision.SUCCEEDED, S.SUCCEEDED, 0), (Decision.FAILED, S.FAILED, 0), (Decision.RETRY, S.READY, 1)],

@@ -45,6 +45,7 @@ def test_what_is_not_due_is_left_alone(tenant: Tenant):
         assert sweeps.sweep_due() == sweeps.Swept(0, 0)
 
 
+@pytest.mark.smoke
 def test_local_workers_get_a_task_that_another_node_made_ready(
     tenant: Tenant, told: list[Hint], monkeypatch: pytest.MonkeyPatch
 ):

@@ -51,6 +51,7 @@ def test_a_token_is_256_random_bits_and_only_its_digest_and_prefix_are_stored(te
         assert token[12:] not in repr(f.rows_of(table)), "nothing in the database can be used"
 
 
+@pytest.mark.smoke
 def test_a_token_names_its_principal(tenant: Tenant):
     principal = credentials.authenticate(tenant.token)
     assert (principal.credential_id, principal.namespace_id, principal.application_id, principal.policy) == (
@@ -75,6 +76,7 @@ def test_a_credential_ends_at_its_very_instant(tenant: Tenant):
         credentials.authenticate(tenant.token)
 
 
+@pytest.mark.smoke
 def test_a_revoked_credential_is_refused_and_listeners_are_notified(tenant: Tenant, told: list[Hint]):
     f.revoke(tenant)
     with pytest.raises(Unauthenticated):

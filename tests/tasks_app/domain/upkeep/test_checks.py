@@ -67,6 +67,7 @@ def sound_database() -> None:
     read_feed(tenant.principal, after=0, limit=5)
 
 
+@pytest.mark.smoke
 def test_a_sound_database_has_no_findings_and_is_not_written_to() -> None:
     sound_database()
     before = factories.snapshot(), rows_of("orbit_event_head")

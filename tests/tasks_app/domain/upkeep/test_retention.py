@@ -82,6 +82,7 @@ def test_a_unique_key_stays_while_an_earlier_task_is_stopping(tenant: Tenant, in
     assert count("orbit_unique_key") == 0
 
 
+@pytest.mark.smoke
 def test_each_sort_of_row_has_its_own_period(tenant: Tenant, in_days) -> None:
     upgrade()
     finished(tenant)

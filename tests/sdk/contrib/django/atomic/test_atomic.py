@@ -75,6 +75,7 @@ def find_charge(order, cents=0):
 # -- Tasks
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("then", "code"),
     [
@@ -97,6 +98,7 @@ def test_a_task_that_fails_commits_nothing(orbit, then, code):
     assert (writes(), CompletionRecord.objects.count()) == (0, 0)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["django", "app"])
 def test_joined_calls_commit_once_and_a_later_call_commits_again(orbit, kind):
     app = App()

@@ -125,6 +125,7 @@ def value_of(orbit, result):
     return result.return_value
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("options", [{}, {"atomic": True}, {"resource_key": lambda order: order.id.hex}])
 def test_arguments_and_results_keep_their_types(orbit, define, options):
     defined = define(**options)(echo)

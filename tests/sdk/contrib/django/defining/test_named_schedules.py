@@ -62,6 +62,7 @@ def tasks(request, orbit):
     return Tasks(orbit, App(Config(outbox=True)) if request.param == "app" else None)
 
 
+@pytest.mark.smoke
 def test_runs_have_their_arguments_and_the_options_of_the_task(tasks):
     declared = [Schedule("a", HOUR, args=["a"]), Schedule("b", "@hourly", kwargs={"customer": "b"})]
     defined = tasks.define(report, schedule=declared, timeout=7, fairness_key=lambda customer: customer)

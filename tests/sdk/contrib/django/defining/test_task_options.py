@@ -101,6 +101,7 @@ def messages(check_id):
     return [found.msg for found in run_checks() if found.id == check_id]
 
 
+@pytest.mark.smoke
 def test_the_options_of_the_decorator_reach_orbit(kind):
     policy = RetryPolicy.safe(5, initial_backoff_ms=7_000)
     defined = kind.define(ship, retry=policy, timeout=1.5, expires_in=timedelta(hours=1), resource_key="printer")

@@ -59,6 +59,7 @@ def count_tasks(orbit, results):
     return len({orbit.get_task(result.id).task_id for result in results})
 
 
+@pytest.mark.smoke
 def test_the_way_in_which_arguments_are_passed_does_not_matter(orbit, define):
     unique = define(unique=True)(sync)
     for same in (

@@ -103,6 +103,7 @@ def test_the_database_refuses_an_end_without_its_task_and_a_state_that_does_not_
 # -- Sending
 
 
+@pytest.mark.smoke
 def test_what_is_due_is_sent_and_keeps_its_task(orbit: InMemoryOrbit) -> None:
     write("a", "b")
 

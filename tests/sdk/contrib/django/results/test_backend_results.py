@@ -59,6 +59,7 @@ def messages(errors: list[Any]) -> list[str]:
     return [error.traceback.splitlines()[-1] for error in errors]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("failures", "status"), [(2, "SUCCESSFUL"), (3, "FAILED")])
 def test_each_failed_attempt_has_one_error(orbit: InMemoryOrbit, task: Any, failures: int, status: str) -> None:
     result = task.enqueue(failures)

@@ -62,6 +62,7 @@ def ask(address=PAGE, method="GET", *, user=None, factory=RequestFactory, **opti
     return match.func(request, **match.kwargs)
 
 
+@pytest.mark.smoke
 def test_the_node_gets_a_signed_request_and_none_of_the_projects_secrets(node):
     headers = dict.fromkeys(["Authorization", "X-Forwarded-Prefix", HEADER], "private")
     headers["Cookie"] = "sessionid=private; csrftoken=private; orbit_site_csrftoken=own"

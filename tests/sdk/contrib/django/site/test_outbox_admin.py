@@ -31,6 +31,7 @@ def entries(orbit, settings, monkeypatch):
     return list(OutboxEntry.objects.all())
 
 
+@pytest.mark.smoke
 def test_one_request_reads_the_states_of_a_page(orbit, entries, admin_client):
     orbit.cancel_task(entries[0].task_id, orbit.get_task(entries[0].task_id).revision)
 

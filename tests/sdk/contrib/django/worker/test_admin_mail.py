@@ -104,6 +104,7 @@ def test_the_link_has_the_address_that_a_browser_uses(orbit: OrbitClient, node, 
     assert f"\n{site}/admin/tasks_app/task/unknown/?incident=" in message.body
 
 
+@pytest.mark.smoke
 def test_a_failed_mail_is_sent_once_by_the_next_workers(orbit: OrbitClient, caplog):
     with mock.patch.object(locmem.EmailBackend, "send_messages", side_effect=ConnectionRefusedError):
         AdminMail(orbit, {}).send_next()

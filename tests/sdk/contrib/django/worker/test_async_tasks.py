@@ -91,6 +91,7 @@ def run() -> Iterator[Run]:
             yield run
 
 
+@pytest.mark.smoke
 def test_tasks_share_a_module_level_client_even_if_they_block(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), KeepAlive) as server:
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()

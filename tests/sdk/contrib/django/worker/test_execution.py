@@ -65,6 +65,7 @@ def finished_signal(orbit: InMemoryOrbit, function: Any, reason: str) -> Any:
     return result
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("reason", "state", "error"),
     [("REQUESTED", "CANCELED", OrbitTaskCanceled), ("DEADLINE", "EXPIRED", OrbitTaskExpired)],

@@ -54,6 +54,7 @@ def families(tenant: Tenant, count: int) -> list[tuple[Offer, Offer]]:
     return list(zip(running[:count], running[count:], strict=True))
 
 
+@pytest.mark.smoke
 def test_a_parent_comes_back_with_the_last_child_however_it_ended(tenant: Tenant, parents: ParentWaker):
     parent_id, (first, second, third) = family(tenant, 3)
     f.finish(second)

@@ -34,6 +34,7 @@ def code(result: Result) -> str:
     return result.code
 
 
+@pytest.mark.smoke
 def test_the_next_attempt_receives_the_recorded_steps_digit_for_digit_and_in_order(tenant: Tenant):
     first = f.running(tenant, retry=SAFE_AT_ONCE)
     assert f.step(first, "price", DONE, "1.10").answer is RECORDED

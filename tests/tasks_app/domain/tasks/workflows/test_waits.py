@@ -20,6 +20,7 @@ from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE_AT_ONCE, SECOND, Tenant
 
 
+@pytest.mark.smoke
 def test_a_waiting_task_holds_nothing_and_comes_back_when_its_time_has_come(tenant: Tenant):
     offer = f.running(tenant, retry=SAFE_AT_ONCE, resource_key="printer")
     task_id, until = offer.task.task_id, f.now() + 3600 * SECOND
@@ -54,6 +55,7 @@ def test_a_report_of_a_wait_that_comes_again_is_known(running: Offer):
     assert f.wait(running, "other").answer is Answer.LOST
 
 
+@pytest.mark.smoke
 def test_a_signal_ends_the_wait_and_reaches_the_next_attempt(tenant: Tenant, running: Offer):
     task_id = running.task.task_id
     f.signal(tenant, task_id, "noted", "1.10")  # before anybody waits

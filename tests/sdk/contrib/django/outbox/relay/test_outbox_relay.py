@@ -36,6 +36,7 @@ def age_entries(days: int) -> None:
     OutboxEntry.objects.update(next_attempt_at=moment, updated_at=moment)
 
 
+@pytest.mark.smoke
 def test_an_urgent_entry_is_sent_first_and_an_old_one_does_not_starve(orbit: InMemoryOrbit) -> None:
     write("old", "second")
     write(*(f"urgent{number}" for number in range(5)), priority=9)

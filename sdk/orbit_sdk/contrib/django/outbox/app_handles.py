@@ -11,7 +11,7 @@ from orbit_sdk.app import App
 from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.app.sending import LegacyForm, Submission
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import schedule_changes
@@ -156,7 +156,7 @@ class OutboxHandle(TaskHandle[Any]):
         return super()._reader() if main_backend is None else main_backend.reader
 
     def _control(self) -> Control:
-        return OutboxControl(self.reference, lambda: self._client)
+        return OutboxControl(self.reference, lambda: self._client, destination_of(None))
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await self.in_database_thread(function)

@@ -10,7 +10,7 @@ from django.db import IntegrityError, connections, router, transaction
 from django.db.models import QuerySet
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.destinations import destination_of, main_policy
+from orbit_sdk.contrib.django.destinations import alias_in, destination_of, main_policy
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.comparison import different_members, is_same_content
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
@@ -139,7 +139,7 @@ def new_entry(
 
 def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
     """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
-    if stored.destination != entry.destination:
+    if alias_in(stored.destination) != alias_in(entry.destination):
         raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
     if different := ", ".join(different_members(stored.request, entry.request, stored.destination)):
         conflict = OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content: {different}")

@@ -101,6 +101,7 @@ def test_the_development_server_sends_only_its_own_entries_of_a_shared_outbox(de
             call_command(*command)
     submit("after", debug=False)
     submit("own", debug=True)
+    submit("before", debug=True)  # A key that production has used is no conflict.
 
     assert relayed() == {"own"}
     call_command(*re.findall(r"\(1 pending\).*`manage.py (.*)`", capsys.readouterr().err)[0].split())

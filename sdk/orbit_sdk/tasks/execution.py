@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any
 
@@ -20,6 +19,7 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.handling.reconciling import Done, checked_answer
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown
+from orbit_sdk.worker.running.django_project import load_django_project
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.processes import PreparedCall
 
@@ -280,7 +280,7 @@ def _run_in_child(load: Callable[[], HandlerFunction], needs_django: bool, ctx: 
 def _load_in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> HandlerFunction:
     try:
         if needs_django and not _is_django_set_up():
-            import_module("django").setup()
+            load_django_project()
             guard_connections()
         return load()
     except Exception as error:

@@ -1,7 +1,11 @@
 """Defines a worker that can announce handlers and queues that were added after it started."""
 
+from collections.abc import Callable
+from dataclasses import replace
+
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
+from orbit_sdk.worker.running.pool import PoolOptions
 from orbit_sdk.worker.runtime import Runtime
 from orbit_sdk.worker.worker import Worker
 
@@ -28,6 +32,22 @@ class ExtensibleWorker(Worker):
                 raise ConfigError(f"a worker has at most {HELLO_QUEUES_MAX} queues")
             self.queue_ids = [*self.queue_ids, queue_id]
         self._call_soon(Runtime.announce, self._profile())
+
+    def use_pool(self, version: str, options: PoolOptions) -> None:
+        """Give the handlers of this version their own child processes."""
+        self._settings = replace(self._settings, pools={**self._settings.pools, version: options})
+
+    def before_connecting(self, callback: Callable[[], None]) -> None:
+        """Take no task until the children are ready and `callback` has returned."""
+        self._settings = replace(self._settings, before_connecting=callback)
+
+    def drain_within(self, seconds: float) -> None:
+        """Drain for at most this long. Safe to call from any thread or a signal handler."""
+        self._call_soon(Runtime.drain_within, seconds)
+
+    @property
+    def is_running(self) -> bool:
+        return self._runtime is not None
 
     @property
     def is_draining(self) -> bool:

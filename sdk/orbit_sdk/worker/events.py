@@ -87,6 +87,7 @@ EVENTS = _PRINTED | {
 _TIMED_OUT = "attempt {attempt_id} of task {task_id} exceeded its timeout of {timeout} s"
 # If an event has the given field and its value is true, this text describes the event instead.
 _VARIANTS = {
+    "draining": ("unlimited", "draining: {running} running"),
     "task_ended": ("waits_for", "{handler} {task_id} ran for {seconds} s and waits for {waits_for}"),
     "task_failed": (
         "will_retry",

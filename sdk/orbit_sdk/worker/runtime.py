@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 
@@ -40,7 +40,7 @@ from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.inquiry_threads import InquiryThreads
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.orphans import guard_against_orphans
-from orbit_sdk.worker.running.processes import ProcessHandlers
+from orbit_sdk.worker.running.pool import Pool, PoolOptions
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.messages import Profile
@@ -51,6 +51,7 @@ __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]
 
 JOIN_SECONDS = 0.5
 TICK_SECONDS = 0.2
+INTERRUPT_SECONDS = 3.0  # for reporting the attempts whose processes were killed at the end of a drain
 QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than the loop reads.
 KEY_HOLDING_SHARE = 0.5  # The part of the drain timeout in which a task with a resource key still begins steps.
 _OBSERVERS_BLOCKED = "the log handlers, signal receivers or cleanup of finished tasks are blocked"
@@ -61,6 +62,8 @@ class RuntimeSettings:
     drain_timeout: float
     with_traceback: bool
     decimals: bool
+    pools: Mapping[str, PoolOptions] = field(default_factory=dict)  # for the handlers of a version
+    before_connecting: Callable[[], None] | None = None  # runs in a thread, once the pools are ready
 
 
 class Runtime:
@@ -94,7 +97,9 @@ class Runtime:
         self._publisher = ChildPublisher(credentials)
         self._threads = ThreadPool(profile.concurrency, name=f"orbit-{profile.worker_name}")
         self._coroutines = CoroutineLoop(name=f"orbit-{profile.worker_name}-coroutines")
-        self._processes = ProcessHandlers(credentials)
+        self._pools: dict[str | None, Pool] = {None: Pool(PoolOptions(), credentials)}
+        self._pools.update({version: Pool(options, credentials) for version, options in settings.pools.items()})
+        self._interrupted: set[Attempt] = set()
         self._database_threads = DatabaseThreads()
         self._stuck = stuck.StuckHandlers()
         self._lingering = LingeringAttempts(self.protocol.leases)
@@ -138,16 +143,18 @@ class Runtime:
         ticker.add_done_callback(self._exit_if_crashed)
         try:
             with guarded_forks():
+                await self._prepare()
                 await self._link.run()
                 await self._wait_for_observers()
         finally:
             ticker.cancel()
-            unfinished = self.protocol.slots.unreported
+            unfinished = self._interrupted.union(self.protocol.slots.unreported)
             for attempt in unfinished:
                 attempt.fail_pending_steps()
             self._threads.stop(timeout=0.0 if unfinished or self._stuck else JOIN_SECONDS)
             self._coroutines.stop()
-            self._processes.stop()
+            for pool in self._pools.values():
+                pool.stop()
             if not unfinished and not self.has_stuck_handlers:  # Otherwise their subprocesses end with this process.
                 orphan_guard.close()
             self._publisher.close()
@@ -156,6 +163,15 @@ class Runtime:
         if self._stopping.error is not None:
             raise self._stopping.error
         return len(unfinished)
+
+    async def _prepare(self) -> None:
+        starting = [child for pool in self._pools.values() for child in pool.fill()]
+        while not all(child.done() for child in starting):
+            if self.protocol.draining:
+                return
+            await asyncio.sleep(TICK_SECONDS / 10)
+        if self._settings.before_connecting is not None and not self.protocol.draining:
+            await asyncio.to_thread(self._settings.before_connecting)
 
     async def _wait_for_observers(self) -> None:
         while len(self._lingering) > self._lingering.hanging(elapsed()):
@@ -172,7 +188,7 @@ class Runtime:
         """Drain and exit. A second call exits immediately. Like `pause` and `announce`, not thread-safe."""
         if StopReason.STOP_REQUESTED in self._stopping.reasons:
             self.drain_ends_at = elapsed()
-            self._link.exit()
+            self._end_drain()
         if self._stopping.stop(elapsed()):
             self._begin_drain()
 
@@ -181,13 +197,35 @@ class Runtime:
         if self._stopping.drain(elapsed()):
             self._begin_drain()
 
+    def drain_within(self, seconds: float) -> None:
+        """Like `drain`, but with a timeout that may be shorter."""
+        self.drain()
+        self._limit_drain(seconds)
+
+    def _limit_drain(self, seconds: float) -> None:
+        self.drain_ends_at = min(self.drain_ends_at or math.inf, elapsed() + seconds)
+        self.loop.call_later(seconds, self._end_drain)
+
+    def _end_drain(self) -> None:
+        """Unlike a thread, a child can be killed, so Orbit need not wait for its lease."""
+        in_children = [one for one in self.protocol.slots if self._run_in.get(one.attempt_id) is RunIn.PROCESS]
+        self._interrupted.update(in_children)
+        for pool in self._pools.values():
+            pool.interrupt()
+        self._exit_once_reported(elapsed() + INTERRUPT_SECONDS)
+
+    def _exit_once_reported(self, latest: float) -> None:
+        if elapsed() >= latest or self._interrupted.isdisjoint(self.protocol.slots):
+            self._link.exit()
+        else:
+            self.loop.call_later(TICK_SECONDS / 10, self._exit_once_reported, latest)
+
     def _begin_drain(self) -> None:
-        self.log_event(
-            "draining", running=self.protocol.slots.running, drain_timeout=f"{self._settings.drain_timeout:g}"
-        )
+        seconds = self._settings.drain_timeout
+        unlimited = {"unlimited": True} if seconds == math.inf else {}
+        self.log_event("draining", running=self.protocol.slots.running, drain_timeout=f"{seconds:g}", **unlimited)
         self.protocol.drain()
-        self.drain_ends_at = elapsed() + self._settings.drain_timeout
-        self.loop.call_later(self._settings.drain_timeout, self._link.exit)
+        self._limit_drain(seconds)
         self._link.exit_if_nothing_to_drain()
         self._link.wake_writer()
 
@@ -229,7 +267,8 @@ class Runtime:
 
     def _on_credentials(self, credentials: Credentials) -> None:
         self._publisher.use(credentials)
-        self._processes.credentials = credentials
+        for pool in self._pools.values():
+            pool.credentials = credentials
 
     def _on_frame(self) -> None:
         self._inquiry_threads.start_taken()
@@ -270,6 +309,8 @@ class Runtime:
                 self._watch_coroutine_loop(now)
             if self._stuck.watching:
                 self._free_stuck_slots(now)
+            for pool in self._pools.values():
+                pool.maintain(now)
             if self._recycling is not None:
                 self._follow_supervisor(self._recycling, now)
             self._link.wake_writer()
@@ -357,9 +398,12 @@ class Runtime:
 
     def _check_limits(self) -> None:
         if self._recycling is not None and not self.protocol.draining:
-            reason = self._recycling.reached_limit(self.protocol.slots.started, self._processes.pids)
+            reason = self._recycling.reached_limit(self.protocol.slots.started, self._child_pids)
             if reason is not None:
                 self._recycle(reason)
+
+    def _child_pids(self) -> list[int]:
+        return [pid for pool in self._pools.values() for pid in pool.pids()]
 
     def _recycle(self, reason: str) -> None:
         """Drain without a time limit: nobody waits for this process, and no running task may be lost."""
@@ -467,9 +511,8 @@ class Runtime:
         on_outcome = partial(self._lingering.note_outcome, attempt)
         with errors_printed(f"running {handler.label}", also=BaseException):  # Without a report, the lease expires.
             if handler.run_in is RunIn.PROCESS:
-                report = self._processes.execute(
-                    handler, context, attempt, with_traceback=with_traceback, on_outcome=on_outcome
-                )
+                pool = self._pools.get(handler.version) or self._pools[None]
+                report = pool.execute(handler, context, attempt, with_traceback=with_traceback, on_outcome=on_outcome)
             else:
                 with fresh_connections():
                     report = execute(handler, context, with_traceback=with_traceback, on_outcome=on_outcome)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from orbit_sdk import ConfigError, Worker
-from orbit_sdk.worker.running import processes
+from orbit_sdk.worker.running import pool, processes
 from tests.sdk.fake_node import QUEUE, FakeNode, running_node
 from tests.sdk.worker import process_handlers
 from tests.sdk.worker.running import MakeWorker
@@ -82,7 +82,7 @@ def test_what_a_dead_child_did_is_not_guessed(
 def test_a_child_that_never_came_up_did_nothing_and_is_reported(
     node: FakeNode, worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(processes, "START_SECONDS_MAX", 0.0)  # no program is loaded as fast as that
+    monkeypatch.setattr(pool, "START_SECONDS_MAX", 0.0)  # no program is loaded as fast as that
     worker.handler("pid", process=True)(process_handlers.tell_pid)
 
     attempt = node.submit("pid")

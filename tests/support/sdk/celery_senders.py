@@ -176,7 +176,7 @@ def round_trip(value, **options):
         orbit.run_pending()
         return {"same": result.get() == ascii(value), "readable": "args" in sent(result)[0]["payload"]}
 
-class Step(bootsteps.Step):
+class Step(bootsteps.ConsumerStep):
     pass
 
 class WithoutCelery:

@@ -58,6 +58,8 @@ def worker(
     if reload and RELOADED not in os.environ:
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     supervised = SupervisedProcess.attach(options)
+    if supervised is not None:
+        supervised.watch_supervisor()
     if session.json:
         use_json_output()
     found = load_worker_target(target)

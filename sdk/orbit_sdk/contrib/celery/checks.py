@@ -19,6 +19,7 @@ from orbit_sdk.contrib.celery.options import NAMES, options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, configured_queues, declared_queues, orbit_backend
 from orbit_sdk.contrib.celery.sending import priority_order
 from orbit_sdk.contrib.celery.transport import EXCHANGE_TYPES
+from orbit_sdk.contrib.celery.worker import bootsteps
 from orbit_sdk.contrib.django.atomic.databases import database_of, require_migration
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
@@ -27,11 +28,10 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.submission_rules import check_submission
 
-_USE_SIGNALS = "Move the code to a signal such as worker_init or worker_ready. For a probe, use --health-addr."
 _NEED_DEFAULT = {
     "task_protocol": ("E011", "Remove it to use protocol 2."),
-    "worker_consumer": ("E013", _USE_SIGNALS),
-    "worker_direct": ("E017", "Give each worker its own queue with `manage.py orbit --queue`."),
+    "worker_consumer": ("E013", "Move the code to a bootstep, or to a signal such as worker_ready."),
+    "worker_direct": ("E017", "Give each worker its own queue with `celery worker -Q`."),
     "beat_enable_remote_control": ("E018", "Remove it, and let your process manager watch beat."),
 }
 _TASK_CLASSES = {
@@ -162,8 +162,9 @@ def _check_app(app: Celery) -> Iterator[CheckMessage]:
             if exchange.type not in EXCHANGE_TYPES:
                 feature = f"the {exchange.type} exchange of the queue {queue.alias or queue.name!r}"
                 yield _unsupported("E012", feature, "Use a direct exchange, and send the task to each queue.")
-    for name in sorted(str(getattr(step, "name", step)) for steps in app.steps.values() for step in steps):
-        yield _unsupported("E013", f"the bootstep {name}", _USE_SIGNALS)
+    for step in bootsteps.in_order([*app.steps["worker"], *app.steps["consumer"]]):
+        if need := bootsteps.unmet_need(step):
+            yield _unsupported("E013", f"the bootstep {step.name}, which needs {need}", f"{bootsteps.ADVICE}.")
     if app.control_cls != CONTROL:
         yield _unsupported("E016", "a custom control class", "Remove it, so that revoke() and ping() reach Orbit.")
 

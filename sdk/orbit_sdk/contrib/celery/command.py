@@ -10,4 +10,4 @@ install()
 @click.command(hidden=True)
 def orbit() -> None:
     """Celery requires a plugin to be a command."""
-    raise click.UsageError("Run `python manage.py orbit` to start Orbit's worker.")
+    raise click.UsageError("Run `celery worker` to start Orbit's worker.")

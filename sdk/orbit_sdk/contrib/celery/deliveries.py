@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from celery.utils.nodenames import default_nodename
 from django.db import connections, transaction
 
 from orbit_sdk.contrib.celery import statements
+from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.django.atomic.databases import has_table
@@ -44,7 +44,7 @@ def begin(ctx: Context, reference: str, on_reopen: Callable[[Delivery], None]) -
         "task_id": task_id,
         "attempt": ctx.attempt,
         "fencing_token": token,
-        "worker": worker_name(os.getppid()),
+        "worker": this_worker().name,
         "pid": os.getpid(),
         "starts_at": time.time(),
     }
@@ -158,12 +158,3 @@ def queue_length(queue: str) -> int:
     if not has_table(entries.database(), Delivery._meta.db_table):
         return 0  # A project's system check may ask before the first `migrate`.
     return Delivery.objects.filter(state=State.WAITING, queue=queue, starts_at__lte=time.time()).count()
-
-
-def node_name() -> str:
-    """Celery's default name for a worker on this host."""
-    return str(default_nodename(None))
-
-
-def worker_name(pid: int) -> str:
-    return f"{node_name()}:{pid}"

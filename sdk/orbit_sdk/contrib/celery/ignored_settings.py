@@ -20,21 +20,17 @@ _EXEMPT = (
     *("broker_url", "broker_read_url", "broker_write_url", "broker_transport", "broker_transport_options"),
     *("worker_log_*", "worker_task_log_*", "worker_hijack_root_logger", "worker_redirect_stdouts"),
     *("worker_disable_rate_limits", "worker_deduplicate_successful_tasks", "worker_direct", "worker_consumer"),
+    *("worker_concurrency", "worker_max_*_per_child", "worker_pool", "worker_pool_start_method"),
+    *("worker_soft_shutdown_timeout", "worker_redirect_stdouts_level", "worker_disable_prefetch"),
 )
 # The first match counts. The broad patterns also cover the settings that later versions of Celery add.
 _IGNORED = {
     "*_send_*_event*": (_EVENTS, _HAS_NO_EVENTS),
     "event_*": (_EVENTS, _HAS_NO_EVENTS),
-    "worker_concurrency": (_WORKER, "Use `manage.py orbit --concurrency`."),
-    "worker_autoscaler": (_WORKER, "Use `manage.py orbit --concurrency`."),
-    "worker_*prefetch*": (_WORKER, "Remove it, or use `manage.py orbit --prefetch`."),
-    "worker_max_tasks_per_child": (_WORKER, "Use `manage.py orbit --max-tasks`."),
-    "worker_max_memory_per_child": (_WORKER, "Use `manage.py orbit --max-memory`, in MiB for the whole worker."),
-    "worker_*soft_shutdown*": (_WORKER, "Use `manage.py orbit --drain-timeout`."),
-    "worker_pool*": (_WORKER, "Remove it. Tasks run in spawned child processes, whose number --concurrency sets."),
+    "worker_autoscaler": (_WORKER, "Remove it. The concurrency is fixed."),
+    "worker_*prefetch*": (_WORKER, "Remove it. Workers prefetch only short tasks."),
     "worker_state_db": (_WORKER, "Remove it. Revoked IDs are stored in your database."),
-    "worker_redirect_stdouts_level": (_WORKER, "Use a logger, because print() is not redirected."),
-    "worker_*": (_WORKER, "Remove it. `manage.py orbit --help` lists the options of Orbit's worker."),
+    "worker_*": (_WORKER, "Remove it. It concerns Celery's own consumer or pool."),
     "CELERY_DB_REUSE_MAX": (_WORKER, "Use CONN_MAX_AGE in DATABASES."),
     "task_queue_max_priority": (_BROKER, _HAS_PRIORITIES),
     **dict.fromkeys(
@@ -45,7 +41,6 @@ _IGNORED = {
 _UNSENT_SIGNALS = {
     "task_unknown": "An unregistered task waits for a worker that has it, and the log says so.",
     "task_rejected": "A message that cannot be read becomes a failed task in Orbit's admin site.",
-    "worker_before_create_process": "Child processes inherit nothing. Use worker_process_init to prepare them.",
 }
 
 

@@ -1,9 +1,10 @@
 """Everything that relies on names or behavior that Celery does not document."""
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import Any
 
 from celery import Celery, Task, _state
@@ -39,6 +40,16 @@ def replace_default_control(path: str) -> None:
             vars(app).pop("control", None)
 
 
+def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
+    """`celery worker` starts `app.Worker`. Unlike the app's other classes, that one has no setting."""
+
+    def worker_class(app: Celery) -> Any:
+        return app.subclass_with_self(path_for(app) or "celery.apps.worker:Worker")
+
+    Celery.Worker = cached_property(worker_class)
+    Celery.Worker.__set_name__(Celery, "Worker")
+
+
 def import_tasks(app: Celery) -> None:
     """Import what a worker imports. Celery would also set Django up again, and run its system checks."""
     for one in all_apps():  # In Celery 5.3, a fixup also reacts to the imports of other apps.
@@ -47,13 +58,26 @@ def import_tasks(app: Celery) -> None:
     app.loader.import_default_modules()
 
 
-def prepare_worker(app: Celery, hostname: str) -> None:
+def leave_connections_to_orbit() -> None:
     """Orbit resets the database connections between tasks, so Celery must leave them alone."""
     for one in all_apps():
         for fixup in _django_fixups(one):
             fixup.install = lambda: None
-    app.loader.init_worker()
+
+
+def prepare_tracing(app: Celery, hostname: str) -> None:
     trace.setup_worker_optimizations(app, hostname)
+
+
+def set_up_child_logging(app: Celery, hostname: str) -> None:
+    """A forked child has its worker's setup, unless the name of the log file contains the child's index."""
+    path = os.environ.get("CELERY_LOG_FILE") or None
+    if path and "%i" in path.lower():
+        app.log.already_setup = False
+    if not app.log.already_setup:
+        redirect_level = os.environ.get("CELERY_LOG_REDIRECT_LEVEL")
+        level = int(os.environ.get("CELERY_LOG_LEVEL") or 0)
+        app.log.setup(level, path, bool(redirect_level), redirect_level, hostname=hostname)
 
 
 def forbid_waiting_for_results() -> None:

@@ -16,6 +16,7 @@ from kombu.common import Broadcast
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
+from orbit_sdk.contrib.celery.identity import this_process
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.errors import ConfigError
 
@@ -42,7 +43,9 @@ def orbit_backend() -> "OrbitBackend":
 
 
 def celery_app() -> Celery:
-    """The app that CELERY_APP names, or else the current one. Raises ConfigError."""
+    """The app of `celery worker`, or else the one that CELERY_APP names, or the current one. Raises ConfigError."""
+    if this_process.app is not None:
+        return this_process.app
     name = orbit_backend().options.get("CELERY_APP") if orbit_backends() else None
     if name is not None:
         return _named_app(name)

@@ -51,7 +51,7 @@ class Channel(virtual.Channel):
         sent = Message(encoded, message["content-type"], message["content-encoding"], headers, properties)
         queue = self._queue_for(exchange, routing_key)
         if queue.endswith(WORKER_DIRECT_QUEUE_FORMAT.format(hostname="")):  # Any worker would serve it.
-            raise unsupported("worker_direct", "Give each worker its own queue with `manage.py orbit --queue`")
+            raise unsupported("worker_direct", "Give each worker its own queue with `celery worker -Q`")
         sending.send(sent, queue)
 
     def _queue_for(self, exchange: str, routing_key: str) -> str:
@@ -85,7 +85,7 @@ class Channel(virtual.Channel):
         raise unsupported("queue_delete()", f"To discard its tasks, run `orbit task cancel-all --queue {queue}`")
 
     def basic_consume(self, *args: object, **options: object) -> NoReturn:
-        advice = "Run `manage.py orbit` instead of `celery worker`, and use Orbit's admin site instead of a monitor"
+        advice = "Run tasks with `celery worker`, and use Orbit's admin site instead of a monitor"
         raise unsupported("consuming from the broker", advice)
 
     basic_get = basic_consume

@@ -87,13 +87,13 @@ def _after_fork_in_child() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         # Ctrl-C reaches the whole process group. It drains the worker, so running tasks must be able to finish.
         signal.signal(signal.SIGINT, lambda number, frame: None)
-        _detach_private_descriptors()
+        detach_private_descriptors()
         django_connections.disown(_forking.connections)
     finally:
         _restore_mask()
 
 
-def _detach_private_descriptors() -> None:
+def detach_private_descriptors() -> None:
     """Point them to the null device. Closing them would free numbers that their objects still use."""
     null = os.open(os.devnull, os.O_RDWR)
     for channel in list(_private):

@@ -14,8 +14,9 @@ from typing import Self
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.stop_signals import STOP_SIGNALS, stop_signals
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.memory import resident_kib
 from orbit_sdk.worker.pulse import Beat
-from orbit_sdk.worker.recycling import Recycling, resident_mib
+from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.forks import detach_on_fork
 from orbit_sdk.worker.runtime import WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
@@ -41,13 +42,15 @@ class SupervisedProcess:
 
     @classmethod
     def attach(cls, options: ProcessOptions) -> Self | None:
-        """Return None unless a supervisor started this process. Call it early: it begins to watch the supervisor."""
+        """Return None unless a supervisor started this process."""
         link = _inherited_socket(SOCKET_VARIABLE)
         if link is None:
             return None
-        process = cls(link, _inherited_socket(PULSE_VARIABLE), options)
-        threading.Thread(target=process._watch_supervisor, name="orbit-supervisor", daemon=True).start()
-        return process
+        return cls(link, _inherited_socket(PULSE_VARIABLE), options)
+
+    def watch_supervisor(self) -> None:
+        """Start the thread that stops this process when the supervisor says so. Call it before any long wait."""
+        threading.Thread(target=self._watch_supervisor, name="orbit-supervisor", daemon=True).start()
 
     def run(self, worker: Worker, *, json: bool) -> int:
         """Run `worker` until it reaches a limit or is stopped. Return the number of attempts left unfinished."""
@@ -57,7 +60,7 @@ class SupervisedProcess:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, lambda *_: self._request_stop())
         self._send(Notice.CONFIGURED)
-        limit, used = self._recycling.max_memory_mib, resident_mib()
+        limit, used = self._recycling.max_memory_mib, resident_kib() // 1024
         if limit is not None and used >= limit:
             EventLog(quiet=False, as_json=json).emit("memory_limit_too_low", limit=limit, used=used)
         worker._recycling = self._recycling

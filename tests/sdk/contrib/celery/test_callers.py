@@ -66,13 +66,13 @@ def run(project, *arguments):
         ("task={'Request': 'own:Request'}", "E014", "Request of one"),
         ("task={'Strategy': lambda *_: None}", "E015", "Strategy of one"),
         ("prepare=lambda app: setattr(app, 'control_cls', 'own:Control')", "E016", "control class"),
-        ("worker_direct=True", "E017", "--queue"),
+        ("worker_direct=True", "E017", "-Q"),
         ("beat_enable_remote_control=True", "E018", "beat_enable_remote_control"),
         (f"broker_url='{OTHER_BROKER}'", "W001", "orbit://"),
         (f"broker_write_url='{OTHER_BROKER}'", "W001", "broker_write_url"),
         (f"environ=dict(CELERY_BROKER_URL='{OTHER_BROKER}')", "W001", "environment variable CELERY_BROKER_URL"),
         ("broker_transport='memory'", "W001", "broker_transport"),
-        ("worker_concurrency=2", "W002", "--concurrency"),
+        ("worker_prefetch_multiplier=1", "W002", "short tasks"),
         ("worker_lost_wait=1", "W002", "worker_lost_wait"),
         ("broker_password='secret'", "W003", "broker_password"),
         (f"broker_read_url='{OTHER_BROKER}'", "W003", "broker_read_url"),
@@ -345,7 +345,10 @@ def test_celery_call_applies_the_options_of_a_task_that_is_not_imported(project,
 
 @pytest.mark.parametrize(
     ("command", "status", "words"),
-    [("inspect ping", 0, "2 nodes online"), ("purge -f", 1, "cancel-all"), ("worker", 1, "manage.py orbit")],
+    [
+        ("inspect ping", 0, "2 nodes online"),
+        ("purge -f", 1, "cancel-all"),
+    ],
 )
 def test_the_celery_program_answers_or_gives_advice(project, web, command, status, words):
     web("add_workers()")

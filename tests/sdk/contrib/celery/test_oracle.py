@@ -92,15 +92,15 @@ def test_a_hard_time_limit_has_the_same_hooks_and_signals_but_each_once(with_dat
     assert orbit == sorted(set(celery))
 
 
-def test_worker_signals_agree_except_that_children_repeat_the_startup(with_database):
-    for report, of_child in zip(with_database, (CHILD, STARTUP + CHILD), strict=True):
+def test_worker_signals_agree(with_database):
+    for report in with_database:
         by_process = defaultdict(list)
         for entry in report["signals"]:
             by_process[entry["pid"]].append(entry["signal"])
         main, *others = by_process.values()
 
         assert main == [*STARTUP, "worker_ready", "worker_shutting_down", "worker_shutdown"]
-        assert of_child in others
+        assert CHILD in others
 
 
 def test_worker_signals_have_the_same_arguments(with_database):

@@ -18,7 +18,8 @@ from orbit_sdk.contrib.celery import deliveries, internals, revocations
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
-from orbit_sdk.contrib.celery.worker import lifecycle, rate_limits, requests, results, time_limits
+from orbit_sdk.contrib.celery.worker import rate_limits, requests, results, time_limits
+from orbit_sdk.contrib.celery.worker.bootsteps import Consumer
 from orbit_sdk.contrib.celery.worker.tracing import PolicyRetry, Trace
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.pooling import release_connections
@@ -116,7 +117,7 @@ class _Run:
         self._trace = Trace(request, delivery, self._call, self._commit)
 
     def run(self) -> Ending:
-        signals.task_received.send(sender=lifecycle.sender_for(self._request.app), request=self._request)
+        signals.task_received.send(sender=Consumer(self._request.app, self._request.hostname), request=self._request)
         try:
             with (
                 waiting_for_database(lambda: self._ctx.cancelled),

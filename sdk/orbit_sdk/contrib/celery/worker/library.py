@@ -1,6 +1,8 @@
 """Adds the project's Celery tasks to `manage.py orbit`, each as a handler under its own name."""
 
+import logging
 import threading
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
 
@@ -10,14 +12,16 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.messages import VERSION
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, declared_queues
-from orbit_sdk.contrib.celery.worker import lifecycle
+from orbit_sdk.contrib.celery.worker.controller import Controller, ManagedController, set_up_logging
 from orbit_sdk.contrib.celery.worker.execution import reconciler_for, run_attempt
 from orbit_sdk.contrib.celery.worker.follower import Follower
-from orbit_sdk.contrib.celery.worker.loading import load_in_child
+from orbit_sdk.contrib.celery.worker.loading import load_in_child, prepare_tasks
 from orbit_sdk.tasks.execution import register
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.handling.handlers import Handlers
+
+_log = logging.getLogger("orbit_sdk.celery")
 
 
 class CeleryTasks:
@@ -26,36 +30,63 @@ class CeleryTasks:
     version = VERSION
     advice = "Add its module to Celery's setting `imports`, or deploy the code that defines it, and restart the worker."
 
+    def __init__(
+        self,
+        controller: Controller | None = None,
+        queues: Iterable[str] = (),
+        through: Callable[..., object] | None = None,
+    ) -> None:
+        """`celery worker` passes its running controller, its queues, and what calls the tasks of its solo pool."""
+        self._controller = controller
+        self._queues = set(queues)
+        self._through = through
+
     @cached_property
     def _app(self) -> Celery:
         return celery_app()
 
     @property
     def queues(self) -> set[str]:
-        return declared_queues(self._app)
+        return declared_queues(self._app) | self._queues
 
     @property
     def options(self) -> list[TaskOptions]:
         return [options_of(task) for task in all_tasks(self._app).values()]
 
     def register(self, handlers: Handlers) -> None:
+        in_children = self._controller is None or self._controller.has_children
         for name, task in list(all_tasks(self._app).items()):
             options = options_of(task)
+            run = partial(run_attempt, task, options)
             register(
                 handlers,
-                partial(run_attempt, task, options),
+                run if self._through is None else partial(self._through, run),
                 name=name,
                 version=VERSION,
-                options=TaskOptions(process=True).over(options),
+                options=TaskOptions(process=in_children).over(options),
                 load=partial(load_in_child, name),
                 reconcile=reconciler_for(task, options),
             )
 
-    def set_up(self) -> None:
-        lifecycle.set_up(self._app)
+    def set_up_supervisor(self) -> None:
+        prepare_tasks(self._app)
+        set_up_logging(self._app)
+
+    def running(self, concurrency: int) -> AbstractContextManager[None]:
+        self._controller = ManagedController(self._app, concurrency)
+        return self._controller.running()
 
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> AbstractContextManager[None]:
-        return lifecycle.serving(self._app, worker, client)
+        assert self._controller is not None
+        self._warn_about_long_tasks(worker.drain_timeout)
+        return self._controller.serving(worker, client)
+
+    def _warn_about_long_tasks(self, drain_timeout: float) -> None:
+        limits = {name: task.time_limit or task.soft_time_limit or 0 for name, task in self._app.tasks.items()}
+        longest = max(limits, key=lambda name: (float(limits[name]), not name.startswith("celery.")))
+        if float(limits[longest]) > drain_timeout:
+            message = "The time limit of %s is %s s, but a shutdown stops tasks after %g s. Raise --drain-timeout."
+            _log.warning(message, longest, limits[longest], drain_timeout)
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
         Follower(self._app, client).run(stopping)

@@ -1,18 +1,70 @@
-"""Loads a task in a child process, which imports this module before Django is set up."""
+"""Prepares a child process as Celery's prefork pool does. A spawned child imports this before Django is set up."""
 
+import multiprocessing
+import os
+import signal
+from collections.abc import Iterable
+from dataclasses import replace
 from functools import cache, partial
+from multiprocessing.util import Finalize
 
+import billiard
+from celery import Celery, platforms, signals
+from celery.app.utils import find_app
+
+from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
 from orbit_sdk.tasks.execution import HandlerFunction
+from orbit_sdk.worker.databases.guard import guard_connections
+from orbit_sdk.worker.running.django_project import load_django_project
+
+
+def set_up(index: int, kind: str = "Fork") -> None:
+    from orbit_sdk.contrib.celery.worker import time_limits
+
+    app, hostname = celery_app(), this_worker().hostname
+    app.set_current()
+    billiard.current_process().index = index
+    multiprocessing.current_process().name = billiard.current_process().name = f"{kind}PoolWorker-{index + 1}"
+    platforms.set_mp_process_title("celeryd", hostname=hostname)
+    guard_connections()
+    internals.forbid_waiting_for_results()
+    time_limits.handle_signals()
+    signal.signal(signal.SIGQUIT, lambda number, frame: None)  # The worker decides how a cold stop ends a task.
+    app.loader.init_worker_process()
+    internals.set_up_child_logging(app, hostname)
+    signals.worker_process_init.send(sender=hostname)
+    shut_down = partial(signals.worker_process_shutdown.send, sender=hostname, pid=os.getpid(), exitcode=0)
+    Finalize(None, shut_down, exitpriority=0)
+
+
+def set_up_spawned(worker: Identity, app_path: str | None, modules: Iterable[str], index: int) -> None:
+    """As in Celery, the signals of the worker's startup are not sent again."""
+    this_process.identity = worker
+    this_process.app = find_app(app_path) if app_path else None
+    load_django_project()
+    app = celery_app()
+    prepare_tasks(app)
+    for module in modules:
+        app.loader.import_task_module(module)
+    set_up(index, "Spawn")
+
+
+def prepare_tasks(app: Celery) -> None:
+    """Make the tasks runnable in a process that neither has a `Controller` nor was forked from one."""
+    all_tasks(app)
+    internals.leave_connections_to_orbit()
+    app.loader.init_worker()
+    internals.prepare_tracing(app, this_worker().hostname)
 
 
 @cache
 def load_in_child(name: str) -> HandlerFunction:
     from orbit_sdk.contrib.celery.worker.execution import run_attempt
-    from orbit_sdk.contrib.celery.worker.lifecycle import set_up_child
 
-    app = celery_app()
-    set_up_child(app)
-    task = all_tasks(app)[name]
+    if this_process.identity is None:  # After an upgrade in place, a worker of 1.6.0 has spawned this child.
+        set_up_spawned(replace(this_worker(), pid=os.getppid()), None, (), 0)
+    task = all_tasks(celery_app())[name]
     return partial(run_attempt, task, options_of(task))

@@ -13,6 +13,7 @@ from django.db import connections, transaction
 
 from orbit_sdk.contrib.celery import deliveries, internals
 from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.django.outbox import entries
@@ -27,7 +28,7 @@ def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
     """Raises Fail if the message cannot be decoded, or if `accept_content` forbids that."""
     received = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
     try:
-        request = Request(received, app=task.app, task=task, hostname=deliveries.node_name())
+        request = Request(received, app=task.app, task=task, hostname=this_worker().hostname)
         request.request_dict.update(received.payload[2] or {}, is_eager=False)
     except Exception as error:  # A serializer can raise anything.
         raise Fail(type(error).__name__, f"the message cannot be read: {text_of(error)}") from error

@@ -14,6 +14,7 @@ from celery.worker.request import Request
 from django.db import Error as DatabaseError
 
 from orbit_sdk.contrib.celery import revocations
+from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.context import Context
@@ -51,7 +52,8 @@ def handle_signals() -> None:
 def call_limited(request: Request, function: Callable[[], object], *, retries_timeout: bool) -> object:
     """Call a task's function. After Terminated, the caller must wait until the worker kills this process."""
     hard, soft = request.time_limits
-    hard, soft = hard or request.task.time_limit or math.inf, soft or request.task.soft_time_limit or math.inf
+    hard = hard or request.task.time_limit or this_worker().time_limit or math.inf
+    soft = soft or request.task.soft_time_limit or this_worker().soft_time_limit or math.inf
     started_at = time.monotonic()
     overseer = _Overseer(str(request.id), started_at + soft, started_at + hard, hard, retries_timeout)
     _terminated.clear()

@@ -22,8 +22,11 @@ class TaskLibrary(Protocol):
     @property
     def options(self) -> list[TaskOptions]: ...
 
-    def set_up(self) -> None:
-        """Prepare a process of the command, before its worker is created."""
+    def running(self, concurrency: int) -> AbstractContextManager[None]:
+        """Surrounds the life of a process with a worker. Orbit has started no thread yet, so it may fork."""
+
+    def set_up_supervisor(self) -> None:
+        """Prepare a process that only supervises workers."""
 
     def register(self, handlers: Handlers) -> None: ...
 
@@ -31,7 +34,7 @@ class TaskLibrary(Protocol):
         """Surrounds the run of each worker."""
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
-        """Keep the library's own records up to date. This is a background job."""
+        """Keep the library's own records up to date. This is a background job of each worker."""
 
     def catch_up(self, client: OrbitClient) -> None:
         """Do what `follow` has not done yet, before `--burst` exits."""

@@ -17,6 +17,7 @@ from orbit_sdk.contrib.django.server.guards import guard_for
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.burst import BurstOutbox, with_database
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
+from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
@@ -38,10 +39,10 @@ CONNECT_SECONDS = 2.0
 class ProjectService:
     """The tasks of the backend `alias`, with a client for its Orbit. Close `client` after use. Raises ConfigError."""
 
-    def __init__(self, alias: str, warn: Callable[[str], None]) -> None:
+    def __init__(self, alias: str, warn: Callable[[str], None], libraries: list[TaskLibrary] | None = None) -> None:
         self._alias = alias
         self._warn = warn
-        self._tasks = ProjectTasks(alias)
+        self._tasks = ProjectTasks(alias, libraries)
         credentials = connection.find_credentials(self._tasks.backend.options)
         release_pooled_connections()
         self.client = OrbitClient.from_credentials(
@@ -79,7 +80,6 @@ class ProjectService:
             DatabaseWatch(is_routine=has_relay).run,
             RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
-            *(partial(library.follow, self.client) for library in self._tasks.libraries if not is_burst),
         ]
         if has_relay and not is_burst:
             jobs.append(partial(self._relay().run, report=health.record_round, is_saturated=is_saturated))
@@ -125,8 +125,6 @@ class ProjectService:
         This waits up to `wait_seconds` until Orbit is reachable, because a worker needs the ids of its queues.
         """
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
-        for library in self._tasks.libraries:
-            library.set_up()
         has_warned, gives_up_at = False, time.monotonic() + wait_seconds
         while True:
             try:
@@ -168,11 +166,13 @@ class ProjectService:
         return list(dict.fromkeys(queues))
 
     @contextmanager
-    def serving(self, worker: ExtensibleWorker) -> Iterator[None]:
+    def serving(self, worker: ExtensibleWorker, *, is_burst: bool = False) -> Iterator[None]:
         """Surround the run of `worker` in this process."""
         with ExitStack() as entered:
             for library in self._tasks.libraries:
                 entered.enter_context(library.serving(worker, self.client))
+                if not is_burst:  # It calls the project's hooks, which need a process that was set up as a worker.
+                    entered.enter_context(in_background(partial(library.follow, self.client), on_failure=worker.drain))
             yield
 
     @contextmanager

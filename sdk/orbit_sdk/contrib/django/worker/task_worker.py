@@ -15,7 +15,7 @@ from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, declared_task, read_payload
 from orbit_sdk.contrib.django.server.discovery import node_finder
 from orbit_sdk.contrib.django.worker.execution import register_task
-from orbit_sdk.contrib.django.worker.libraries import libraries_of
+from orbit_sdk.contrib.django.worker.libraries import TaskLibrary, libraries_of
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
@@ -37,14 +37,14 @@ class ProjectTasks:
     Raises ConfigError if the backend is not an OrbitBackend.
     """
 
-    def __init__(self, alias: str = "default") -> None:
+    def __init__(self, alias: str = "default", libraries: list[TaskLibrary] | None = None) -> None:
         self.backend = orbit_backend(alias)
         self.tasks = discover(alias)
         modules = {f"{app.name}.tasks" for app in apps.get_app_configs()}
         modules.update(task.func.__module__ for task in self.tasks.values())
         defined = [value for name in modules if name in sys.modules for value in vars(sys.modules[name]).values()]
         self._apps = {id(value): value for value in defined if isinstance(value, App)}
-        self.libraries = libraries_of(alias)
+        self.libraries = libraries_of(alias) if libraries is None else libraries
 
     @property
     def apps(self) -> list[App]:

@@ -3,12 +3,13 @@
 It can also start an Orbit node. With DEBUG, it then restarts the worker when the code changes.
 """
 
+import logging
 import os
 import signal
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -23,6 +24,7 @@ from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, l
 from orbit_sdk.contrib.django.server.guards import admit_worker, development_guard, guard_for
 from orbit_sdk.contrib.django.server.options import project_folder
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
+from orbit_sdk.contrib.django.worker.libraries import TaskLibrary, libraries_of
 from orbit_sdk.contrib.django.worker.serving import ProjectService
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
@@ -33,12 +35,15 @@ from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.events import EventLog
-from orbit_sdk.worker.json_output import use_json_output
+from orbit_sdk.worker.json_output import inherit_json_output, is_console, use_json_output
+from orbit_sdk.worker.running.django_project import load_checked_modules
 from orbit_sdk.worker.supervision.burst import PATIENCE_SECONDS, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS
+
+LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 
 
 class Command(BaseCommand):
@@ -49,6 +54,7 @@ class Command(BaseCommand):
     )
 
     starts_node = True  # for the NODE option, and in development if no Orbit is configured
+    reloads = True  # with DEBUG
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="backend alias in TASKS")
@@ -65,6 +71,7 @@ class Command(BaseCommand):
         parser.add_argument("--drain-timeout", type=float, default=DEFAULT_DRAIN_SECONDS, metavar="SECONDS")
         parser.add_argument("--health-addr", metavar="[HOST:]PORT", help="answer /livez and /readyz on this address")
         parser.add_argument("--burst", action="store_true", help="run what is due, then exit")
+        parser.add_argument("--loglevel", type=str.upper, choices=LOG_LEVELS, help="log to the console from this level")
         parser.add_argument("--json", action="store_true", help="print each line as JSON")
         parser.add_argument(
             "--no-relay", action="store_true", help="do not relay the outbox; another process or the node does it"
@@ -77,7 +84,8 @@ class Command(BaseCommand):
         return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        guard_connections()
+        if options.get("loglevel"):
+            _log_to_console(options["loglevel"])
         with command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
             supervised = SupervisedProcess.attach(processes)
@@ -85,9 +93,9 @@ class Command(BaseCommand):
             is_development = self.starts_node and settings.DEBUG and needs_node
             if supervised is not None:
                 self._run_supervised(supervised, options)
-            elif is_development and not options["burst"]:
+            elif is_development and self.reloads and not options["burst"]:
                 self._run_development(options["backend"])
-            elif self._reloads(options):
+            elif self.reloads and self._reloads(options):
                 self._run_reloading(options["backend"], self._warn if options["json"] else self._report)
             else:
                 # After call_command(), the calling program decides what happens to its process.
@@ -101,10 +109,34 @@ class Command(BaseCommand):
                     )
                 with (
                     restarting_when_stuck(_command_line()) if is_program else nullcontext(),
+                    self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
                     serving_health(options["health_addr"]) as health,
                     node,
                 ):
-                    self._serve(processes, health, options)
+                    self._serve(ProjectService(options["backend"], self._warn, libraries), processes, health, options)
+
+    @contextmanager
+    def _prepared(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
+        """The libraries come first because they may fork, and even closing a guarded connection starts a thread."""
+        with self.start_libraries(options, runs_worker=runs_worker) as libraries:
+            guard_connections()
+            yield libraries
+
+    @contextmanager
+    def start_libraries(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
+        libraries = libraries_of(options["backend"])
+        if libraries and options["skip_checks"] and not self._called_from_command_line:  # type: ignore[attr-defined]
+            load_checked_modules()  # `call_command()` skips the checks unasked.
+        with ExitStack() as running:
+            for library in libraries:
+                if runs_worker:
+                    running.enter_context(library.running(options["concurrency"]))
+                else:
+                    library.set_up_supervisor()
+            yield libraries
+
+    def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
+        _require_finished(run_unsupervised(worker, json=options["json"]))
 
     def _reloads(self, options: dict[str, Any]) -> bool:
         """Health checks mark a deployment, and must be answered by the process that starts the node."""
@@ -114,6 +146,7 @@ class Command(BaseCommand):
 
     def _run_reloading(self, alias: str, report: Callable[[str], None]) -> None:
         """Start the node of NODE, and run this command again in a child process."""
+        guard_connections()
         with production_node(alias, report):
             if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A closing terminal does not signal the child.
                 signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
@@ -123,6 +156,7 @@ class Command(BaseCommand):
 
     def _run_development(self, alias: str) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
+        guard_connections()
         with self._development_node(alias) as environ:
             run_reloading(_command_line(), connection.development_folder().parent, environ)
 
@@ -172,9 +206,10 @@ class Command(BaseCommand):
     def _warn(self, message: str) -> None:
         self.stderr.write(f"orbit: {message}")
 
-    def _serve(self, processes: ProcessOptions, health: Health, options: dict[str, Any]) -> None:
+    def _serve(
+        self, service: ProjectService, processes: ProcessOptions, health: Health, options: dict[str, Any]
+    ) -> None:
         """Run the background jobs, and either the worker or the supervisor of the worker processes."""
-        service = ProjectService(options["backend"], self._warn)
         with service.client:
             admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
@@ -200,7 +235,7 @@ class Command(BaseCommand):
                     worker.on_beat = health.record_beat
                     with (
                         in_background(*jobs, partial(burst.run, drain=worker.drain), on_failure=worker.drain),
-                        service.serving(worker),
+                        service.serving(worker, is_burst=True),
                     ):
                         _require_finished(run_unsupervised(worker, json=options["json"], is_done=lambda: burst.is_done))
                 else:
@@ -210,7 +245,7 @@ class Command(BaseCommand):
                         service.discovering_tasks(worker),
                         service.serving(worker),
                     ):
-                        _require_finished(run_unsupervised(worker, json=options["json"]))
+                        self.run_worker(worker, options)
 
     def _list_queues(self, service: ProjectService) -> None:
         """The worker does not need the list, so it also starts if the node is not up yet or the file is read-only."""
@@ -220,14 +255,25 @@ class Command(BaseCommand):
             self._warn(f"new queues cannot be listed in {connection.development_credentials()}: {error}")
 
     def _run_supervised(self, supervised: SupervisedProcess, options: dict[str, Any]) -> None:
-        service = ProjectService(options["backend"], self._warn)
-        with service.client:
-            worker = _create_worker(service, options)
-            if options["burst"]:
-                take_shared_name(worker)
-            release_connections()
-            with service.discovering_tasks(worker), service.serving(worker):
-                _require_finished(supervised.run(worker, json=options["json"]))
+        with self._prepared(options, runs_worker=True) as libraries:
+            supervised.watch_supervisor()
+            service = ProjectService(options["backend"], self._warn, libraries)
+            with service.client:
+                worker = _create_worker(service, options)
+                if options["burst"]:
+                    take_shared_name(worker)
+                release_connections()
+                with service.discovering_tasks(worker), service.serving(worker, is_burst=options["burst"]):
+                    _require_finished(supervised.run(worker, json=options["json"]))
+
+
+def _log_to_console(level: str) -> None:
+    root = logging.getLogger()
+    root.setLevel(level)
+    logging.getLogger("orbit_sdk").setLevel(level)
+    if not any(map(is_console, root.handlers)):
+        root.addHandler(logging.StreamHandler())
+        inherit_json_output()
 
 
 def _create_worker(service: ProjectService, options: dict[str, Any]) -> ExtensibleWorker:

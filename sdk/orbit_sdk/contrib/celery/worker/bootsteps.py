@@ -1,0 +1,114 @@
+"""Runs a project's bootsteps. Orbit takes the place of Celery's own, so requiring one of those only sets the order."""
+
+import logging
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from graphlib import TopologicalSorter
+from typing import Any
+
+from celery import Celery
+from celery.bootsteps import ConsumerStep, Step
+from celery.utils.imports import symbol_by_name
+from django.conf import settings
+from kombu.asynchronous.timer import Timer
+
+from orbit_sdk.contrib.celery.errors import unsupported
+from orbit_sdk.contrib.django.pooling import release_connections
+
+_log = logging.getLogger("orbit_sdk.celery")
+CHECK_ID = "orbit_celery.E013"
+ADVICE = "A bootstep gets app, hostname and timer. Move other code to a signal such as worker_ready"
+TIMER_SECONDS_MAX = 0.5  # until the timer notices a new entry
+
+
+@dataclass(eq=False)
+class Consumer:
+    """Takes the place of Celery's consumer in bootsteps and signals."""
+
+    app: Celery
+    hostname: str
+    timer: Timer | None = None
+    controller: Any = None
+    steps: list[Step] = field(default_factory=list)
+
+
+class Bootsteps:
+    """The steps of the worker or of the consumer. Celery's worker creates this as its blueprint."""
+
+    def __init__(self, steps: Iterable[type[Step] | str], **callbacks: object) -> None:
+        self._kinds = in_order(steps)
+        self.steps: dict[str, Step] = {}  # Signals hold only weak references to a step's receivers.
+        self._visited: list[Step] = []
+        self._started: list[Step] = []
+
+    def apply(self, parent: Any, **options: object) -> None:
+        """Create the steps. Those that can be started add themselves to `parent.steps`. Raises Unsupported."""
+        for kind in self._kinds:
+            with _naming(kind):
+                if need := unmet_need(kind):
+                    raise TypeError(f"it needs {need}")
+                self.steps[kind.name] = kind(parent, **options)
+        for step in self.steps.values():
+            with _naming(type(step)):
+                step.include(parent)
+
+    def start(self, parent: Any, only: Callable[[Step], bool] = lambda step: True) -> None:
+        """Start the steps that no earlier call has started. Raises Unsupported."""
+        for step in [one for one in parent.steps if one not in self._visited and only(one)]:
+            self._visited.append(step)
+            with _naming(type(step)):
+                step.start(parent)
+                self._started.append(step)
+
+    def stop(self, parent: Any, *methods: str) -> None:
+        for method in methods:
+            for step in self._started if method == "close" else reversed(self._started):
+                try:
+                    if hasattr(step, method):
+                        getattr(step, method)(parent)
+                except Exception:
+                    _log.exception("The method %s() of the bootstep %s failed.", method, step.name)
+
+    def human_state(self) -> str:
+        """Celery's worker shows this in its `repr()`."""
+        return "on Orbit"
+
+
+def in_order(steps: Iterable[type[Step] | str]) -> list[type[Step]]:
+    """The project's steps, each after those that it requires."""
+    required: dict[type[Step], list[type[Step]]] = {}
+    pending = sorted(map(symbol_by_name, steps), key=str)
+    for kind in pending:
+        if kind not in required:
+            required[kind] = [symbol_by_name(one) for one in kind.requires]
+            pending.extend(required[kind])
+    return [kind for kind in TopologicalSorter(required).static_order() if not kind.__module__.startswith("celery.")]
+
+
+def unmet_need(kind: type[Step]) -> str | None:
+    if issubclass(kind, ConsumerStep):
+        return "a connection to a broker"
+    return "Celery's event loop" if hasattr(kind, "register_with_event_loop") else None
+
+
+@contextmanager
+def _naming(kind: type[Step]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        refusal = unsupported(f"the bootstep {kind.name}: {type(error).__name__}: {error}", ADVICE)
+        if CHECK_ID not in settings.SILENCED_SYSTEM_CHECKS:
+            raise refusal from error
+        _log.warning("%s", refusal)
+
+
+def run_timer(timer: Timer, stopping: threading.Event) -> None:
+    """A background job. The timer has no thread of its own, so steps can use it before the template is forked."""
+    for delay, entry in timer:
+        if entry is not None:
+            timer.apply_entry(entry)
+            release_connections()
+        if stopping.wait(min(delay or 0.0, TIMER_SECONDS_MAX)):
+            return

@@ -1,0 +1,204 @@
+"""Starts and stops a process as Celery's worker does: its settings, signals, logging, bootsteps and children.
+
+Celery's own class reads the options and sends the first signals. Orbit's worker replaces its consumer and its pool.
+"""
+
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+
+from celery import Celery, signals
+from celery.apps.worker import Worker as CeleryWorker
+from kombu.asynchronous.timer import Timer
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
+from orbit_sdk.contrib.celery.messages import VERSION
+from orbit_sdk.contrib.celery.project import all_tasks
+from orbit_sdk.contrib.celery.worker import loading, losses
+from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_timer
+from orbit_sdk.contrib.celery.worker.presence import Presence
+from orbit_sdk.contrib.django.pooling import close_before_fork, release_connections
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.worker import events
+from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.background import JobFailed, in_background
+from orbit_sdk.worker.json_output import inherit_json_output
+from orbit_sdk.worker.running.children import spawn
+from orbit_sdk.worker.running.pool import PoolOptions
+from orbit_sdk.worker.running.processes import Routine
+from orbit_sdk.worker.running.template import Template
+
+_log = logging.getLogger("orbit_sdk.celery")
+WATCH_SECONDS = 0.2
+
+
+class Shutdown(NamedTuple):
+    """The arguments of `worker_shutting_down`."""
+
+    sig: str = "SIGTERM"
+    how: str = "Warm"
+    exitcode: int = 0
+
+
+class Controller(CeleryWorker):
+    """The sender of `worker_init`, and the parent of the worker's bootsteps. Raises ConfigError."""
+
+    Blueprint = Bootsteps
+    app_path: str | None = None  # the value of `celery --app`
+    fails_lost_tasks = False  # Otherwise a plain task whose child dies becomes UNKNOWN.
+    keeps_exit_handlers = True  # See `Template`.
+    heartbeat_seconds = 5.0
+
+    def __init__(self, app: Celery, **options: Any) -> None:
+        self.timer = Timer()
+        self.shutdown = Shutdown()
+        self._template: Template | None = None
+        self._is_ready = False
+        self._announced: Shutdown | None = None
+        all_tasks(app)
+        internals.leave_connections_to_orbit()
+        super().__init__(app, **{**options, "use_eventloop": False})
+        this_process.identity = Identity(self.hostname, os.getpid(), self.time_limit, self.soft_time_limit)
+        self.consumer = Consumer(app, self.hostname, self.timer, self)
+        self._consumer_steps = Bootsteps(app.steps["consumer"])
+        self._consumer_steps.apply(self.consumer, **self.options)
+
+    @property
+    def has_children(self) -> bool:
+        return True
+
+    def install_platform_tweaks(self, worker: object) -> None:
+        """Celery's signal handlers would act on its own consumer."""
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Enter the block before Orbit starts a thread or guards a connection, because the template is forked here."""
+        with ExitStack() as stack:
+            self.on_start()
+            if self.pidlock is not None:
+                stack.callback(self.pidlock.release)
+            stack.callback(self._stop)
+            self.blueprint.start(self, only=lambda step: not step.requires)  # Children inherit what these set up.
+            self.start_processes(stack)
+            self.blueprint.start(self)
+            stack.enter_context(in_background(partial(run_timer, self.timer)))
+            yield
+
+    def start_processes(self, stack: ExitStack) -> None:
+        can_fork = sys.platform not in ("darwin", "win32")  # The libraries of macOS do not survive a fork.
+        if self.has_children and can_fork and getattr(self, "pool_start_method", "fork") == "fork":
+            signals.worker_before_create_process.send(sender=self)
+            close_before_fork()
+            try:
+                self._template = Template(keeps_exit_handlers=self.keeps_exit_handlers)
+            except OSError as error:
+                raise OrbitError(f"the template process cannot be forked: {error}") from error
+            stack.callback(self._template.close)
+
+    def _stop(self) -> None:
+        self.on_close()
+        self.blueprint.stop(self, "close", "terminate" if self.shutdown.how == "Cold" else "stop")
+
+    @contextmanager
+    def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
+        """Surround the run of Orbit's worker."""
+        if self.has_children:
+            worker.use_pool(VERSION, self._pool_options(worker.concurrency))
+        self.presence = Presence(self.app, worker, client)
+        jobs = (self.presence.run, partial(self._send_signals, worker), self._watch_template)
+        try:
+            self._consumer_steps.start(self.consumer)
+            release_connections()
+            with in_background(*jobs, on_failure=worker.drain):
+                yield
+        finally:
+            self._announce_shutdown()
+            self._consumer_steps.stop(self.consumer, "close", "stop", "shutdown")
+            signals.worker_shutdown.send(sender=self)
+            self.presence.end()
+
+    def _pool_options(self, size: int) -> PoolOptions:
+        if self._template is None:
+            set_up = partial(loading.set_up_spawned, this_worker(), self.app_path, self.app.conf.include)
+        else:
+            set_up = partial(loading.set_up)
+        return PoolOptions(
+            start=spawn if self._template is None else self._template.start,
+            size=size,
+            routine=Routine(
+                set_up, max_tasks=_limit(self.max_tasks_per_child), max_memory_kib=_limit(self.max_memory_per_child)
+            ),
+            on_loss=partial(losses.report, self.app, fails_plain_tasks=self.fails_lost_tasks),
+        )
+
+    def _watch_template(self, stopping: threading.Event) -> None:
+        while self._template is not None and not stopping.wait(WATCH_SECONDS):
+            if not self._template.is_alive:
+                raise JobFailed(f"the template process {self._template.pid}, which forks the children, has died")
+
+    def _send_signals(self, worker: ExtensibleWorker, stopping: threading.Event) -> None:
+        beat_at = 0.0
+        while not stopping.wait(WATCH_SECONDS):
+            if worker.is_draining:
+                self._announce_shutdown()
+            if worker.connected and self.presence.is_listed and time.monotonic() >= beat_at:
+                beat_at = time.monotonic() + self.heartbeat_seconds
+                self.announce_ready()
+                signals.heartbeat_sent.send(sender=self.consumer)
+            release_connections()
+
+    def announce_ready(self) -> None:
+        if not self._is_ready:
+            self._is_ready = True
+            self.ready_callback(self.consumer)
+
+    def _announce_shutdown(self) -> None:
+        if self._announced != self.shutdown:
+            self._announced = self.shutdown
+            signals.worker_shutting_down.send(sender=self.hostname, **self.shutdown._asdict())
+
+
+def _limit(setting: int | str | None) -> int | None:
+    """A setting that comes from the environment is a string."""
+    return int(setting or 0) or None
+
+
+class ManagedController(Controller):
+    """The controller of `manage.py orbit`, whose own flags choose the concurrency, the queues and the output."""
+
+    def __init__(self, app: Celery, concurrency: int) -> None:
+        super().__init__(app, concurrency=concurrency, pool="prefork", redirect_stdouts=False)
+
+    def on_before_init(self, **options: object) -> None:
+        """Celery would also refuse to accept pickle as root."""
+        self.quiet = True
+        internals.prepare_tracing(self.app, self.hostname)
+        signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options={})
+
+    def setup_logging(self, colorize: bool | None = None) -> None:
+        set_up_logging(self.app)
+
+    def on_start(self) -> None:
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
+        for name, used in (("worker_concurrency", self.concurrency), ("worker_pool", "prefork")):
+            if str(self.app.conf[name] or used) != str(used):
+                _log.warning("`manage.py orbit` ignores %s, and uses %s. `celery worker` follows it.", name, used)
+
+    def on_consumer_ready(self, consumer: Consumer) -> None:
+        signals.worker_ready.send(sender=consumer)
+
+
+def set_up_logging(app: Celery) -> None:
+    """Celery's setup, at the level of the project's root logger."""
+    if not events.configured_level():  # The worker would take Celery's handler for a wish to see only warnings.
+        events.logger.setLevel(logging.INFO)
+    app.log.setup(logging.getLogger().level, hostname=this_worker().hostname)
+    inherit_json_output()

@@ -1,0 +1,46 @@
+"""Decides what the worker reports for a Celery task whose child process has reported nothing."""
+
+from celery import Celery
+from django.db import Error as DatabaseError
+from django.db import transaction
+
+from orbit_sdk.contrib.celery.messages import reference_in
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.options import submission_options
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.states import RetryMode
+from orbit_sdk.worker.databases.guard import own_statements
+from orbit_sdk.worker.handling.atomic import postponed
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.outcomes import Report, failure, report_of_exception
+from orbit_sdk.worker.running.pool import Loss, report_of_loss
+
+
+def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_tasks: bool) -> Report | None:
+    try:
+        was_running = loss is not Loss.NOT_STARTED and _was_running(ctx)
+    except DatabaseError as error:
+        ctx.log.warning("cannot read how far the task had come: %s", error)
+        return report_of_loss(ctx, loss, message)
+    options = submission_options(app.tasks[ctx.task.handler])
+    is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
+    may_repeat = is_safe or (options.atomic and options.retry is None)
+    if not was_running or (loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None):
+        return report_of_exception(postponed(ctx, message), asked_to_stop=False, with_traceback=False)
+    is_plain = not (is_safe or options.atomic or options.reconcile)
+    if loss is Loss.DIED and is_plain and fails_plain_tasks and ctx.cancel_reason != "LEASE_LOST":
+        return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
+    return report_of_loss(ctx, loss, message)
+
+
+def _was_running(ctx: Context) -> bool:
+    """If not, the task has not begun, or has committed an ending that its next attempt only reports."""
+    row = Delivery.objects.filter(reference=reference_in(ctx.task.payload))
+    try:
+        with own_statements(), transaction.atomic(using=row.db):
+            entries.begin_writing(row.db)  # The lock waits for a commit that the child has already sent.
+            found = row.select_for_update().values_list("state", "task_id", "fencing_token").first()
+    finally:
+        release_connections()
+    return found == (State.RUNNING, ctx.task.task_id, int(ctx.fencing_token))

@@ -1,0 +1,37 @@
+"""Runs calls in the main thread, where Celery runs `worker_ready` and the tasks of its solo pool."""
+
+import contextvars
+import queue
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from orbit_sdk.stop_signals import SIGNAL_POLL_SECONDS
+from orbit_sdk.worker.running.django_connections import fresh_connections
+from orbit_sdk.worker.running.forks import guarded_forks
+
+
+class MainThread:
+    def __init__(self) -> None:
+        self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = queue.SimpleQueue()
+
+    def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Another thread waits here until `serve` has made the call."""
+        outcome: Future[Any] = Future()
+        self._calls.put((partial(contextvars.copy_context().run, function, *args), outcome))
+        return outcome.result()
+
+    def serve(self, is_needed: Callable[[], bool]) -> None:
+        while is_needed():
+            try:
+                function, outcome = self._calls.get(timeout=SIGNAL_POLL_SECONDS)
+            except queue.Empty:
+                continue
+            try:
+                with guarded_forks(in_main_thread=True), fresh_connections():
+                    value = function()
+            except BaseException as error:  # `call` raises it.
+                outcome.set_exception(error)
+            else:
+                outcome.set_result(value)

@@ -1,0 +1,82 @@
+"""Lists a worker in the project's database, where `control.ping()` and `inspect()` find it."""
+
+import json
+import logging
+import math
+import threading
+import time
+
+from celery import Celery
+from django.db import Error as DatabaseError
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.celery.identity import this_worker
+from orbit_sdk.contrib.celery.inspection import SILENCE_SECONDS_MAX
+from orbit_sdk.contrib.celery.models import Worker
+from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.worker.polling import poll
+from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.databases.guard import own_statements
+
+_log = logging.getLogger("orbit_sdk.celery")
+CONNECT_SECONDS = 0.2
+RECORD_SECONDS = 5.0
+FORGET_SECONDS = 3600.0  # after which the row of a killed worker is deleted
+
+
+class Presence:
+    def __init__(self, app: Celery, worker: ExtensibleWorker, client: OrbitClient) -> None:
+        self._app = app
+        self._worker = worker
+        self._client = client
+        self._name = this_worker().name
+        self._queue_names: dict[str, str] = {}
+        self._recorded_at = -math.inf
+
+    @property
+    def is_listed(self) -> bool:
+        return time.monotonic() - self._recorded_at < SILENCE_SECONDS_MAX
+
+    def run(self, stopping: threading.Event) -> None:
+        poll(stopping, self._check, "answer pings")
+
+    def _check(self) -> float:
+        if not self._worker.connected:
+            return CONNECT_SECONDS
+        self._record()
+        return RECORD_SECONDS
+
+    def begin(self) -> None:
+        """List the worker before it has connected."""
+        try:
+            with own_statements():
+                self._record()
+        except DatabaseError as error:
+            _log.warning("control.ping() does not list this worker yet: %s", error)
+
+    def _record(self) -> None:
+        if not self._queue_names.keys() >= set(self._worker.queue_ids):
+            self._queue_names = {one: self._queue_name(one) for one in self._worker.queue_ids}
+        description = {
+            "queues": list(self._queue_names.values()),
+            "tasks": [name for name in self._app.tasks if not name.startswith("celery.")],
+            "concurrency": self._worker.concurrency,
+        }
+        fields = {"description": json.dumps(description), "seen_at": time.time()}
+        if not Worker.objects.filter(name=self._name).update(**fields):
+            Worker.objects.filter(seen_at__lt=time.time() - FORGET_SECONDS).delete()
+            Worker.objects.bulk_create([Worker(name=self._name, **fields)])
+        self._recorded_at = time.monotonic()
+
+    def _queue_name(self, queue_id: str) -> str:
+        name = self._worker.credentials.queue_name(queue_id)
+        return self._client.get_queue(queue_id).name if name == queue_id else name
+
+    def end(self) -> None:
+        try:
+            with own_statements():
+                Worker.objects.filter(name=self._name).delete()
+        except DatabaseError as error:
+            _log.warning("control.ping() will list this worker for a few more seconds: %s", error)
+        finally:
+            release_connections()

@@ -1,0 +1,205 @@
+"""`celery worker`. Celery parses the flags and starts this class, which runs the service of `manage.py orbit`."""
+
+import logging
+import math
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import click
+from celery import Celery, concurrency, signals
+from celery.beat import EmbeddedService
+from celery.utils.text import str_to_list
+from django.core.checks import run_checks
+from django.core.management.base import CommandError
+
+from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery.errors import unsupported
+from orbit_sdk.contrib.celery.identity import this_process, this_worker
+from orbit_sdk.contrib.celery.project import orbit_backend
+from orbit_sdk.contrib.celery.worker.controller import Controller
+from orbit_sdk.contrib.celery.worker.library import CeleryTasks
+from orbit_sdk.contrib.celery.worker.main_thread import MainThread
+from orbit_sdk.contrib.celery.worker.stops import Stops
+from orbit_sdk.contrib.django.management.commands import orbit
+from orbit_sdk.contrib.django.pooling import close_before_fork, release_connections
+from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
+from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
+from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.limits import NAME_LENGTH_MAX
+from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.running.orphans import guard_against_orphans
+from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.stuck import WorkerStuck
+from orbit_sdk.worker.supervision.leftovers import abandon_leftovers
+from orbit_sdk.zombies import collecting_zombies
+
+_log = logging.getLogger("orbit_sdk.celery")
+POOLS = ("prefork", "threads", "solo")
+HEARTBEAT_SECONDS = 2.0
+BEAT_EXIT_SECONDS = 10.0
+
+
+class Worker(Controller):
+    """`app.Worker` of an app whose broker is Orbit."""
+
+    fails_lost_tasks = True
+    keeps_exit_handlers = False
+
+    def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
+        this_process.app = app = app or self.app
+        if (context := click.get_current_context(silent=True)) is not None:
+            self.app_path = context.find_root().params.get("app")
+        self.autoscale = options.get("autoscale")
+        self._has_named_queues = bool(options.get("queues"))
+        self._excluded = set(str_to_list(options.get("exclude_queues")) or ())
+        self.heartbeat_seconds = options.get("heartbeat_interval") or HEARTBEAT_SECONDS
+        with _exiting_on_errors():
+            _run_checks()
+            super().__init__(app, hostname=hostname, **options)
+            self.pool_name = _name_of(self.pool_cls)
+        if self.pool_name == "solo":
+            self.concurrency = 1
+        elif self.autoscale:
+            self.concurrency = max(self.autoscale)
+
+    @property
+    def has_children(self) -> bool:
+        return self.pool_name == "prefork"
+
+    def start(self) -> None:
+        with _exiting_on_errors():
+            _Service(self).run()
+        self.exitcode = self.shutdown.exitcode
+        if self.shutdown.sig == "SIGHUP":
+            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
+
+    def on_start(self) -> None:
+        super().on_start()
+        if replacements := [text for is_given, text in self._replacements() if is_given]:
+            _log.warning("On Orbit, %s.", "; ".join(replacements))
+
+    def _replacements(self) -> Iterator[tuple[object, str]]:
+        yield self.autoscale, f"--autoscale keeps its maximum of {self.concurrency}"
+        yield self.prefetch_multiplier != 4, "--prefetch-multiplier has no effect, as only short tasks are prefetched"
+        yield self.optimization == "fair", "-O has no effect, as a task always goes to a free child"
+        yield self.task_events, "-E sends no events, so use the admin site or /metrics"
+        yield self.statedb, "--statedb has no effect, as revoked IDs are in the database"
+        for name in ("gossip", "mingle", "heartbeat"):
+            yield self.options.get(f"without_{name}"), f"--without-{name} has no effect, as workers exchange no events"
+
+    def start_processes(self, stack: ExitStack) -> None:
+        super().start_processes(stack)
+        if self.options.get("beat"):
+            close_before_fork()
+            self.beat = EmbeddedService(
+                self.app, schedule_filename=self.schedule_filename, scheduler_cls=self.scheduler
+            )
+            self.beat.start()
+            stack.callback(self.beat.join, BEAT_EXIT_SECONDS)
+            stack.callback(self.beat.stop)
+        if not self.has_children:
+            internals.forbid_waiting_for_results()
+        if self.pool_name == "solo":
+            signals.worker_process_init.send(sender=self.hostname)
+
+    def served_queues(self) -> list[str]:
+        """Those that Celery would consume. Without -Q, also those of the project's Django tasks."""
+        names = set(self.app.amqp.queues.consume_from)
+        if not self._has_named_queues:
+            names.update(ProjectTasks(orbit_backend().alias, libraries=[]).queues)
+        if not (served := sorted(names - self._excluded)):
+            raise ConfigError("--exclude-queues must leave the worker at least one queue")
+        return served
+
+
+class _Service(orbit.Command):
+    """`manage.py orbit` with Celery's options, output and stop signals."""
+
+    reloads = False
+
+    def __init__(self, controller: Worker) -> None:
+        super().__init__()
+        self._called_from_command_line = True
+        self._controller = controller
+        self._main_thread = MainThread()
+
+    def run(self) -> None:
+        controller = self._controller
+        defaults = vars(self.create_parser("celery", "worker").parse_args([]))
+        chosen = {"backend": orbit_backend().alias, "concurrency": controller.concurrency, "drain_timeout": math.inf}
+        if controller.app.conf.get("worker_disable_prefetch"):
+            chosen["prefetch"] = controller.concurrency
+        self.handle(**defaults | chosen)
+
+    @contextmanager
+    def start_libraries(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
+        with self._controller.running():
+            options["queue"] = self._controller.served_queues()  # A receiver of `celeryd_after_setup` can change them.
+            through = self._main_thread.call if self._controller.pool_name == "solo" else None
+            yield [CeleryTasks(self._controller, options["queue"], through)]
+
+    def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
+        worker.name = this_worker().name[-NAME_LENGTH_MAX:]
+        worker.before_connecting(partial(self._main_thread.call, self._announce_ready))
+        stops, status = Stops(self._controller, worker), 1
+        with collecting_zombies():
+            orphan_guard = guard_against_orphans()
+            worker.start()
+            stops.install()
+            self._main_thread.serve(lambda: worker.is_running)
+        try:
+            if not worker.join():
+                orphan_guard.close()
+                status = self._controller.shutdown.exitcode if stops.is_requested else 1
+        except WorkerStuck as error:
+            if stops.is_requested:
+                raise OrbitError(str(error)) from None
+            raise
+        finally:
+            abandon_leftovers(at=elapsed(), status=status)
+
+    def _announce_ready(self) -> None:
+        self._controller.presence.begin()
+        self._controller.announce_ready()
+        release_connections()
+
+    def _report(self, message: str) -> None:
+        if not self._controller.quiet:
+            print(f"orbit: {message}", file=sys.__stdout__, flush=True)  # noqa: T201 (below Celery's banner)
+
+    def _warn(self, message: str) -> None:
+        _log.warning("%s", message)
+
+
+def _run_checks() -> None:
+    """As in Celery, the checks load the project, and its own errors do not stop the worker. Orbit's do."""
+    if os.environ.get("CELERY_SKIP_CHECKS"):
+        return
+    own = [one for one in run_checks() if str(one.id).startswith("orbit_") and not one.is_silenced()]
+    for message in own:
+        click.echo(str(message), err=True)
+    if any(message.is_serious() for message in own):
+        raise ConfigError("the system checks above must pass")
+
+
+def _name_of(pool: type) -> str:
+    for name in POOLS:
+        if pool is concurrency.get_implementation(name):
+            return name
+    raise unsupported(f"the pool {pool.__module__}", "Use `--pool threads` for tasks that mostly wait, or prefork")
+
+
+@contextmanager
+def _exiting_on_errors() -> Iterator[None]:
+    try:
+        with orbit.command_errors():
+            yield
+    except CommandError as error:
+        if sys.stderr is not sys.__stderr__:  # Celery has redirected it, and the log may be a file.
+            _log.critical("%s", error)
+        click.echo(f"Error: {error}", file=sys.__stderr__)
+        raise SystemExit(error.returncode) from None

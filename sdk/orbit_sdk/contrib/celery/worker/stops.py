@@ -1,0 +1,62 @@
+"""Gives the signals that reach `celery worker` the meaning that they have in Celery."""
+
+import math
+import os
+import signal
+import sys
+import time
+
+from celery.apps.worker import install_cry_handler, install_rdb_handler
+from celery.platforms import isatty
+
+from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
+from orbit_sdk.stop_signals import DUPLICATE_SECONDS
+from orbit_sdk.worker.announcing import ExtensibleWorker
+
+
+class Stops:
+    """A warm stop waits for running tasks. A cold one kills their children after `worker_soft_shutdown_timeout`."""
+
+    def __init__(self, controller: Controller, worker: ExtensibleWorker) -> None:
+        self._controller = controller
+        self._worker = worker
+        self._received_at: dict[int, float] = {}
+
+    def install(self) -> None:
+        """The worker must be running."""
+        numbers = [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT]
+        if not isatty(sys.__stdout__):  # Closing a terminal must not restart the worker in the background.
+            numbers.append(signal.SIGHUP)
+        for number in numbers:
+            signal.signal(number, self._handle)
+        install_cry_handler()
+        install_rdb_handler()
+
+    @property
+    def is_requested(self) -> bool:
+        return bool(self._received_at)
+
+    def _handle(self, number: int, frame: object) -> None:
+        if time.monotonic() < self._received_at.get(number, -math.inf) + DUPLICATE_SECONDS:
+            return
+        is_remapped = number == signal.SIGTERM and os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
+        is_second_interrupt = number == signal.SIGINT and number in self._received_at
+        is_first, name = not self.is_requested, signal.Signals(number).name
+        self._received_at[number] = time.monotonic()
+        if number == signal.SIGQUIT or is_remapped or is_second_interrupt:
+            self._stop_cold(name)
+        elif is_first or self._controller.shutdown.sig == "SIGHUP":
+            self._controller.shutdown = Shutdown(name, "Warm", int(number == signal.SIGINT))
+            self._worker.drain()
+
+    def _stop_cold(self, name: str) -> None:
+        controller = self._controller
+        is_repeated = controller.shutdown.how == "Cold"
+        controller.shutdown = Shutdown(name, "Cold", 1)
+        if controller.has_children:
+            soft_seconds = float(controller.app.conf.get("worker_soft_shutdown_timeout") or 0)
+            self._worker.drain_within(0.0 if is_repeated else soft_seconds)
+        elif is_repeated:
+            os._exit(1)  # Nothing else ends a task that runs in this process.
+        else:
+            self._worker.drain()

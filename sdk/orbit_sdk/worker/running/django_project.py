@@ -1,0 +1,16 @@
+"""Loads a Django project as a management command does. Django is imported only when these functions are called."""
+
+from importlib import import_module
+
+from orbit_sdk.worker.observers import errors_printed
+
+
+def load_django_project() -> None:
+    import_module("django").setup()
+    load_checked_modules()
+
+
+def load_checked_modules() -> None:
+    """The system checks import the views, template tags and more, and with them their tasks and signal receivers."""
+    with errors_printed("running Django's system checks"):
+        import_module("django.core.checks").run_checks()

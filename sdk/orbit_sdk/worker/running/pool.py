@@ -1,0 +1,234 @@
+"""Keeps the child processes in which handlers run. A thread of the worker supervises each busy child."""
+
+import enum
+import itertools
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.worker.events import logger
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handler
+from orbit_sdk.worker.outcomes import Report, failure
+from orbit_sdk.worker.running import processes
+from orbit_sdk.worker.running.children import Child, NotStarted, StartProcess, spawn
+from orbit_sdk.worker.running.execution import OnOutcome
+from orbit_sdk.worker.running.processes import Job, Outcome, Routine
+from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.lease_clock import elapsed
+
+START_SECONDS_MAX = 60.0  # for a child to import the program
+SET_UP_SECONDS_MAX = 600.0  # for one that also runs the project's hooks, which may load a large model
+CHECK_SECONDS = 1.0  # between two searches for idle children that have died
+
+
+class Loss(enum.Enum):
+    """Why a child has reported no outcome."""
+
+    NOT_STARTED = enum.auto()
+    DIED = enum.auto()
+    INTERRUPTED = enum.auto()  # The worker killed it at the end of a drain.
+
+
+def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
+    """Without a report, the attempt's lease expires."""
+    return failure("PROCESS_NOT_STARTED", message, retryable=True) if loss is Loss.NOT_STARTED else None
+
+
+@dataclass(frozen=True)
+class PoolOptions:
+    """The defaults are those of handlers with `process=True`."""
+
+    start: StartProcess = spawn
+    size: int = 0  # This many children are kept ready. Others start when a task needs one.
+    routine: Routine = Routine()
+    on_loss: Callable[[Context, Loss, str], Report | None] = report_of_loss
+
+
+class Pool:
+    def __init__(self, options: PoolOptions, credentials: Credentials) -> None:
+        self.credentials = credentials  # replaced after a rotation; children get them with their next message
+        self._options = options
+        self._lock = threading.RLock()
+        self._children: dict[int, Child | None] = {}  # by index; None while it is being started
+        self._idle: list[Future[Child]] = []  # includes the replacements that are not ready yet
+        self._busy: set[Child] = set()
+        self._replacing: list[threading.Thread] = []
+        self._is_closed = False
+        self._check_at = 0.0
+
+    def execute(
+        self, handler: Handler, context: Context, attempt: Attempt, *, with_traceback: bool, on_outcome: OnOutcome
+    ) -> Report | None:
+        """Run a handler in a child and wait for it."""
+        try:
+            child = self._take()
+        except NotStarted as error:
+            message = f"the process for {handler.label} did not start: {error}"
+            return self._options.on_loss(context, Loss.NOT_STARTED, message)
+        task, ends_at = dict(attempt.task), attempt.lease_ends_at
+        job = Job(
+            handler, attempt.attempt_id, attempt.fencing_token, task, ends_at, with_traceback, self.credentials, True
+        )
+        known: Report | None = None
+
+        def note(outcome: Outcome) -> None:
+            nonlocal known
+            known = outcome.report
+            on_outcome(lambda: outcome.report, outcome.has_receivers)
+
+        try:
+            if context.cancelled:  # while the child was starting
+                return Report("CANCELED")
+            return child.run(job, context, attempt, lambda: self.credentials, note)
+        except (EOFError, OSError):
+            child.end()
+            ending = "was stopped by its worker's shutdown" if self._is_closed else child.describe_exit()
+            message = f"the process that ran the task {handler.name} {ending}"
+            loss = Loss.INTERRUPTED if self._is_closed else Loss.DIED
+            note(Outcome(known or self._options.on_loss(context, loss, message)))
+            if loss is Loss.DIED:
+                context.log.error("%s", message)
+            return known
+        except BaseException:
+            child.kill()
+            raise
+        finally:
+            self._give_back(child)
+
+    def fill(self) -> list[Future[Child]]:
+        """Begin to start the children that the pool lacks."""
+        with self._lock:
+            missing = [index for index in range(self._options.size) if index not in self._children]
+            return [self._replace(index, None) for index in missing]
+
+    def maintain(self, now: float) -> None:
+        """Replace the children that were killed while idle, for instance for their memory. Never blocks."""
+        if self._options.size and now >= self._check_at:
+            self._check_at = now + CHECK_SECONDS
+            with self._lock:
+                for ready in [one for one in self._idle if _is_ready(one) and one.result().has_died_idle]:
+                    self._idle.remove(ready)
+                    self._replace(ready.result().index, ready.result())
+
+    def pids(self) -> list[int]:
+        with self._lock:
+            return [child.pid for child in self._children.values() if child is not None]
+
+    def interrupt(self) -> None:
+        """Kill the busy children, and run no further job."""
+        with self._lock:
+            self._is_closed = True
+            for child in self._busy:
+                child.kill()
+
+    def stop(self) -> None:
+        """Let idle children exit, and kill the others. Python would wait for a spawned child when it exits."""
+        self.interrupt()
+        with self._lock:
+            idle, self._idle = [one.result() for one in self._idle if _is_ready(one)], []
+        for child in idle:
+            child.ask_to_exit()
+        deadline = elapsed() + processes.EXIT_SECONDS
+        for child in idle:
+            child.end(timeout=max(0.0, deadline - elapsed()))
+        for thread in self._replacing:  # A child that is being replaced may still run its exit handlers.
+            thread.join(max(0.0, deadline - elapsed()))
+        with self._lock:
+            for remaining in filter(None, self._children.values()):
+                remaining.kill()
+
+    def _take(self) -> Child:
+        """A child that is ready for a job. Raises NotStarted."""
+        while True:
+            with self._lock:
+                # The child that ran last has its pages in the cache, and perhaps a connection.
+                ready = next(filter(_is_ready, reversed(self._idle)), None) or self._next_to_start()
+                self._idle.remove(ready)
+            is_new, child = not ready.done(), ready.result()
+            with self._lock:
+                if not self._is_closed and (is_new or not child.has_died_idle):
+                    self._busy.add(child)
+                    return child
+                self._replace(child.index, child)
+
+    def _require_open(self) -> None:
+        if self._is_closed:
+            raise NotStarted("the worker is shutting down")
+
+    def _next_to_start(self) -> Future[Child]:
+        self._require_open()
+        if self._idle:
+            return self._idle[0]
+        return self._replace(next(index for index in itertools.count() if index not in self._children), None)
+
+    def _give_back(self, child: Child) -> None:
+        with self._lock:
+            self._busy.discard(child)
+            if child.is_spent or self._is_closed:
+                self._replace(child.index, child)
+            else:
+                ready: Future[Child] = Future()
+                ready.set_result(child)
+                self._idle.append(ready)
+
+    def _replace(self, index: int, old: Child | None) -> Future[Child]:
+        """In another thread, end `old` and start the next child with that index. The caller holds the lock."""
+        ready: Future[Child] = Future()
+        needs_successor = old is None or index < self._options.size
+        thread = threading.Thread(
+            target=self._renew, args=(index, old, ready if needs_successor else None), daemon=True
+        )
+        try:
+            thread.start()
+        except RuntimeError as error:  # The system is out of threads.
+            self._children.pop(index, None)
+            if old is not None:
+                old.kill()
+            ready.set_exception(NotStarted(str(error)))
+        else:
+            self._children[index] = old
+            self._replacing = [one for one in (*self._replacing, thread) if one.is_alive()]
+        if needs_successor:
+            self._idle.append(ready)
+        return ready
+
+    def _renew(self, index: int, old: Child | None, ready: Future[Child] | None) -> None:
+        if old is not None:
+            old.ask_to_exit()
+            old.end(timeout=processes.EXIT_SECONDS, spares_descendants=not self._is_closed)
+        if ready is not None:
+            try:
+                ready.set_result(self._start(index))
+                return
+            except NotStarted as error:
+                ready.set_exception(error)
+                if self._options.size and not self._is_closed:
+                    logger.error("a child process did not start: %s", error)
+        with self._lock:
+            del self._children[index]
+            self._idle = [one for one in self._idle if one is not ready]
+
+    def _start(self, index: int) -> Child:
+        with self._lock:
+            self._children[index] = None
+            self._require_open()
+        target = partial(processes.serve, credentials=self.credentials, routine=self._options.routine, index=index)
+        child = Child(self._options.start, target, index)
+        with self._lock:
+            self._children[index] = child
+            if self._is_closed:
+                child.kill()
+        try:
+            child.wait_ready(START_SECONDS_MAX if self._options.routine.set_up is None else SET_UP_SECONDS_MAX)
+        except NotStarted:
+            child.end(timeout=0.0)
+            raise
+        return child
+
+
+def _is_ready(child: Future[Child]) -> bool:
+    return child.done() and child.exception() is None

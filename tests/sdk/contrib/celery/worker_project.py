@@ -1,0 +1,229 @@
+"""A Celery project whose tasks describe the process that runs them, and its workers."""
+
+import json
+import os
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.sdk.celery_project import celery_project
+from tests.support.sdk.node_project import SECONDS, Copy, command_of
+from tests.support.waiting import eventually
+
+SETTINGS = """
+ROOT_URLCONF = "jobs.views"
+CELERY_TASK_ROUTES = {"elsewhere": {"queue": "gpu"}}
+exec(os.environ.get("MORE_SETTINGS", ""))
+"""
+VIEWS = """
+from celery import shared_task
+from jobs.tasks import saved
+
+urlpatterns = []
+saved.connect(lambda **_: "received", weak=False)
+
+@shared_task(name="in_views")
+def in_views():
+    return "found"
+"""
+INCLUDED = """
+from celery import shared_task
+
+@shared_task(name="included")
+def included():
+    return "included"
+"""
+LAUNCHER = """
+import django, jobs
+from celery.__main__ import main
+from django.conf import settings
+
+settings.LAUNCHED = "by the launcher"
+if __name__ == "__main__":
+    main()
+"""
+TASKS = """
+import asyncio, atexit, json, multiprocessing, os, signal, subprocess, sys, tempfile, threading, time
+from pathlib import Path
+import billiard
+from celery import bootsteps, chord, shared_task, signals
+from django.conf import settings
+from django.db import connection
+from django.dispatch import Signal
+from jobs import app
+from orbit_sdk.contrib.celery.project import orbit_backend
+from orbit_sdk.contrib.django import task
+from orbit_sdk.contrib.django.models import OutboxEntry
+
+saved, scratch, kept = Signal(), tempfile.TemporaryDirectory(dir="."), []
+
+def note(event, **fields):
+    with open(os.environ.get("NOTES", os.devnull), "a") as notes:
+        notes.write(json.dumps({"event": event, "pid": os.getpid(), **fields}) + "\\n")
+
+def note_signal(signal, how=None, **_):
+    note(signal.name, threads=threading.active_count(), how=how)
+
+for name in ("init", "ready", "process_init", "process_shutdown", "shutting_down"):
+    getattr(signals, f"worker_{name}").connect(note_signal)
+atexit.register(note, "inherited_exit_handler")
+
+@signals.worker_init.connect
+def prepare(**_):
+    OutboxEntry.objects.exists()
+    if os.environ.get("SENTRY"):
+        import sentry_sdk
+        from sentry_sdk.transport import Transport
+
+        class Buffer(Transport):
+            def capture_envelope(self, envelope):
+                kept.append(envelope)
+
+            def flush(self, *args, **kwargs):
+                note("flushed", count=len(kept))
+
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=Buffer, default_integrations=False)
+
+@signals.worker_process_init.connect
+def prepare_child(**_):
+    atexit.register(note, "own_exit_handler")
+    if Path("children-fail").exists():
+        os._exit(3)
+
+def refuse_fork(event, arguments):
+    if event == "os.fork" and Path("forks-fail").exists():
+        raise BlockingIOError("no more processes")
+
+sys.addaudithook(refuse_fork)
+
+class Liveness(bootsteps.StartStopStep):
+    requires = {"celery.worker.components:Timer"}
+
+    def start(self, parent):
+        parent.timer.call_after(0.1, note, ("timer",), {"hostname": parent.hostname})
+
+    def stop(self, parent):
+        note("step_stopped")
+
+class OfConsumer(Liveness):
+    requires = {"celery.worker.consumer:Tasks"}
+
+class Receiving(bootsteps.Step):
+    def __init__(self, parent, **options):
+        signals.task_prerun.connect(self.before)
+
+    def before(self, **_):
+        note("step_received")
+
+class Needy(bootsteps.StartStopStep):
+    def start(self, parent):
+        parent.hub.call_soon(print)
+
+app.steps["worker"] |= {Liveness, Receiving, *([Needy] if os.environ.get("NEEDY") else [])}
+app.steps["consumer"].add(OfConsumer)
+
+@shared_task(name="evaluate", bind=True)
+def evaluate(self, expression):
+    return eval(expression)
+
+@shared_task(name="elsewhere")
+def elsewhere():
+    return "ran"
+
+def hold(name):
+    note(name)
+    while not Path(name).exists():
+        time.sleep(0.05)
+    return name
+
+held, held_late = shared_task(name="held")(hold), shared_task(name="late", acks_late=True)(hold)
+
+@shared_task
+def errback(request, error, traceback):
+    note("errback", error=repr(error))
+
+def receivers():
+    return [answer for _, answer in saved.send(None)]
+
+@task(process=True)
+def spawned():
+    return receivers()
+
+def value_of(result):
+    result.wait(200)
+    return result.return_value
+
+def task_of(celery_id):
+    task_id = OutboxEntry.objects.get(key__startswith=celery_id).task_id
+    return task_id and orbit_backend().client.get_task(task_id)
+"""
+CELERY, MANAGE = ("-m", "celery", "-A", "jobs", "worker"), ("manage.py", "orbit")
+
+
+class Worker(Copy):
+    def __init__(self, project, arguments, environ):
+        name = os.urandom(4).hex()
+        log, self._notes = project.folder / f"{name}.log", project.folder / f"{name}.notes"
+        self._notes.touch()
+        with log.open("wb") as file:
+            process = project.popen(
+                *arguments, environ={"NOTES": str(self._notes), **environ}, stdout=file, stderr=file
+            )
+        super().__init__(process, log)
+
+    def notes(self, event):
+        return [one for one in map(json.loads, self._notes.read_text().split("\n")[:-1]) if one["event"] == event]
+
+    def wait_for(self, event, count=1):
+        eventually(
+            lambda: len(self.notes(event)) >= count or self.process.poll() is not None, SECONDS, describe=self.output
+        )
+        assert len(self.notes(event)) >= count, self.output()
+        return self.notes(event)[count - 1]
+
+    def wait_for_line(self, text):
+        eventually(lambda: text in self.output(), SECONDS, describe=self.output)
+
+    def stop(self):
+        self.process.terminate()
+        assert self.process.wait(SECONDS) == 0, self.output()
+
+
+class Site:
+    def __init__(self, folder, stack):
+        self.folder = folder
+        self.project = celery_project(folder, stack, tasks="")
+        settings = (folder / "settings.py").read_text() + SETTINGS
+        files = {"jobs/tasks.py": TASKS, "jobs/views.py": VIEWS, "jobs/included.py": INCLUDED, "launch.py": LAUNCHER}
+        for name, text in {**files, "settings.py": settings}.items():
+            (folder / name).write_text(text)
+        self.web = self.project.web()
+
+    def start(self, *arguments, **environ):
+        return Worker(self.project, arguments, environ)
+
+    @contextmanager
+    def working(self, *arguments, **environ):
+        worker = self.start(*arguments, **environ)
+        try:
+            worker.wait_for("worker_ready")
+            yield worker
+        finally:
+            worker.process.kill()
+            worker.process.wait()
+
+    def get(self, call):
+        return self.web(f"{call}.get(timeout=200, interval=0.05)")
+
+    def result(self, celery_id):
+        return self.get(f"app.AsyncResult({celery_id!r})")
+
+    def in_task(self, expression):
+        return self.get(f"evaluate.delay({expression!r})")
+
+
+def parent_of(pid):
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+def have_ended(*pids):
+    return eventually(lambda: not any(map(command_of, pids)))

@@ -1,13 +1,15 @@
 """Changes the state of a `Delivery`. Its row lets one attempt, or one decision, tell Celery the outcome."""
 
+import enum
 import json
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from django.db import connections, transaction
+from django.db import transaction
 
 from orbit_sdk.contrib.celery import statements
 from orbit_sdk.contrib.celery.identity import this_worker
@@ -23,6 +25,27 @@ from orbit_sdk.worker.outcomes import Fail
 REQUEUED = "requeued"  # the outcome of `Reject(requeue=True)`
 
 
+class Step(enum.Enum):
+    START = enum.auto()  # An attempt begins, perhaps after one that was lost.
+    END = enum.auto()  # The task ends, or waits for its next run.
+    OVERRULE = enum.auto()  # Orbit's final state differs from what Celery was told.
+    REOPEN = enum.auto()  # The task is replayed.
+    LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
+    ABANDON = enum.auto()  # The attempt was lost, and the task waits for a decision.
+
+
+_RESULTS = (State.SUCCESS, State.FAILURE, State.REVOKED)
+# For each step, the states in which it may happen, and those to which it may lead.
+TRANSITIONS: dict[Step, tuple[tuple[State, ...], tuple[State, ...]]] = {
+    Step.START: (UNFINISHED, (State.RUNNING,)),
+    Step.END: (UNFINISHED, (*_RESULTS, State.IGNORED, State.MOVED, State.WAITING)),
+    Step.OVERRULE: (_RESULTS, (*_RESULTS, State.IGNORED)),
+    Step.REOPEN: (tuple(State), (State.WAITING,)),
+    Step.LINK: ((State.WAITING,), (State.WAITING,)),
+    Step.ABANDON: ((State.RUNNING,), (State.RUNNING,)),
+}
+
+
 @dataclass(frozen=True)
 class Ending:
     """How a run ended. `outcome` is a result, the arguments of a `Fail`, or the reason for a cancel.
@@ -36,35 +59,83 @@ class Ending:
     due_at: float | None = None
 
 
-def begin(ctx: Context, reference: str, on_reopen: Callable[[Delivery], None]) -> Delivery:
-    """Give the delivery to this attempt, unless an earlier one has ended it. Raises Fail if a later one has begun."""
-    task_id, token = ctx.task.task_id, int(ctx.fencing_token)
-    running = {
+def start_first(ctx: Context, reference: str) -> Delivery | None:
+    """START for a delivery that is still as it was sent, which needs no lock. Return None for any other."""
+    as_sent = {"reference": reference, "state": State.WAITING, "task_id": "", "has_ended": False}
+    return statements.claim(_running(ctx), where=as_sent)
+
+
+def start(ctx: Context, delivery: Delivery) -> None:
+    """Give a locked delivery to this attempt, unless it has ended. Raises Fail if a later attempt has begun."""
+    if int(ctx.fencing_token) < delivery.fencing_token:
+        raise _superseded()
+    if delivery.state in UNFINISHED:
+        delivery.is_repeated = delivery.state == State.RUNNING or ending_of(delivery).outcome == REQUEUED
+        _take(Step.START, delivery, _running(ctx))
+
+
+def _running(ctx: Context) -> dict[str, object]:
+    return {
         "state": State.RUNNING,
-        "task_id": task_id,
+        "task_id": ctx.task.task_id,
         "attempt": ctx.attempt,
-        "fencing_token": token,
+        "fencing_token": int(ctx.fencing_token),
         "worker": this_worker().name,
         "pid": os.getpid(),
         "starts_at": time.time(),
     }
-    delivery = statements.find(Delivery, reference)
-    if delivery is None:
+
+
+def end(delivery: Delivery, ending: Ending) -> bool:
+    """The object keeps its state, so that the caller can try again if its transaction fails."""
+    fields: dict[str, object] = {"state": ending.state, "outcome": as_text(ending.outcome)}
+    if ending.state is State.WAITING:
+        fields["starts_at"] = ending.due_at or time.time()
+    else:
+        fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
+    if ending.retry is not None:
+        fields["retry"] = json.dumps(ending.retry.as_payload(delivery.reference))
+    return _update_row(Step.END if delivery.state in UNFINISHED else Step.OVERRULE, delivery, fields)
+
+
+def reopen(delivery: Delivery, task_id: str) -> bool:
+    """A replay starts with the original message."""
+    fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
+    return _take(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
+
+
+def link(delivery: Delivery, task_id: str) -> bool:
+    return _take(Step.LINK, delivery, {"state": State.WAITING, "task_id": task_id})
+
+
+def abandon(delivery: Delivery) -> bool:
+    return _take(Step.ABANDON, delivery, {"state": State.RUNNING, "worker": ""})
+
+
+def _take(step: Step, delivery: Delivery, fields: dict[str, object]) -> bool:
+    if is_taken := _update_row(step, delivery, fields):
+        vars(delivery).update(fields)
+    return is_taken
+
+
+def _update_row(step: Step, delivery: Delivery, fields: dict[str, object]) -> bool:
+    """Return False if someone else has taken a step since the row was read."""
+    sources, targets = TRANSITIONS[step]
+    if delivery.state not in sources or fields["state"] not in targets:
+        raise RuntimeError(f"{step.name} cannot take a delivery from {delivery.state} to {fields['state']}")
+    same = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
+    return statements.update(Delivery, fields, where=same)
+
+
+@contextmanager
+def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
+    """Hold the attempt's delivery in a transaction. Raises Fail."""
+    if statements.find(Delivery, reference) is None:
         _recreate(ctx, reference)
-    elif not delivery.task_id and not delivery.has_ended and change(delivery, **running):
-        return delivery  # The first attempt needs no transaction.
     row = Delivery.objects.filter(reference=reference)
     with transaction.atomic(using=row.db):
         entries.begin_writing(row.db)
-        delivery = row.select_for_update().get()
-        if delivery.task_id != task_id and (delivery.task_id or delivery.has_ended):
-            reopen(delivery, task_id, on_reopen)
-        if token < delivery.fencing_token:
-            raise _superseded()
-        if delivery.state in UNFINISHED:
-            delivery.is_repeated = delivery.state == State.RUNNING or ending_of(delivery).outcome == REQUEUED
-            change(delivery, **running)
-    return delivery
+        yield row.select_for_update().get()
 
 
 def _recreate(ctx: Context, reference: str) -> None:
@@ -91,49 +162,10 @@ def _superseded() -> Fail:
     return Fail("ATTEMPT_FENCED", "a later attempt or a decision has replaced this attempt", retryable=True)
 
 
-def reopen(delivery: Delivery, task_id: str, on_reopen: Callable[[Delivery], None]) -> None:
-    """Give the delivery to a replay, which starts with the original message."""
-    fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
-    with transaction.atomic(using=entries.database()):
-        if change(delivery, task_id=task_id, is_urgent=True, check_at=0.0, **fresh):
-            on_reopen(delivery)
-
-
-def end(delivery: Delivery, ending: Ending, tell_celery: Callable[[], object] = lambda: None) -> bool:
-    """Commit `ending` together with the writes of `tell_celery`. Do neither if the delivery has changed."""
-    fields: dict[str, object] = {"state": ending.state, "outcome": as_text(ending.outcome)}
-    if ending.state is State.WAITING:
-        fields["starts_at"] = ending.due_at or time.time()
-    else:
-        fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
-    if ending.retry is not None:
-        fields["retry"] = json.dumps(ending.retry.as_payload(delivery.reference))
-    alias = entries.database()
-    with transaction.atomic(using=alias):
-        if not _update_unchanged(delivery, fields):
-            return False
-        tell_celery()
-        connections[alias].validate_no_broken_transaction()  # Celery catches some errors.
-    return True
-
-
 def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
     """After a commit that raised an error, whether it took effect."""
     same_attempt = {"task_id": delivery.task_id, "fencing_token": delivery.fencing_token}
     return Delivery.objects.filter(reference=delivery.reference, state=ending.state, **same_attempt).exists()
-
-
-def change(delivery: Delivery, **fields: object) -> bool:
-    """Update the row and the object, unless someone else has changed the row."""
-    if not _update_unchanged(delivery, fields):
-        return False
-    vars(delivery).update(fields)
-    return True
-
-
-def _update_unchanged(delivery: Delivery, fields: dict[str, object]) -> bool:
-    same = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
-    return statements.update(Delivery, fields, where=same)
 
 
 def ending_of(delivery: Delivery) -> Ending:

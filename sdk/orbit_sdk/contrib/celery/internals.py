@@ -1,6 +1,7 @@
 """Everything that relies on names or behavior that Celery does not document."""
 
 import os
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
@@ -11,13 +12,19 @@ from celery import Celery, Task, _state
 from celery.app import annotations, trace
 from celery.app.task import Context
 from celery.backends.base import Backend
+from celery.canvas import Signature
 from celery.fixups.django import DjangoFixup
 from celery.worker.request import Request
 
 Around = Callable[[Callable[[], Any]], Any]  # gets the call of a task's function, and makes it or replaces it
+Interceptor = Callable[..., Any]  # gets a method of a result backend, followed by the arguments of its call
 
 _DEFAULT_CONTROL = "celery.app.control:Control"
 _around: ContextVar[Around] = ContextVar("orbit_celery_around")
+_hidden_methods: ContextVar[tuple[str, ...]] = ContextVar("orbit_celery_hidden_methods", default=())
+_interceptors: ContextVar[dict[tuple[int, str], Interceptor]] = ContextVar("orbit_celery_interceptors")
+_held_errbacks: ContextVar[list[Callable[[], object]]] = ContextVar("orbit_celery_held_errbacks")
+_installing = threading.Lock()
 
 
 # -- Apps
@@ -116,28 +123,30 @@ def values_of(task: Task, attribute: str) -> list[object]:
 def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str | None, Any]:
     """Run a task with its hooks and signals. Unless it succeeded, return its state and its exception."""
     tracer = _tracer(request.task, request.hostname, is_start)
-    reset_token = _around.set(around)
-    try:
+    with _set(_around, around):
         traced = tracer(request.id, request.args, request.kwargs, request.request_dict)
-    finally:
-        _around.reset(reset_token)
     return (None, None) if traced.info is None else (traced.info.state, traced.info.retval)
+
+
+def build_tracers(app: Celery, hostname: str) -> None:
+    """A process that traces in several threads calls this before they start. A child builds each between two tasks."""
+    _wrap_celery()
+    for task in app.tasks.values():
+        for is_start in (True, False):
+            _tracer(task, hostname, is_start)
 
 
 @cache
 def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
     """A tracer keeps the function that it finds when it is built, so the task is changed only for that moment."""
-    has_custom = trace.task_has_custom
-    has_own_call = has_custom(task, "__call__")
+    _wrap_celery()
+    has_own_call = trace.task_has_custom(task, "__call__")
     hidden = ("__call__",) if is_start else ("__call__", "before_start")
 
     def run(*args: object, **kwargs: object) -> object:
         return _around.get()(partial(task if has_own_call else task.run, *args, **kwargs))
 
-    with (
-        replaced(task, run=run),
-        replaced(trace, task_has_custom=lambda one, name: name not in hidden and has_custom(one, name)),
-    ):
+    with replaced(task, run=run), _set(_hidden_methods, hidden):
         return trace.build_tracer(task.name, task, task.app.loader, hostname, app=task.app)
 
 
@@ -151,13 +160,73 @@ def ignores_result(request: Request) -> bool:
     return bool(request.task.ignore_result if of_call is None else of_call)
 
 
-def around_errbacks(backend: Backend, around: Around) -> AbstractContextManager[None]:
-    original = backend._call_task_errbacks
-    return replaced(backend, _call_task_errbacks=lambda *args: around(partial(original, *args)))
+def received_format() -> str:
+    """Projects may replace it."""
+    return str(trace.LOG_RECEIVED)
+
+
+# -- Wrappers. Threads share what is wrapped, so each wrapper stays, and acts only in a context that asks for it.
+
+
+def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractContextManager[None]:
+    """Pass this context's calls of the backend's methods through the interceptors with their names."""
+    wrapped = vars(backend).setdefault("_orbit_wrapped", set())
+    if interceptors.keys() - wrapped:
+        with _installing:
+            for name in interceptors.keys() - wrapped:
+                _wrap_method(backend, name)
+                wrapped.add(name)
+    added = {(id(backend), name): interceptor for name, interceptor in interceptors.items()}
+    return _set(_interceptors, _interceptors.get({}) | added)
+
+
+def _wrap_method(backend: Backend, name: str) -> None:
+    own = vars(backend).get(name)
+
+    def call(*args: object, **kwargs: object) -> object:
+        method = own or partial(getattr(type(backend), name), backend)  # A test may patch the class later.
+        interceptor = _interceptors.get({}).get((id(backend), name))
+        return method(*args, **kwargs) if interceptor is None else interceptor(method, *args, **kwargs)
+
+    setattr(backend, name, call)
+
+
+@contextmanager
+def holding_errbacks(backend: Backend, send: Interceptor) -> Iterator[list[Callable[[], object]]]:
+    """Collect the errbacks that Celery would call directly. `send` surrounds the sending of the others."""
+    _wrap_celery()
+    held: list[Callable[[], object]] = []
+    with _set(_held_errbacks, held), intercepting(backend, _call_task_errbacks=send):
+        yield held
+
+
+@cache
+def _wrap_celery() -> None:
+    has_custom, call_signature = trace.task_has_custom, Signature.__call__
+
+    def call_or_hold(signature: Signature, /, *args: object, **kwargs: object) -> object:
+        held = _held_errbacks.get(None)
+        if held is None or not args or not isinstance(args[0], Context):
+            return call_signature(signature, *args, **kwargs)
+        held.append(partial(call_signature, signature, *args, **kwargs))
+        return None
+
+    Signature.__call__ = call_or_hold
+    trace.task_has_custom = lambda task, name: name not in _hidden_methods.get() and has_custom(task, name)
+
+
+@contextmanager
+def _set(variable: ContextVar[Any], value: object) -> Iterator[None]:
+    reset_token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(reset_token)
 
 
 @contextmanager
 def replaced(owner: object, **attributes: object) -> Iterator[None]:
+    """Only for an object that no other thread is using."""
     own = vars(owner)
     previous = {name: own[name] for name in attributes if name in own}
     own.update(attributes)

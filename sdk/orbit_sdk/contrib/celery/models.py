@@ -64,6 +64,7 @@ class Delivery(models.Model):
 
     objects: models.Manager[Delivery] = InOutboxDatabase()
     is_repeated = False  # Not stored: the attempt that read this row runs a message that has run before.
+    may_be_revoked = True  # Not stored: False if the statement that read this row saw no `Revocation`.
 
     class Meta:
         default_permissions = ()

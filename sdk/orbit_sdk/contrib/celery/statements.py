@@ -1,10 +1,12 @@
 """Runs the statements that every Celery task needs. The ORM takes longer to build them than a short task runs."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from django.db import connections, models
+from django.db.backends.base.base import BaseDatabaseWrapper
 
+from orbit_sdk.contrib.celery.models import Delivery, Revocation
 from orbit_sdk.contrib.django.outbox import entries
 
 M = TypeVar("M", bound=models.Model)
@@ -31,12 +33,45 @@ def find(model: type[M], key: str) -> M | None:
 def update(model: type[models.Model], fields: Mapping[str, object], *, where: Mapping[str, object]) -> bool:
     """Return whether a row had the values in `where`."""
     connection = connections[entries.database()]
-    changes = ", ".join(f"{connection.ops.quote_name(name)} = %s" for name in fields)
-    conditions = " AND ".join(f"{connection.ops.quote_name(name)} = %s" for name in where)
-    values = [_plain(value) for value in (*fields.values(), *where.values())]
     with connection.cursor() as cursor:
-        cursor.execute(f"UPDATE {model._meta.db_table} SET {changes} WHERE {conditions}", values)
+        cursor.execute(_update_sql(connection, model, fields, where), _values(fields, where))
         return bool(cursor.rowcount)
+
+
+def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
+    """Update a delivery, read it, and look for its revocation. PostgreSQL does that in one statement."""
+    connection, table = connections[entries.database()], Delivery._meta.db_table
+    is_revoked = f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.id_digest = {table}.id_digest)"
+    columns = ", ".join([*map(connection.ops.quote_name, _columns(Delivery)), is_revoked])
+    can_return = connection.vendor == "postgresql"
+    with connection.cursor() as cursor:
+        if can_return:
+            sql = f"{_update_sql(connection, Delivery, fields, where)} RETURNING {columns}"
+            cursor.execute(sql, _values(fields, where))
+        else:
+            cursor.execute(f"SELECT {columns} FROM {table} WHERE {_pairs(connection, where, ' AND ')}", _values(where))
+        row = cursor.fetchone()
+    if row is None or not (can_return or update(Delivery, fields, where=where)):
+        return None
+    *stored, may_be_revoked = row
+    delivery = Delivery(*stored)
+    vars(delivery).update(fields, may_be_revoked=bool(may_be_revoked))
+    return delivery
+
+
+def _update_sql(
+    connection: BaseDatabaseWrapper, model: type[models.Model], fields: Iterable[str], where: Iterable[str]
+) -> str:
+    changes, conditions = _pairs(connection, fields, ", "), _pairs(connection, where, " AND ")
+    return f"UPDATE {model._meta.db_table} SET {changes} WHERE {conditions}"
+
+
+def _pairs(connection: BaseDatabaseWrapper, names: Iterable[str], separator: str) -> str:
+    return separator.join(f"{connection.ops.quote_name(name)} = %s" for name in names)
+
+
+def _values(*groups: Mapping[str, object]) -> list[Any]:
+    return [_plain(value) for group in groups for value in group.values()]
 
 
 def _columns(model: type[models.Model]) -> list[str]:

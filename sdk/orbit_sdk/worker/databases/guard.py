@@ -88,6 +88,16 @@ def own_statements() -> Iterator[None]:
 
 
 @contextmanager
+def project_statements() -> Iterator[None]:
+    """Suspend `own_statements` for a block that calls the project's code."""
+    reset_token = _is_own.set(False)
+    try:
+        yield
+    finally:
+        _is_own.reset(reset_token)
+
+
+@contextmanager
 def waiting_for_database(is_cancelled: Callable[[], bool]) -> Iterator[None]:
     """Let the task in the block wait for a connection to the main database, instead of failing at once."""
     outer = _is_cancelled.get()

@@ -20,13 +20,14 @@ from jobs import app
 from orbit_sdk import Done, RetryPolicy, Unknown
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.project import orbit_backend
-from orbit_sdk.contrib.celery.worker import execution
+from orbit_sdk.contrib.celery.worker import runs
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.tasks.controls import DirectControl
+from orbit_sdk.worker.databases import guard
 
-execution.COMMIT_PAUSES = (0.0, 0.1)
+runs.COMMIT_PAUSES = (0.0, 0.1)
 
 def reach(name, point, self=None):
     """Count this visit, and run the statement that the test has planned for it."""
@@ -71,6 +72,19 @@ class Hooked(Task):
 def errback(request, error, traceback):
     reach(request.id, "errback")
 
+@shared_task
+def sent_errback(name):
+    reach(name, "sent_errback")
+
+def write_durably(name):
+    with transaction.atomic(durable=True):
+        Written.objects.create(group_id=os.urandom(8).hex(), content_type=name)
+
+def query_slowly():
+    """Take longer than Orbit allows its own statements. SQLite has no such limit."""
+    if sleep := {"postgresql": "pg_sleep", "mysql": "SLEEP"}.get(connection.vendor):
+        connection.cursor().execute(f"SELECT {sleep}({guard.RESPONSE_SECONDS + 2})")
+
 def define(name, **options):
     def run(self, value="value"):
         if name == "atomic":
@@ -90,7 +104,7 @@ keyed = define("keyed", orbit={"fairness_key": lambda value: f"f-{value}", "reso
 def send(name, call, shape):
     first, other, last = call.set(task_id=name), plain.si("other"), plain.s().set(task_id=f"{name}-next")
     if shape == "chord":
-        chord([first, other], last).delay()
+        chord([first, other], last.on_error(errback.s())).delay()
     elif shape == "before_chord":
         (first | chord([plain.s(), other], last)).delay()
     else:
@@ -143,8 +157,11 @@ class Driver:
 
     def send(self, name: str, call: str = "plain.s()", shape: str = "chain", **plan: list[str]) -> None:
         """`plan` has a statement for each visit to a point: `run`, a hook, or the backend's write of a state."""
-        (self.project.folder / f"{name}.plan").write_text(json.dumps(plan))
+        self.plan(name, **plan)
         self(f"send({name!r}, {call}, {shape!r})")
+
+    def plan(self, name: str, **plan: list[str]) -> None:
+        (self.project.folder / f"{name}.plan").write_text(json.dumps(plan))
 
     def visits(self, name: str, point: str = "run") -> int:
         file = self.project.folder / f"{name}.{point}"

@@ -14,6 +14,8 @@ SHORT_LEASES = {"ORBIT_LEASE_MS": 10_000, "ORBIT_RESERVATION_MS": 8000}
 DIE, LOSE, FAIL = "die()", "raise Unknown()", "1 / 0"
 RETRY, RETRY_LATER = "self.retry(['again'], countdown=0)", "self.retry(['again'], countdown=3600)"
 OUTAGE, DISCONNECT = "raise ConnectionError()", "connection.connection.close()"
+DURABLE, SLOW = "write_durably(name)", "query_slowly(); write_durably(name)"
+WITH_ERRBACKS = "plain.s().on_error(errback.s()).on_error(sent_errback.s())"
 DELAY = "transaction.on_commit(plain.s().set(task_id=name + '-sent').delay)"
 
 
@@ -29,6 +31,12 @@ def change_task(driver: Driver, name: str, *changes: str) -> None:
 def send_scenarios(driver: Driver) -> None:
     """These mostly wait, so they overlap."""
     send = driver.send
+    send("errback-slow", WITH_ERRBACKS, run=[FAIL], errback=[SLOW])
+    send("errback-in-follower", f"{WITH_ERRBACKS}.set(time_limit=0.1)", run=["time.sleep(600)"], errback=[SLOW])
+    send("errback-dies", WITH_ERRBACKS, run=[FAIL], errback=[f"{DURABLE}; {DIE}"])
+    send("errback-after-outage", WITH_ERRBACKS, run=[FAIL], FAILURE=[DISCONNECT], errback=[DURABLE])
+    driver.plan("errback-of-chord-next", errback=[DURABLE])
+    send("errback-of-chord", shape="chord", run=[FAIL])
     send("killed", run=[RETRY, DIE])
     send("late", "late.s()", "before_chord", SUCCESS=[DIE])
     send("committed", shape="chord", on_success=[DIE])
@@ -259,7 +267,18 @@ class TestWithWorker:
 
     def test_an_errback_may_close_connections(self, driver):
         assert "ZeroDivisionError" in driver.result("errback-closes", "FAILURE")
-        assert driver.visits("errback-closes", "errback") == 1
+        assert eventually(lambda: driver.visits("errback-closes", "errback"), SECONDS) == 1
+
+    @pytest.mark.parametrize("name", ["errback-slow", "errback-in-follower", "errback-dies", "errback-after-outage"])
+    def test_errbacks_run_once_outside_orbits_transaction_and_time_limit(self, driver, name):
+        driver.wait_in_orbit(name, "FAILED")
+
+        eventually(lambda: driver.writes(name) and driver.visits(name, "sent_errback"), SECONDS)
+        assert (driver.writes(name), driver.visits(name, "errback"), driver.visits(name, "sent_errback")) == (1, 1, 1)
+
+    def test_the_errback_of_a_chord_runs_outside_orbits_transaction(self, driver):
+        assert eventually(lambda: driver.writes("errback-of-chord-next"), SECONDS) == 1
+        assert driver.visits("errback-of-chord-next", "errback") == 1
 
     def test_a_hard_limit_rolls_back_a_task_that_holds_the_gil(self, driver):
         assert "TimeLimitExceeded" in driver.result("gil", "FAILURE")

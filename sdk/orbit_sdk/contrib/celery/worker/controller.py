@@ -89,6 +89,7 @@ class Controller(CeleryWorker):
             self.blueprint.start(self, only=lambda step: not step.requires)  # Children inherit what these set up.
             self.start_processes(stack)
             self.blueprint.start(self)
+            internals.build_tracers(self.app, self.hostname)
             stack.enter_context(in_background(partial(run_timer, self.timer)))
             yield
 

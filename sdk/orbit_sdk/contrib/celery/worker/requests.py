@@ -1,7 +1,5 @@
 """Builds Celery's request for a delivery, and tells Celery about the endings that its tracer does not see."""
 
-import logging
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -9,18 +7,19 @@ from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
 from celery.exceptions import Reject, TaskRevokedError
 from celery.worker.request import Request
-from django.db import connections, transaction
+from django.db import transaction
 
 from orbit_sdk.contrib.celery import deliveries, internals
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.worker import records
+from orbit_sdk.contrib.celery.worker.commits import Commit, call_hook, forget_result
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.worker.outcomes import Fail, clean_message, report_of_exception, truncated_traceback
 
-_log = logging.getLogger("orbit_sdk.celery")
 EXPIRED = "expired"
 
 
@@ -51,44 +50,21 @@ def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
             later["options"].pop("chord", None)
 
 
-def forget_outcome(task: Task, payload: Any, delivery: Delivery) -> None:
+def reopen(task: Task, payload: Any, delivery: Delivery, task_id: str) -> None:
+    """Give the delivery to the replay `task_id`."""
+    with transaction.atomic(using=entries.database()):
+        if deliveries.reopen(delivery, task_id):
+            _forget_outcome(task, payload, delivery)
+
+
+def _forget_outcome(task: Task, payload: Any, delivery: Delivery) -> None:
     """Make a replayed task and the rest of its chain PENDING again. A chord would not end with a pending member."""
     with suppress(Fail):  # The replay itself reports an invalid message.
         request = request_for(task, Delivery(), deliveries.message_of(delivery, payload))
         chain = [] if delivery.has_succeeded else [one["options"] for one in request.request_dict.get("chain") or ()]
         if not any(one.get("chord") for one in (request.request_dict, *chain)):
             for celery_id in filter(None, (request.id, *(options.get("task_id") for options in chain))):
-                _forget(task, celery_id)
-
-
-def _forget(task: Task, celery_id: str) -> None:
-    with suppress(NotImplementedError):  # The project has no result backend.
-        task.backend.forget(celery_id)
-
-
-def end(request: Request, delivery: Delivery, ending: Ending, tell_celery: Callable[[], object]) -> bool:
-    """See `deliveries.end`."""
-
-    def write() -> None:
-        if delivery.state == State.SUCCESS:  # Most backends refuse to overwrite a success.
-            _forget(request.task, request.id)
-        with (
-            internals.around_errbacks(request.task.backend, _in_savepoint),
-            # An errback that calls `close_old_connections()` would undo this transaction on every try.
-            internals.replaced(connections[entries.database()], close=lambda: None),
-        ):
-            tell_celery()
-
-    return deliveries.end(delivery, ending, write)
-
-
-def _in_savepoint(call_errbacks: Callable[[], object]) -> None:
-    """Celery calls some errbacks directly. One that fails must not undo the outcome."""
-    try:
-        with transaction.atomic(using=entries.database()):
-            call_errbacks()
-    except Exception:
-        _log.exception("An errback failed.")
+                forget_result(task, celery_id)
 
 
 def failure_of(error: BaseException) -> Ending:
@@ -98,8 +74,11 @@ def failure_of(error: BaseException) -> Ending:
 
 
 def fail(request: Request, delivery: Delivery, error: Exception) -> None:
-    if end(request, delivery, failure_of(error), lambda: store_failure(request, error)):
+    commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
+    if commit.write():
+        commit.call_errbacks()
         announce_failure(request, error)
+        records.failed_outside_tracer(request, error)
 
 
 def store_failure(request: Request, error: Exception) -> None:
@@ -117,19 +96,12 @@ def announce_failure(request: Request, error: Exception) -> None:
     task.request_stack.push(internals.context_of(request))
     try:
         if not isinstance(error, Reject):
-            _call_hook(task.on_failure, error, request.id, args, kwargs, info)
-            _call_hook(task.after_return, states.FAILURE, error, request.id, args, kwargs, None)
-        call = {"task_id": request.id, "args": args, "kwargs": kwargs}
-        signals.task_failure.send(sender=task, exception=error, traceback=error.__traceback__, einfo=info, **call)
+            call_hook(task.on_failure, error, request.id, args, kwargs, info)
+            call_hook(task.after_return, states.FAILURE, error, request.id, args, kwargs, None)
+        call = {"task_id": request.id, "args": args, "kwargs": kwargs, "einfo": info}
+        call_hook(signals.task_failure.send, sender=task, exception=error, traceback=error.__traceback__, **call)
     finally:
         task.request_stack.pop()
-
-
-def _call_hook(hook: Callable[..., object], *args: object) -> None:
-    try:
-        hook(*args)
-    except Exception:
-        _log.exception("The hook %r failed.", hook)
 
 
 def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None = None) -> Ending:
@@ -144,7 +116,9 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
         else:
             backend.mark_as_revoked(request.id, reason, **common)
 
-    if end(request, delivery, ending, store):
+    commit = Commit(request, delivery, ending, store)
+    if commit.write():
+        commit.call_errbacks()  # Its chord may have some.
         cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}
-        signals.task_revoked.send(request.task, request=context, **cause)
+        call_hook(signals.task_revoked.send, request.task, request=context, **cause)
     return ending

@@ -14,11 +14,11 @@ from celery.exceptions import TaskError, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.celery import deliveries, internals, revocations
-from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery import deliveries, revocations
 from orbit_sdk.contrib.celery.messages import as_text
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.celery.worker import requests, results, time_limits
+from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.contrib.celery.worker.tracing import Trace
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
@@ -26,6 +26,7 @@ from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import Conflict, NotFound, PermissionDenied
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import Decision, TaskState
+from orbit_sdk.worker.databases.guard import project_statements
 from orbit_sdk.worker.outcomes import Fail
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -65,10 +66,9 @@ class Settlement:
             return NextCheck.NEVER if time.time() > delivery.starts_at + ORPHAN_SECONDS else NextCheck.ROUTINE
         if not delivery.task_id and not delivery.has_ended:
             # The task is read again, because an event that came before this update did not find the delivery.
-            return self.run() if deliveries.change(delivery, task_id=task.task_id) else NextCheck.SOON
+            return self.run() if deliveries.link(delivery, task.task_id) else NextCheck.SOON
         if (current_id := task.replayed_as or task.task_id) != delivery.task_id:
-            forget = partial(requests.forget_outcome, self._celery_task(task.handler), task.payload)
-            deliveries.reopen(delivery, current_id, forget)
+            requests.reopen(self._celery_task(task.handler), task.payload, delivery, current_id)
             return NextCheck.SOON
         if task.state is TaskState.UNKNOWN:
             self._resolve_unknown(task)
@@ -97,7 +97,7 @@ class Settlement:
         """If the lost attempt has committed its ending, no operator needs to find out what happened."""
         delivery, ending = self._delivery, deliveries.ending_of(self._delivery)
         if ending.state is State.RUNNING:
-            deliveries.change(delivery, worker="")
+            deliveries.abandon(delivery)
             return
         if not delivery.attempt:
             return
@@ -127,7 +127,7 @@ class Settlement:
             deliveries.end(delivery, requests.failure_of(failure))
             return NextCheck.AFTER_RETENTION
         if task.state is TaskState.SUCCEEDED:
-            return NextCheck.NEVER if self._succeed(request, task.result) else NextCheck.SOON
+            return NextCheck.NEVER if _KnownSuccess(request, delivery, task.result).tell() else NextCheck.SOON
         if task.state is TaskState.FAILED:
             requests.fail(request, delivery, _exception_of(task))
         elif delivery.state == State.RUNNING and (revocation := revocations.find(request.id)) and revocation.signal:
@@ -135,31 +135,6 @@ class Settlement:
         else:
             requests.revoke(request, delivery, requests.EXPIRED if task.state is TaskState.EXPIRED else "revoked")
         return NextCheck.SOON  # A late attempt may have changed the delivery first.
-
-    def _succeed(self, request: Request, result: Any) -> bool:
-        """Run the tracer with the result in place of the function, so that the canvas and the hooks continue."""
-
-        def commit(ending: Ending, tell_celery: Callable[[], None]) -> bool:
-            try:
-                if ending.state is State.FAILURE and ending.outcome["code"] != results.NOT_KEPT:
-                    raise TaskError(ending.outcome["details"]["traceback"])
-                return requests.end(request, self._delivery, ending, tell_celery)
-            except Exception as error:  # The tracer would take this for a failure of the task.
-                errors.append(error)
-                return False
-
-        def store(task_id: str, result: object, state: str, *args: Any, **kwargs: Any) -> object:
-            """STARTED precedes the commit, so it could overwrite the result of a late attempt."""
-            return result if state == states.STARTED else store_result(task_id, result, state, *args, **kwargs)
-
-        store_result = request.task.backend.store_result
-        errors: list[Exception] = []
-        trace = Trace(request, self._delivery, lambda function: results.restored(request, result), commit)
-        with internals.replaced(request.task.backend, store_result=store):
-            trace.run(is_start=False)
-        if errors:
-            raise errors[0]
-        return trace.is_committed
 
     def _request(self, name: str, payload: Any) -> Request:
         task, message = self._celery_task(name), deliveries.message_of(self._delivery, payload)
@@ -171,6 +146,40 @@ class Settlement:
     def _celery_task(self, name: str) -> celery.Task:
         """A task that this code does not define can be canceled too."""
         return self._app.tasks.get(name) or type(name, (self._app.Task,), {"name": name})()
+
+
+class _KnownSuccess(Trace):
+    """Runs the tracer with a result in place of the function, so that the canvas and the hooks continue."""
+
+    def __init__(self, request: Request, delivery: Delivery, result: Any) -> None:
+        super().__init__(request, delivery)
+        self._result = result
+        self._error: Exception | None = None
+
+    def tell(self) -> bool:
+        """Return False if the delivery has changed."""
+        with project_statements():
+            self.run(is_start=False)
+        if self._error is not None:
+            raise self._error
+        return self.is_committed
+
+    def _result_of(self, function: Callable[[], object]) -> object:
+        return results.restored(self._request, self._result)
+
+    def _store_progress(self, state: str, store: Callable[[], object]) -> None:
+        if state != states.STARTED:  # That precedes the commit, so it could overwrite the result of a late attempt.
+            store()
+
+    def _write(self, commit: Commit) -> bool:
+        ending = commit.ending
+        try:
+            if ending.state is State.FAILURE and ending.outcome["code"] != results.NOT_KEPT:
+                raise TaskError(ending.outcome["details"]["traceback"])
+            return commit.write()
+        except Exception as error:  # The tracer would take this for a failure of the task.
+            self._error = error
+            return False
 
 
 def _is_restored(task: Task) -> bool:

@@ -15,6 +15,7 @@ from django.db import Error as DatabaseError
 
 from orbit_sdk.contrib.celery import revocations
 from orbit_sdk.contrib.celery.identity import this_worker
+from orbit_sdk.contrib.celery.worker import records
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.context import Context
@@ -55,7 +56,7 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
     hard = hard or request.task.time_limit or this_worker().time_limit or math.inf
     soft = soft or request.task.soft_time_limit or this_worker().soft_time_limit or math.inf
     started_at = time.monotonic()
-    overseer = _Overseer(str(request.id), started_at + soft, started_at + hard, hard, retries_timeout)
+    overseer = _Overseer(str(request.id), started_at + soft, started_at + hard, hard, retries_timeout, soft)
     _terminated.clear()
     try:
         _interruptible.set()
@@ -77,6 +78,7 @@ class _Overseer:
     hard_at: float
     hard_seconds: float
     retries_timeout: bool
+    soft_seconds: float = math.inf
     look_up_at: float = 0.0
     revoked_with: int = 0
     report: Report | None = None
@@ -93,6 +95,7 @@ class _Overseer:
             self._follow_revocation(ctx, pid)
         if self.report is None and now >= self.soft_at:
             self.soft_at = math.inf
+            records.soft_limit_exceeded(self.soft_seconds, ctx.task.handler, self.celery_id)
             _send(pid, signal.SIGUSR1)
         return self.report if now >= self.kill_at else None
 

@@ -4,6 +4,7 @@ The tracer sends a chain's next task, and only then stores the result. Here such
 result backend, and one transaction surrounds that call. Hooks and signals follow the commit.
 """
 
+import abc
 import enum
 import logging
 import sys
@@ -24,9 +25,9 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.sending import Outgoing
 from orbit_sdk.contrib.celery.worker import requests, results
+from orbit_sdk.contrib.celery.worker.commits import Commit
 
 _log = logging.getLogger("orbit_sdk.celery")
-Commit = Callable[[Ending, Callable[[], None]], bool]  # like `deliveries.end`
 _BACKEND_METHODS = {"mark_as_done": states.SUCCESS, "mark_as_failure": states.FAILURE, "mark_as_retry": states.RETRY}
 
 
@@ -46,14 +47,12 @@ class _Phase(enum.Enum):
     COMMITTED = enum.auto()
 
 
-class Trace:
-    """One run of a task. `around` makes or replaces the call of its function."""
+class Trace(abc.ABC):
+    """One pass through the tracer: an attempt's `Run`, or the follower's `_KnownSuccess`."""
 
-    def __init__(self, request: Request, delivery: Delivery, around: internals.Around, commit: Commit) -> None:
+    def __init__(self, request: Request, delivery: Delivery) -> None:
         self._request = request
         self._delivery = delivery
-        self._around = around
-        self._commit = commit
         self._phase = _Phase.TRACER
         self._ending: Ending | None = None
         self._own: list[Outgoing] = []  # retries and replacements
@@ -62,13 +61,12 @@ class Trace:
 
     def run(self, *, is_start: bool = True) -> Ending:
         """Only a start calls `before_start`, which could refuse a task whose result is already known."""
-        backend = self._request.task.backend
-        methods: dict[str, object] = {
-            name: partial(self._intercept, state, getattr(backend, name)) for name, state in _BACKEND_METHODS.items()
-        }
-        methods["apply_chord"] = partial(self._hold_chord, backend.apply_chord)
+        methods = {name: partial(self._intercept, state) for name, state in _BACKEND_METHODS.items()}
+        backend_calls = internals.intercepting(
+            self._request.task.backend, apply_chord=self._hold_chord, store_result=self._intercept_store, **methods
+        )
         try:
-            with sending.holding(self._hold), internals.replaced(backend, **methods):
+            with sending.holding(self._hold), backend_calls:
                 state, error = internals.run_tracer(self._request, self._call, is_start=is_start)
                 if self._phase is not _Phase.COMMITTED:
                     self._end_without_backend(state, error)
@@ -85,11 +83,19 @@ class Trace:
     def is_committed(self) -> bool:
         return self._phase is _Phase.COMMITTED
 
-    @property
-    def holds_own_messages(self) -> bool:
-        return bool(self._own)
+    @abc.abstractmethod
+    def _result_of(self, function: Callable[[], object]) -> object:
+        """Make or replace the call of the task's function."""
 
-    def write_own_messages(self) -> None:
+    @abc.abstractmethod
+    def _store_progress(self, state: str, store: Callable[[], object]) -> None:
+        """Make or skip the tracer's write of STARTED or RETRY."""
+
+    @abc.abstractmethod
+    def _write(self, commit: Commit) -> bool:
+        """Return whether the commit took effect."""
+
+    def _write_own_messages(self) -> None:
         """For an atomic task that is about to commit."""
         while self._own:
             sending.write(self._own.pop(0))
@@ -97,7 +103,7 @@ class Trace:
     def _call(self, function: Callable[[], object]) -> object:
         self._phase = _Phase.FUNCTION
         try:
-            value = self._around(function)
+            value = self._result_of(function)
         except BaseException:
             self._phase = _Phase.TRACER
             raise
@@ -128,6 +134,15 @@ class Trace:
         request, message = self._request, outgoing.message
         is_replacement = (message.headers.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
         return message.id == str(request.id) or is_replacement or request.type == CHORD_UNLOCK
+
+    def _intercept_store(
+        self, method: Callable[..., object], task_id: str, result: object, state: str, *args: Any, **kwargs: Any
+    ) -> object:
+        store = partial(method, task_id, result, state, *args, **kwargs)
+        if state not in (states.STARTED, states.RETRY) or self._phase is _Phase.FUNCTION:
+            return store()
+        self._store_progress(state, store)
+        return result
 
     def _intercept(self, state: str, method: Callable[..., object], *args: Any, **kwargs: Any) -> object:
         store = partial(method, *args, **kwargs)
@@ -172,17 +187,13 @@ class Trace:
         requests.announce_failure(self._request, error)
 
     def _end(self, ending: Ending, store: Callable[[], object]) -> None:
-        def tell_celery() -> None:
-            for apply_chord in self._chords if ending.state is State.SUCCESS else ():
-                apply_chord()
-            for outgoing in [*self._own, *(self._successors if ending.state is State.SUCCESS else ())]:
-                if outgoing.message is not ending.retry:
-                    sending.write(outgoing)
-            store()
-
+        successors, chords = (self._successors, self._chords) if ending.state is State.SUCCESS else ([], [])
+        messages = [outgoing for outgoing in (*self._own, *successors) if outgoing.message is not ending.retry]
+        commit = Commit(self._request, self._delivery, ending, store, messages, chords)
         self._ending, self._phase = ending, _Phase.COMMITTING
         try:
-            is_committed = self._commit(ending, tell_celery)
+            if is_committed := self._write(commit):
+                commit.call_errbacks()
         finally:
             self._phase = _Phase.TRACER
         if not is_committed:

@@ -1,0 +1,92 @@
+"""Stores an ending in one transaction: the delivery's new state, Celery's result and the messages that follow."""
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
+
+from celery import Task
+from celery.backends.base import DisabledBackend
+from celery.worker.request import Request
+from django.db import connections, transaction
+
+from orbit_sdk.contrib.celery import deliveries, internals, sending
+from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.worker.databases.guard import own_statements, project_statements
+
+_log = logging.getLogger("orbit_sdk.celery")
+
+
+@dataclass
+class Commit:
+    """Whoever succeeds with `write` calls `call_errbacks` next."""
+
+    request: Request
+    delivery: Delivery
+    ending: Ending
+    store_result: Callable[[], object]
+    messages: Sequence[sending.Outgoing] = ()
+    chord_counters: Sequence[Callable[[], object]] = ()  # Each call creates one.
+    _errbacks: list[Callable[[], object]] = field(default_factory=list, init=False)
+
+    def write(self) -> bool:
+        """Write nothing and return False if the delivery has changed. After an error, this can be called again."""
+        connection = connections[entries.database()]
+        with own_statements(), nullcontext() if self._is_one_statement else transaction.atomic(using=connection.alias):
+            if not deliveries.end(self.delivery, self.ending):
+                return False
+            with (
+                internals.holding_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
+                # A result backend that calls `close_old_connections()` would undo this transaction on every try.
+                internals.replaced(connection, close=lambda: None),
+            ):
+                self._tell_celery()
+            connection.validate_no_broken_transaction()  # Celery catches some errors.
+        return True
+
+    def call_errbacks(self) -> None:
+        for errback in self._errbacks:
+            call_hook(errback)
+
+    def _tell_celery(self) -> None:
+        if self.delivery.state == State.SUCCESS:  # Most backends refuse to overwrite a success.
+            forget_result(self.request.task, self.request.id)
+        for create_counter in self.chord_counters:
+            create_counter()
+        for outgoing in self.messages:
+            sending.write(outgoing)
+        self.store_result()
+
+    @property
+    def _is_one_statement(self) -> bool:
+        request = self.request
+        if self.ending.state is not State.SUCCESS or self.messages or self.chord_counters:
+            return False
+        is_ignored = request.task.ignore_result and internals.ignores_result(request)
+        has_no_result = is_ignored or isinstance(request.task.backend, DisabledBackend)
+        return has_no_result and not request.request_dict.get("chord")
+
+
+def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object) -> None:
+    """An errback whose message is invalid must not undo the outcome."""
+    try:
+        with transaction.atomic(using=entries.database()):
+            send(*args, **kwargs)
+    except Exception:
+        _log.exception("An errback cannot be sent.")
+
+
+def call_hook(hook: Callable[..., object], *args: object, **kwargs: object) -> None:
+    """Call the project's code after a commit, whose outcome it cannot change."""
+    try:
+        with project_statements():
+            hook(*args, **kwargs)
+    except (Exception, SystemExit):
+        _log.exception("A hook or errback failed after its task's outcome was stored.")
+
+
+def forget_result(task: Task, celery_id: str) -> None:
+    with suppress(NotImplementedError):  # The project has no result backend.
+        task.backend.forget(celery_id)

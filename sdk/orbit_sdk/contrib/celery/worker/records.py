@@ -1,0 +1,28 @@
+"""Writes the log records of Celery's consumer, on which alerts and error trackers rely."""
+
+import logging
+
+from celery.exceptions import TimeLimitExceeded
+from celery.worker.request import Request
+
+from orbit_sdk.contrib.celery import internals
+
+_strategy_log = logging.getLogger("celery.worker.strategy")
+_request_log = logging.getLogger("celery.worker.request")
+
+
+def received(request: Request) -> None:
+    if _strategy_log.isEnabledFor(logging.INFO):
+        arguments = {"args": request.argsrepr, "kwargs": request.kwargsrepr}
+        data = {"id": request.id, "name": request.name, "eta": request.eta, **arguments}
+        _strategy_log.info(internals.received_format(), data, extra={"data": data})
+
+
+def soft_limit_exceeded(seconds: float, name: str, celery_id: str) -> None:
+    _request_log.warning("Soft time limit (%ss) exceeded for %s[%s]", seconds, name, celery_id)
+
+
+def failed_outside_tracer(request: Request, error: Exception) -> None:
+    _request_log.error("Task handler raised error: %r", error, exc_info=error)
+    if isinstance(error, TimeLimitExceeded):
+        _request_log.error("Hard time limit (%ss) exceeded for %s[%s]", error.args[0], request.name, request.id)

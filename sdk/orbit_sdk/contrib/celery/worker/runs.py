@@ -1,0 +1,139 @@
+"""Calls a task's function with its limits and options, and stores its ending despite short outages."""
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from celery.exceptions import Ignore, TaskPredicate
+from celery.worker.request import Request
+from django.core.cache import close_caches
+from django.db import DataError, connections, transaction
+from kombu.exceptions import EncodeError
+
+from orbit_sdk.contrib.celery import deliveries
+from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.worker import results, time_limits
+from orbit_sdk.contrib.celery.worker.commits import Commit
+from orbit_sdk.contrib.celery.worker.tracing import PolicyRetry, Trace
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.states import RetryMode
+from orbit_sdk.tasks.database_waits import may_repeat_atomic
+from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.databases.guard import own_statements, waiting_for_database
+from orbit_sdk.worker.handling.atomic import run_atomic_task
+from orbit_sdk.worker.handling.context import AttemptState, Context
+from orbit_sdk.worker.outcomes import Fail, Unknown
+from orbit_sdk.worker.running.django_connections import borrowed_blocks, reset_connections
+
+COMMIT_PAUSES = (0.0, 0.1, 1.0, 3.0, 5.0, 10.0)  # in seconds, before each try to store an outcome
+CANNOT_BE_STORED = (EncodeError, DataError, TypeError, ValueError)
+
+
+class Run(Trace):
+    def __init__(self, ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> None:
+        super().__init__(request, delivery)
+        self._ctx = ctx
+        self._options = options
+
+    def to_end(self) -> Ending:
+        try:
+            with waiting_for_database(lambda: self._ctx.cancelled):
+                ending = self.run()
+        except time_limits.Terminated:
+            time.sleep(time_limits.KILL_SECONDS_MAX)
+            raise
+        finally:
+            close_caches()
+        if not self.is_committed and (self._own or ending.state is State.MOVED):
+            raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
+        return ending
+
+    def _store_progress(self, state: str, store: Callable[[], object]) -> None:
+        """Nothing depends on STARTED or RETRY, so the task goes on if the backend cannot store them."""
+        connection = connections[entries.database()]
+        try:
+            with transaction.atomic(using=connection.alias) if connection.in_atomic_block else own_statements():
+                store()
+        except Exception as error:  # Each result backend has its own errors.
+            self._ctx.log.warning("storing the state %s for Celery failed: %r", state, error)
+
+    def _result_of(self, function: Callable[[], object]) -> object:
+        task = self._request.task
+        drops_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
+        retries_timeout = self._retries_failures or bool(task.acks_late and not drops_timeout)
+        limited = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
+        try:
+            return self._call_atomic(self._options.atomic, limited) if self._options.atomic else limited()
+        except (TaskPredicate, Fail):
+            raise
+        except Exception as error:
+            if self._retries_failures and self._has_attempts_left():
+                raise PolicyRetry("Retry by Orbit's policy", exc=error) from error
+            raise
+
+    def _call_atomic(self, database: bool | str, function: Callable[[], object]) -> object:
+        returned: list[tuple[Any, object]] = []
+
+        def call() -> object:
+            try:
+                value = function()
+            except Ignore:  # This is how `replace()` ends, so the work counts.
+                result = results.IGNORED
+            else:
+                result = results.stored(self._request, value)
+                results.require_complete(result)
+                returned.append((result, value))
+            self._write_own_messages()
+            return result
+
+        may_repeat = partial(may_repeat_atomic, self._ctx, self._options)
+        committed = decode(encode_text(run_atomic_task(self._ctx, database, call, may_repeat=may_repeat)))
+        for result, value in returned:
+            if result == committed:
+                return value
+        return results.restored(self._request, committed)
+
+    @property
+    def _retries_failures(self) -> bool:
+        """`acks_late` and `atomic` repeat a task only after a crash."""
+        return self._options.retry is not None and self._options.retry.mode == RetryMode.SAFE
+
+    def _has_attempts_left(self) -> bool:
+        ctx = self._ctx
+        try:
+            return ctx.attempt < AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).max_attempts
+        except OrbitError as error:  # If this was the last attempt, the follower stores the failure.
+            ctx.log.warning("cannot read how many attempts the task has: %s", error)
+            return True
+
+    def _write(self, commit: Commit) -> bool:
+        """If this gives up, Orbit still gets the outcome, and the follower passes it on later."""
+        if not is_in_worker():
+            return commit.write()
+        connection = connections[entries.database()]
+        if connection.in_atomic_block or (connection.connection is not None and not connection.autocommit):
+            reset_connections()  # The task has left a transaction open, which would swallow the commit.
+        for pause in COMMIT_PAUSES:
+            if pause:
+                time.sleep(pause)
+            try:
+                if commit.write():
+                    return True
+                with own_statements():
+                    return bool(pause) and deliveries.has_ended_as(self._delivery, commit.ending)
+            except CANNOT_BE_STORED:
+                raise  # The tracer fails the task with this error.
+            except Exception as error:  # Each result backend has its own errors.
+                self._ctx.log.warning("storing the outcome for Celery failed: %r", error)
+                release_connections()
+        return False
+
+
+def is_in_worker() -> bool:
+    """The in-memory Orbit skips waits, and runs tasks on the connections of a test."""
+    return borrowed_blocks(entries.database()) is None

@@ -110,5 +110,5 @@ def run_timer(timer: Timer, stopping: threading.Event) -> None:
         if entry is not None:
             timer.apply_entry(entry)
             release_connections()
-        if stopping.wait(min(delay or 0.0, TIMER_SECONDS_MAX)):
+        if stopping.wait(0.0 if entry else min(delay or TIMER_SECONDS_MAX, TIMER_SECONDS_MAX)):
             return

@@ -1,4 +1,4 @@
-"""Runs the scenarios of `celery_scenarios` on Celery's own worker or on Orbit."""
+"""Runs the scenarios of `celery_scenarios` with one command line, on Redis or on Orbit."""
 
 import ast
 import os
@@ -19,7 +19,6 @@ SOURCES = Path(__file__).with_name("celery_scenarios")
 TASKS = "from jobs import calls, canvas, differences, driver, journal, work"
 SETTINGS = """
 INSTALLED_APPS += ["django_celery_beat", "djcelery_email"]
-DATABASES["default"]["CONN_MAX_AGE"] = 600
 if "sqlite" in DATABASES["default"]["ENGINE"] and os.environ.get("WORKER") == "celery":
     DATABASES["default"]["OPTIONS"]["transaction_mode"] = "IMMEDIATE"  # Its chords would fail on a locked database.
 EMAIL_BACKEND = "djcelery_email.backends.CeleryEmailBackend"
@@ -29,10 +28,8 @@ CELERY_ACCEPT_CONTENT = ["json", "pickle", "text/x-reversed"]
 CELERY_RESULT_EXTENDED = True
 CELERY_TASK_QUEUES = {"celery": {}, "other": {"routing_key": "other"}}
 """
-COMMANDS = {
-    "orbit": ("manage.py", "orbit"),
-    "celery": ("-m", "celery", "-A", "jobs", "worker", "--pool=prefork", "--without-mingle", "--without-gossip"),
-}
+COMMAND = ("-m", "celery", "-A", "jobs", "worker", "--without-mingle", "--without-gossip")
+NEED_CHILDREN = ("soft_time_limit", "revoke_and_terminate")
 
 
 def _scenarios_in(module: str) -> list[str]:
@@ -66,10 +63,10 @@ def private_redis(folder: Path) -> Iterator[str]:
 
 
 class Deployment:
-    """A web process and a worker with the same environment. `worker` is a key of COMMANDS."""
+    """A web process and a worker with the same environment. `worker` is `celery` or `orbit`."""
 
     def __init__(self, project: Project, worker: str, label: str, **environ: str) -> None:
-        self._project, self._command = project, COMMANDS[worker]
+        self._project = project
         self._folder = project.folder / f"{worker}-{label}"
         self._folder.mkdir()
         (self._folder / "journal").touch()
@@ -86,13 +83,13 @@ class Deployment:
         return self.evaluate(f"driver.outcome(driver.done(work.add.AsyncResult({task_id!r})))")
 
     @contextmanager
-    def working(self, concurrency: int = 1, **environ: str) -> Iterator[None]:
+    def working(self, concurrency: int = 1, command=COMMAND, **environ: str) -> Iterator[None]:
         """The worker stops gracefully, so every hook has run after the block."""
         log, journal = self._folder / "worker.log", self._folder / "journal"
         earlier = len(journal.read_text())
         with log.open("ab") as file:
             options = {"environ": self._environ | environ, "stdout": file, "stderr": file, "start_new_session": True}
-            worker = self._project.popen(*self._command, f"--concurrency={concurrency}", **options)
+            worker = self._project.popen(*command, f"--concurrency={concurrency}", **options)
         try:
             eventually(lambda: "worker_ready" in journal.read_text()[earlier:] or worker.poll(), SECONDS)
             assert worker.poll() is None, log.read_text()

@@ -13,6 +13,7 @@ class Identity:
     pid: int
     time_limit: float | None = None  # Both apply to the tasks that have none.
     soft_time_limit: float | None = None
+    keeps_context: bool = False  # Context variables outlive the task that sets them.
 
     @property
     def name(self) -> str:

@@ -38,10 +38,11 @@ class Template:
         _flush_output()
         gc.collect()
         gc.freeze()  # A collection writes to every object that it visits, which would copy the shared pages.
+        worker_pid = os.getpid()
         with stop_signals_blocked(), requests:
             self.pid = os.fork()
             if self.pid == 0:
-                _run_and_exit(lambda: _Forker(requests, keeps_exit_handlers).run())
+                _run_and_exit(lambda: _Forker(requests, worker_pid, keeps_exit_handlers).run())
 
     def start(self, target: Target, pipe: Connection) -> "ForkedProcess":
         """Fork a child that calls `target(pipe)`. Raises OSError or EOFError."""
@@ -94,7 +95,7 @@ class ForkedProcess:
 class _Forker:
     """The template's side."""
 
-    def __init__(self, requests: socket.socket, keeps_exit_handlers: bool) -> None:
+    def __init__(self, requests: socket.socket, worker_pid: int, keeps_exit_handlers: bool) -> None:
         detach_private_descriptors()
         inheritance.disown_resources(keeps_exit_handlers=keeps_exit_handlers)
         self._requests = requests
@@ -102,9 +103,17 @@ class _Forker:
         self._signaled, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup)
-        # Signals for the whole service must not end the template. The stop signals remain blocked.
+        # Signals for the whole service must not end the template. SIGINT remains blocked.
         numbers = (signal.SIGCHLD, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
         self._handlers = {number: signal.signal(number, lambda number, frame: None) for number in numbers}
+        self._worker_pid = worker_pid
+        self._handlers[signal.SIGTERM] = signal.signal(signal.SIGTERM, self._pass_to_worker)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    def _pass_to_worker(self, number: int, frame: object) -> None:
+        """A task that signals its parent means to stop its worker."""
+        if os.getppid() == self._worker_pid:
+            os.kill(self._worker_pid, number)
 
     def run(self) -> None:
         while True:
@@ -126,7 +135,7 @@ class _Forker:
             os.waitpid(pid, 0)
 
     def _fork(self, pipe: Connection, channel: Connection) -> None:
-        with pipe:
+        with pipe, stop_signals_blocked():
             try:
                 pid = os.fork()
             except OSError as error:  # The system may be out of memory or processes for now.

@@ -1,4 +1,4 @@
-"""The same scenarios on a Celery worker with Redis and on `manage.py orbit`."""
+"""The same scenarios and the same `celery worker` command on Redis and on Orbit."""
 
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -6,11 +6,21 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.sdk.celery_oracle import CALLS, CANVAS, DIFFERENCES, Deployment, private_redis, scenario_project
+from tests.support.sdk.celery_oracle import (
+    CALLS,
+    CANVAS,
+    COMMAND,
+    DIFFERENCES,
+    NEED_CHILDREN,
+    Deployment,
+    private_redis,
+    scenario_project,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(900)]
 STARTUP = ["celeryd_init", "worker_init", "after_setup_logger", "after_setup_task_logger", "celeryd_after_setup"]
 CHILD = ["worker_process_init", "worker_process_shutdown"]
+IN_THREADS = [one for one in CALLS + CANVAS if one not in NEED_CHILDREN]
 RETRYING_CHAIN = "(work.visit.s([], retry=True).set(countdown=1) | work.visit.s()).delay().id"
 
 
@@ -65,6 +75,16 @@ def with_redis(project, redis, with_database):
         return list(pool.map(run, sides))
 
 
+@pytest.fixture(scope="module")
+def with_threads(project, redis):
+    def run(side):
+        with side.working(3, (*COMMAND, "--pool=threads")):
+            side.evaluate(f"driver.run({IN_THREADS})")
+        return side.evaluate("driver.report()")
+
+    return [run(side) for side in deploy_both(project, f"{redis}/4", "threads")]
+
+
 def assert_agreement(reports, scenario):
     celery, orbit = (report[scenario] for report in reports)
     assert celery["value"] == celery["expected"]
@@ -84,6 +104,11 @@ def test_each_side_differs_as_documented(with_database, scenario):
     celery, orbit = (report[scenario] for report in with_database)
 
     assert (celery["value"], orbit["value"]) == (celery["expected"], orbit["expected"])
+
+
+@pytest.mark.parametrize("scenario", IN_THREADS)
+def test_the_thread_pools_agree(with_threads, scenario):
+    assert_agreement(with_threads, scenario)
 
 
 def test_a_hard_time_limit_has_the_same_hooks_and_signals_but_each_once(with_database):
@@ -131,7 +156,7 @@ def test_after_a_switch_back_orbit_sends_retries_and_successors_to_the_restored_
     chord = "canvas.chord([work.visit.s([]), work.visit.s([])])(work.visit.s()).id"
     queued = [orbit.evaluate(one) for one in (RETRYING_CHAIN, "(work.visit.s([]) | work.visit.s()).delay().id", chord)]
 
-    with celery.working(), orbit.working(CELERY_BROKER_URL=f"{redis}/3"):
+    with celery.working(), orbit.working(command=("manage.py", "orbit"), CELERY_BROKER_URL=f"{redis}/3"):
         visited = [celery.outcome(one) for one in queued]
 
     assert visited == [["orbit", "celery", "celery"], ["orbit", "celery"], [["orbit"], ["orbit"], "celery"]]

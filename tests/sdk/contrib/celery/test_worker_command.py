@@ -129,11 +129,11 @@ class TestPrefork:
 
         assert [site.result(one) for one in ids] == [1, 1, 1]
 
-    def test_sigterm_to_every_process_waits_for_running_tasks_without_a_limit(self, site, launched):
+    def test_sigterm_to_a_child_and_its_parent_waits_for_running_tasks_without_a_limit(self, site, launched):
         celery_id = site.web("held.delay('warm').id")
         child = launched.wait_for("warm")["pid"]
 
-        for pid in (child, parent_of(child), launched.process.pid):
+        for pid in (child, parent_of(child)):
             os.kill(pid, signal.SIGTERM)
         launched.wait_for_line("draining: 1 running\n")
         (site.folder / "warm").touch()
@@ -200,10 +200,12 @@ def test_each_supervised_worker_has_a_template_and_takes_its_children_along(site
 
 @pytest.mark.parametrize(("pool", "is_main_thread"), [("threads", False), ("solo", True)])
 def test_other_pools_run_tasks_in_the_workers_process(site, pool, is_main_thread):
-    with site.working(*CELERY, "-P", pool, "-Q", "celery,gpu,new") as worker:
+    with site.working(*CELERY, "-c1", "-P", pool, "-Q", "celery,gpu,new") as worker:
         place = site.in_task("os.getpid(), threading.current_thread() is threading.main_thread()")
 
         assert place == [worker.process.pid, is_main_thread]
+        site.in_task("kept.append(caches['default'])")
+        assert site.in_task("kept[0] is caches['default']")
         assert site.get("elsewhere.delay()") == "ran"
         worker.stop()
 

@@ -47,6 +47,7 @@ from pathlib import Path
 import billiard
 from celery import bootsteps, chord, shared_task, signals
 from django.conf import settings
+from django.core.cache import caches
 from django.db import connection
 from django.dispatch import Signal
 from jobs import app

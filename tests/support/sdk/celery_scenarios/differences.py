@@ -4,7 +4,7 @@ from celery import current_app
 from django.db import transaction
 
 from . import work
-from .driver import ON_ORBIT, after, differ, done, until
+from .driver import ON_ORBIT, after, differ, done
 from .journal import events_of
 
 
@@ -13,13 +13,10 @@ def _after_a_later_task(result):
     return result
 
 
-@differ(celery="FAILURE WorkerLostError", orbit="PENDING")
+@differ(celery=["FAILURE WorkerLostError", 1, 0], orbit=["FAILURE WorkerLostError", 1, 1])
 def crash():
-    result = after("before_start", work.crash.delay())
-    if not ON_ORBIT:
-        return done(result)
-    until(lambda: result.id not in str(current_app.control.inspect().active()))
-    return result
+    result = after("errback", after("task_failure", work.crash.apply_async(link_error=work.errback.s())))
+    return [result, *map(events_of(result).count, ("errback", "on_failure"))]
 
 
 @differ(celery=["FAILURE TimeLimitExceeded", 2], orbit=["FAILURE TimeLimitExceeded", 1])

@@ -55,6 +55,7 @@ class Controller(CeleryWorker):
     app_path: str | None = None  # the value of `celery --app`
     fails_lost_tasks = False  # Otherwise a plain task whose child dies becomes UNKNOWN.
     keeps_exit_handlers = True  # See `Template`.
+    keeps_context = False  # See `Identity`.
     heartbeat_seconds = 5.0
 
     def __init__(self, app: Celery, **options: Any) -> None:
@@ -66,7 +67,9 @@ class Controller(CeleryWorker):
         all_tasks(app)
         internals.leave_connections_to_orbit()
         super().__init__(app, **{**options, "use_eventloop": False})
-        this_process.identity = Identity(self.hostname, os.getpid(), self.time_limit, self.soft_time_limit)
+        this_process.identity = Identity(
+            self.hostname, os.getpid(), self.time_limit, self.soft_time_limit, self.keeps_context
+        )
         self.consumer = Consumer(app, self.hostname, self.timer, self)
         self._consumer_steps = Bootsteps(app.steps["consumer"])
         self._consumer_steps.apply(self.consumer, **self.options)

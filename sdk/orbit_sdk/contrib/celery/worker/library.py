@@ -12,6 +12,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.messages import VERSION
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, declared_queues
+from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
 from orbit_sdk.contrib.celery.worker.controller import Controller, ManagedController, set_up_logging
 from orbit_sdk.contrib.celery.worker.execution import reconciler_for, run_attempt
 from orbit_sdk.contrib.celery.worker.follower import Follower
@@ -57,7 +58,7 @@ class CeleryTasks:
         in_children = self._controller is None or self._controller.has_children
         for name, task in list(all_tasks(self._app).items()):
             options = options_of(task)
-            run = partial(run_attempt, task, options)
+            run = partial(keeping_variables, partial(run_attempt, task, options))
             register(
                 handlers,
                 run if self._through is None else partial(self._through, run),

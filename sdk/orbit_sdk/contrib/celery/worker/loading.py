@@ -16,6 +16,7 @@ from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
+from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
 from orbit_sdk.tasks.execution import HandlerFunction
 from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.running.django_project import load_django_project
@@ -67,4 +68,4 @@ def load_in_child(name: str) -> HandlerFunction:
     if this_process.identity is None:  # After an upgrade in place, a worker of 1.6.0 has spawned this child.
         set_up_spawned(replace(this_worker(), pid=os.getppid()), None, (), 0)
     task = all_tasks(celery_app())[name]
-    return partial(run_attempt, task, options_of(task))
+    return partial(keeping_variables, partial(run_attempt, task, options_of(task)))

@@ -48,6 +48,7 @@ class Worker(Controller):
 
     fails_lost_tasks = True
     keeps_exit_handlers = False
+    keeps_context = True
 
     def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
         this_process.app = app = app or self.app

@@ -3,11 +3,9 @@
 import math
 import os
 import signal
-import sys
 import time
 
 from celery.apps.worker import install_cry_handler, install_rdb_handler
-from celery.platforms import isatty
 
 from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
 from orbit_sdk.stop_signals import DUPLICATE_SECONDS
@@ -25,7 +23,7 @@ class Stops:
     def install(self) -> None:
         """The worker must be running."""
         numbers = [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT]
-        if not isatty(sys.__stdout__):  # Closing a terminal must not restart the worker in the background.
+        if not os.isatty(1):  # Closing a terminal must not restart the worker in the background.
             numbers.append(signal.SIGHUP)
         for number in numbers:
             signal.signal(number, self._handle)

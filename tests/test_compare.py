@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from bench.compare import project_measurement, report, rounds
-from bench.compare.processes import cpu_seconds, find_child, running
+from bench.compare.processes import cpu_seconds, find_child, own_cpu_seconds, running
 from bench.compare.programs.work import ACCOUNTS, RECORD
 from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances
 from bench.compare.results import Result, Results
@@ -122,6 +122,7 @@ def test_cpu_time_includes_a_child_of_any_thread_even_after_its_exit(tmp_path):
         program.call("exit")
 
         assert min(of_child, while_alive, cpu_seconds(program.process.pid)) > 0.3
+        assert cpu_seconds(program.process.pid) - own_cpu_seconds(program.process.pid) > 0.3
 
 
 def test_celery_on_orbit_runs_under_sustained_load_and_wherever_celery_on_redis_does():
@@ -131,6 +132,27 @@ def test_celery_on_orbit_runs_under_sustained_load_and_wherever_celery_on_redis_
     )
 
     assert on_orbit == on_redis | {"sustained-mariadb", "sustained-postgres"}
+
+
+def test_the_celery_worker_runs_in_one_environment_on_both_brokers():
+    turns = rounds.turns(list(SYSTEMS.values()), [WORKLOADS["celery-worker"]])
+
+    needs = {system.name: (workload.environment_of(system), workload.servers_of(system)) for system, workload in turns}
+
+    assert needs == {"orbit-celery": ("large", ["postgres"]), "celery": ("large", ["postgres", "redis"])}
+
+
+def test_the_celery_worker_is_compared_with_redis_and_its_cpu_time_is_split_by_process():
+    on_orbit = {"memory_mib": [400], "burst_no_query_statements": [14], "first_node_cpu_ms": [70]}
+    on_redis = {"memory_mib": [500], "burst_no_query_statements": [0], "first_redis_cpu_ms": [10]}
+    measured = [Result(1, "orbit-celery", "celery-worker", on_orbit), Result(1, "celery", "celery-worker", on_redis)]
+
+    text = report.markdown(Results("abc1234", "2 cores", 1, measured=measured))
+
+    assert "| Memory of the whole command (PSS), MiB | 400 (0.80×) | 500 |" in text
+    assert "| Statements for a task without a query, in a burst | 14.0 | 0.0 |" in text
+    assert "| The first ten tasks together |  |  |  | 70.0 |  |  |" in text
+    assert "| The first ten tasks together |  |  |  |  |  | 10.0 |" in text
 
 
 def test_a_round_runs_each_system_on_the_engines_that_it_supports():

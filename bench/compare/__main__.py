@@ -14,12 +14,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.compare import report, rounds
+from bench.compare.celery_measurement import CeleryMeasurement
 from bench.compare.measurement import Measurement
 from bench.compare.project_measurement import ProjectMeasurement
 from bench.compare.results import Results
 from bench.compare.systems import PROGRAMS, SYSTEMS
 from bench.compare.testbed import Testbed, python_of
-from bench.compare.workloads import WORKLOADS
+from bench.compare.workloads import WORKLOADS, Workload
 from tests.support.project_environments import EnvironmentUnavailable
 from tools.steps import ROOT
 
@@ -101,7 +102,7 @@ def measure(options: argparse.Namespace) -> Results:
                 for system, workload in available:
                     if number not in results.missing_rounds(system.name, workload):
                         continue
-                    kind = ProjectMeasurement if workload.engine else Measurement
+                    kind = _measurement_class(workload)
                     rounds.take(kind(testbed, system, workload, options.scale, options.profile), number, results)
                     results.seconds = time.monotonic() - began
                     results.save(options.output / "results.json")
@@ -144,6 +145,12 @@ def publish(results: Results, chart: Path | None) -> None:
         sys.exit(f"Nothing was published: {reason}.")
     shutil.copyfile(chart, CHART)
     print(f"Updated {PAGE} and {CHART}.")
+
+
+def _measurement_class(workload: Workload) -> type[Measurement]:
+    if workload.kind == "celery":
+        return CeleryMeasurement
+    return ProjectMeasurement if workload.engine else Measurement
 
 
 def _absolute(path: str) -> Path:

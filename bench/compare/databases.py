@@ -183,6 +183,10 @@ class PostgreSQL(Database):
         finally:
             self.query("ALTER SYSTEM RESET pg_stat_statements.track", "SELECT pg_reload_conf()")
 
+    def sessions(self) -> int:
+        """Count the connections that have ever been opened to this database."""
+        return self.number("SELECT sessions FROM pg_stat_database WHERE datname = current_database()")
+
     def _log_position(self) -> str:
         return str(self.query("SELECT pg_current_wal_flush_lsn()")[0][0])
 

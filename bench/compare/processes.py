@@ -94,6 +94,12 @@ def cpu_seconds(pid: int) -> float:
     return own + sum(cpu_seconds(child) for child in _children(pid))
 
 
+def own_cpu_seconds(pid: int) -> float:
+    """Return the user and system time of a running process, without any child."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
+    return sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
+
+
 def memory_mib(pid: int) -> float:
     """Return the proportional set size of a process and its descendants, which counts shared pages once."""
     try:

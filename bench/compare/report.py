@@ -7,7 +7,7 @@ from typing import Any
 
 from bench.compare.results import Results
 from bench.compare.systems import ENGINES, SYSTEMS
-from bench.compare.workloads import LIGHT_RATES, WORKLOADS
+from bench.compare.workloads import LIGHT_RATES, PACED_RATE, WORKLOADS
 
 BASELINE = "dj_queue"
 PUBLISHED_PART = re.compile(r"(?<=<!-- make compare: begin -->\n).*?(?=<!-- make compare: end -->)", re.DOTALL)
@@ -59,6 +59,37 @@ COSTS = (  # title, figure, decimals
     ("Connections when idle", "idle_connections", 0),
     ("Connections when busy", "busy_connections", 0),
 )
+CELERY_LOADS = {"burst": "in a burst", "paced": f"at {PACED_RATE} tasks/s"}
+CELERY_PHASES = {
+    "first": "the first ten tasks together",
+    "recycling": "a task and the replacement of its child",
+    **{f"{load}_no_query": f"a task without a query, {title}" for load, title in CELERY_LOADS.items()},
+    **{f"{load}_one_query": f"a task with one query, {title}" for load, title in CELERY_LOADS.items()},
+    "idle": "an idle second",
+}
+CELERY_COSTS = (  # title, figure, decimals
+    ("Memory of the whole command (PSS), MiB", "memory_mib", 0),
+    ("The same, after a full garbage collection in each child", "collected_memory_mib", 0),
+    ("CPU of the command until it is ready, ms", "start_cpu_ms", 0),
+    *((f"CPU for {title}, ms", f"{phase}_total_cpu_ms", 1) for phase, title in CELERY_PHASES.items()),
+    *(
+        (f"{counted} for a task without a query, {title}", f"{load}_no_query_{figure}", decimals)
+        for counted, figure, decimals in (("New connections", "connections", 2), ("Statements", "statements", 1))
+        for load, title in CELERY_LOADS.items()
+    ),
+)
+CELERY_PROCESSES = {
+    "producer": "Producer",
+    "worker": "Main process",
+    "children": "Children",
+    "node": "Orbit's server",
+    "database": "PostgreSQL",
+    "redis": "Redis",
+}
+CELERY_TUNING = (
+    "The Celery rows are tuned with `acks_late` and, on Orbit, `CONN_MAX_AGE = 600`. They do not show what the "
+    "defaults cost."
+)
 CHARTED = (
     *(Column(f"Sustained/s, {title}", f"sustained-{engine}") for engine, title in ENGINES.items()),
     EXECUTION[0],
@@ -103,8 +134,14 @@ def markdown(results: Results) -> str:
     summary = f"Commit {results.commit}, {rounds}."
     parts = [f"{summary}\nMachine: {', '.join(dict.fromkeys([results.machine, *software]))}."]
     parts += _section(
+        "Celery with default settings",
+        "The same `celery worker` command runs ten children and tasks of 20 ms in a large project. CPU time includes "
+        "the producer, PostgreSQL and Redis. Ratios are to Celery on Redis.",
+        [celery_table(results), *(celery_cpu_table(results, system) for system in _celery_systems(results))],
+    )
+    parts += _section(
         "Sustained load",
-        "Rates count stored results. Ratios are to the best of the other queues in each column.",
+        f"Rates count stored results. Ratios are to the best of the other queues in each column. {CELERY_TUNING}",
         [table(results, sustained_columns(engine), f"On {title}") for engine, title in ENGINES.items()],
     )
     if any(result.system == "pgqueuer" for result in results.measured):
@@ -126,7 +163,7 @@ def markdown(results: Results) -> str:
     parts += _section(
         "Draining and enqueueing",
         "Draining rates count stored results, except for Celery on Redis, which stores none. "
-        f"Ratios are to {BASELINE}.",
+        f"Ratios are to {BASELINE}. {CELERY_TUNING}",
         [table(results, columns) for columns in (EXECUTION, ENQUEUEING, SCENARIOS)],
     )
     if results.delay_ms is not None:
@@ -172,6 +209,28 @@ def cost_table(results: Results) -> str:
     return _joined(rows)
 
 
+def celery_table(results: Results) -> str:
+    """Return a table with a row for each figure, and a column for each broker."""
+    systems = _celery_systems(results)
+    if not systems:
+        return ""
+    rows = [["Measure", *(SYSTEMS[system].title for system in systems)], ["---"] + ["---:"] * len(systems)]
+    for title, figure, decimals in CELERY_COSTS:
+        column = Column(title, "celery-worker", figure, decimals)
+        rows.append([title, *(_cell(results, column, system) for system in systems)])
+    return _joined(rows)
+
+
+def celery_cpu_table(results: Results, system: str) -> str:
+    """Return a table that splits each CPU time by process."""
+    rows = [[f"{SYSTEMS[system].title}: CPU, ms", *CELERY_PROCESSES.values()]]
+    rows.append(["---"] + ["---:"] * len(CELERY_PROCESSES))
+    for phase, title in CELERY_PHASES.items():
+        medians = [results.median(system, "celery-worker", f"{phase}_{role}_cpu_ms") for role in CELERY_PROCESSES]
+        rows.append([title.capitalize(), *("" if median is None else f"{median:z,.1f}" for median in medians)])
+    return _joined(rows)
+
+
 def chart_panels(results: Results) -> list[dict[str, Any]]:
     """Return the input of programs/chart.py: one panel per measure, with one bar per system."""
     systems = [
@@ -204,6 +263,10 @@ def published(page: str, results: Results) -> str:
     return updated
 
 
+def _celery_systems(results: Results) -> list[str]:
+    return [system for system in SYSTEMS if results.samples(system, "celery-worker", "memory_mib")]
+
+
 def _medians(results: Results, column: Column) -> dict[str, float]:
     medians = {system: results.median(system, column.workload, column.figure) for system in SYSTEMS}
     return {system: median for system, median in medians.items() if median is not None}
@@ -228,6 +291,8 @@ def _cell(results: Results, column: Column, system: str) -> str:
 
 
 def _baseline(column: Column, medians: dict[str, float]) -> str:
+    if WORKLOADS[column.workload].kind == "celery":
+        return "celery"
     peers = sorted((system for system in medians if not SYSTEMS[system].is_orbit), key=lambda system: medians[system])
     if WORKLOADS[column.workload].kind != "sustained" or not peers:
         return BASELINE

@@ -42,7 +42,7 @@ def prepare(testbed: Testbed, wanted: Iterable[Turn], results: Results) -> list[
             available.append((system, workload))
             python = python_of(environment, testbed.directory)
             results.versions[environment] = subprocess.check_output([python, "--version"], text=True).strip()
-            results.versions[server] = testbed.servers[server].version
+            results.versions |= {name: testbed.servers[name].version for name in workload.servers_of(system)}
     return available
 
 

@@ -15,13 +15,16 @@ from pathlib import Path
 from typing import Any
 
 import MySQLdb
+import psycopg
 
 from bench.compare.processes import running
+from bench.compare.records import MeasurementFailed
 from tests.support import postgres as postgres_support
 from tests.support.mariadb import find_program, start_private_mariadb
 from tests.support.ports import free_port
 
 DELAY_MS = 1.0
+PASSWORD_USER, PASSWORD = "project", "only-for-benchmarks"  # PostgreSQL trusts every other user.
 
 
 class ServerUnavailable(Exception):
@@ -79,8 +82,12 @@ def postgres() -> Iterator[Server]:
                 "wal_keep_size = 1GB\n"  # Commits are counted in the log, so a checkpoint must not remove it.
                 "shared_preload_libraries = 'pg_stat_statements'\npg_stat_statements.track = none\n"
             )
+        rules = data / "pg_hba.conf"
+        rules.write_text(f"host all {PASSWORD_USER} 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
         server.run("pg_ctl", "start", f"--pgdata={data}", "--wait")
         try:
+            with psycopg.connect(f"postgresql://{postgres_support.USER}@127.0.0.1:{server.port}/postgres") as admin:
+                admin.execute(f"CREATE ROLE {PASSWORD_USER} LOGIN PASSWORD '{PASSWORD}'")
             yield Server(server.port, int((data / "postmaster.pid").read_text().split()[0]), version)
         finally:
             server.run("pg_ctl", "stop", f"--pgdata={data}", "--wait", "--mode=immediate")
@@ -94,6 +101,13 @@ def delay_proxy(target_port: int, log: Path) -> Iterator[int]:
     with running(command, log) as proxy:
         proxy.wait_until(lambda: _is_listening(port), "the proxy to start")
         yield port
+
+
+def empty_redis(port: int) -> None:
+    with socket.create_connection(("127.0.0.1", port)) as connection:
+        connection.sendall(b"FLUSHALL\r\n")
+        if (reply := connection.recv(1024)) != b"+OK\r\n":
+            raise MeasurementFailed(f"Redis answered FLUSHALL with {reply!r}")
 
 
 def query(port: int, *statements: str) -> list[Any]:

@@ -26,7 +26,7 @@ REQUIREMENTS = ROOT / "requirements" / "compare"
 
 def python_of(name: str, directory: Path) -> Path:
     """Return the Python of an environment in requirements/compare. Raises EnvironmentUnavailable."""
-    base = Path(sys.executable) if name == "django5" else None
+    base = Path(sys.executable) if name in ("django5", "large") else None
     return environment(directory / "environments" / f"compare-{name}", [REQUIREMENTS / f"{name}.txt"], base)
 
 
@@ -50,9 +50,10 @@ class Testbed(ExitStack):
 
     def prepare(self, system: System, workload: Workload) -> None:
         """Build the system's environment, start its server and its client, and create its tables."""
-        python, server = python_of(workload.environment_of(system), self.directory), workload.server_of(system)
-        if server not in self.servers:
-            self.servers[server] = self.enter_context(self._server(server))
+        python = python_of(workload.environment_of(system), self.directory)
+        for server in workload.servers_of(system):
+            if server not in self.servers:
+                self.servers[server] = self.enter_context(self._server(server))
         if workload.engine is None and system.name not in self._clients:
             self._start_client(system, python)
 

@@ -6,12 +6,13 @@ from typing import Literal
 from bench.compare.systems import CELERY_APP, ENGINES, SYSTEMS, System
 
 LIGHT_RATES = (3, 30)  # tasks per second
+PACED_RATE = 30  # tasks per second, in `celery-worker`
 
 
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal["backlog", "latency", "bulk", "single", "sustained", "light", "cost"]
+    kind: Literal["backlog", "latency", "bulk", "single", "sustained", "light", "cost", "celery"]
     tasks: int  # for "latency", the smallest number of samples; for "light", its backlog; "sustained" ignores it
     task_ms: int = 0
     slots: int = 10
@@ -26,10 +27,19 @@ class Workload:
     def server_of(self, system: System) -> str:
         return self.engine or system.server
 
+    def servers_of(self, system: System) -> list[str]:
+        """Celery on Redis needs its broker beside a project's database."""
+        broker = ["redis"] if self.engine and system.server == "redis" else []
+        return [self.server_of(system), *broker]
+
     def environment_of(self, system: System) -> str:
+        if self.kind == "celery":
+            return "large"
         return "project" if self.engine else system.environment
 
     def applies_to(self, system: System) -> bool:
+        if self.kind == "celery":
+            return system.name in ("orbit-celery", "celery")
         if self.kind in ("light", "cost"):
             return system.name in ("orbit-django", "dj_queue")
         if self.kind == "sustained":
@@ -62,5 +72,6 @@ _ALL = (
     *(Workload(f"sustained-{engine}", "sustained", 0, engine=engine) for engine in ENGINES),
     *(Workload(f"light-{engine}", "light", 1000, engine=engine) for engine in ENGINES),
     *(Workload(f"cost-{engine}", "cost", 1000, engine=engine) for engine in ENGINES),
+    Workload("celery-worker", "celery", 300, task_ms=20, engine="postgres"),
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

@@ -1,0 +1,1 @@
+"""A Django project that takes seconds to load, and keeps the defaults of Django and Celery."""

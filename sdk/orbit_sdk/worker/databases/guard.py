@@ -147,7 +147,9 @@ class Guard:
         self._is_check_due = False
         self._was_cut = False
         self._doublings = 0
+        self.is_used_by_project = True  # False while the session has run only Orbit's own statements.
         connection.wrap_database_errors = self
+        connection.ensure_connection = partial(self._note_use, vars(connection).get("ensure_connection"))
         for name, wrapper in (
             ("get_connection_params", self._with_connect_timeout),
             ("get_new_connection", self._connect),
@@ -243,6 +245,7 @@ class Guard:
             pools.note_user(self._connection)
             _empty_pools.pop(self._connection.alias, None)
         self._is_check_due = False
+        self.is_used_by_project = not _is_own.get()
         if not any(name.startswith("keepalives") for name in conn_params):
             sockets.enable_keepalive(drivers.descriptor_of(session))
         return session
@@ -296,6 +299,15 @@ class Guard:
         return pools.pool_of(self._connection)
 
     # -- Old sessions
+
+    def _note_use(self, earlier_wrapper: Callable[[], None] | None) -> None:
+        """Django calls this for each cursor and transaction, and so does code that wants the driver's connection."""
+        if not _is_own.get():
+            self.is_used_by_project = True
+        if earlier_wrapper is not None:
+            earlier_wrapper()
+        else:  # Test runners replace the method of the class, to forbid and allow queries.
+            type(self._connection).ensure_connection(self._connection)
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
         session, is_due, self._is_check_due = self._connection.connection, self._is_check_due, False

@@ -32,13 +32,16 @@ _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would en
 
 
 @contextmanager
-def fresh_connections() -> Iterator[None]:
-    """Reset this thread's connections before and after the block. A failure to do so is printed, not raised."""
-    reset_connections()
+def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
+    """Reset this thread's connections before and after the block. A failure to do so is printed, not raised.
+
+    With `keeps_own`, a session that only Orbit has used outlives CONN_MAX_AGE. The caller closes it when it is idle.
+    """
+    reset_connections(keeps_own=keeps_own)
     try:
         yield
     finally:
-        reset_connections()
+        reset_connections(keeps_own=keeps_own)
 
 
 @contextmanager
@@ -200,7 +203,7 @@ def _remember_new_connections(signals: ModuleType) -> None:
     signals.connection_created.connect(_remember, dispatch_uid=__name__)
 
 
-def reset_connections() -> None:
+def reset_connections(*, keeps_own: bool = False) -> None:
     if (connections := _connections()) is None:
         return
     _watch_new_connections()
@@ -209,16 +212,18 @@ def reset_connections() -> None:
         _remember(connection)
         is_reusable = False
         with errors_printed(f"resetting the database connection {connection.alias!r}"):
-            is_reusable = _reset(connection)
+            is_reusable = _reset(connection, keeps_own)
         if not is_reusable:
             del connections[connection.alias]
 
 
-def _reset(connection: Any) -> bool:
+def _reset(connection: Any, keeps_own: bool) -> bool:
     """Returns whether the next task can use this connection object."""
     connection.queries_log.clear()
     if (guard := guard_of(connection)) is not None:
         guard.between_tasks()
+        if keeps_own and not (guard.is_used_by_project or guard.is_in_transaction or connection.errors_occurred):
+            return True
     if not connection.in_atomic_block:
         connection.close_if_unusable_or_obsolete()
         if connection.autocommit and _is_in_transaction(connection):

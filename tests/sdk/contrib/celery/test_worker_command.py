@@ -93,6 +93,13 @@ class TestPrefork:
         for text in ("one@here ready.", "WARNING/ForkPoolWorker", "--autoscale keeps its maximum of 2; -O"):
             assert text in launched.output()
 
+    def test_a_task_is_logged_when_it_is_received_and_at_its_hard_limit(self, site, launched):
+        site.web("held.apply_async(['overdue'], task_id='overdue', time_limit=0.1).id")
+
+        eventually(lambda: "ERROR/MainProcess] Hard time limit (0.1s) exceeded for" in launched.output(), SECONDS)
+        assert launched.output().count("[overdue] received") == 1
+        assert launched.output().count("ERROR/MainProcess] Task handler raised error: TimeLimitExceeded(0.1") == 1
+
     def test_bootsteps_are_kept_and_have_a_timer(self, site, launched):
         site.in_task("1")
 

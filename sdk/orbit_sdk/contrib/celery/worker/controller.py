@@ -22,7 +22,7 @@ from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
 from orbit_sdk.contrib.celery.messages import VERSION
 from orbit_sdk.contrib.celery.project import all_tasks
-from orbit_sdk.contrib.celery.worker import loading, losses
+from orbit_sdk.contrib.celery.worker import child_connections, loading, losses
 from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_timer
 from orbit_sdk.contrib.celery.worker.presence import Presence
 from orbit_sdk.contrib.django.pooling import close_before_fork, release_connections
@@ -138,7 +138,11 @@ class Controller(CeleryWorker):
             start=spawn if self._template is None else self._template.start,
             size=size,
             routine=Routine(
-                set_up, max_tasks=_limit(self.max_tasks_per_child), max_memory_kib=_limit(self.max_memory_per_child)
+                set_up,
+                around_job=child_connections.around_task,
+                on_idle=child_connections.close_all,
+                max_tasks=_limit(self.max_tasks_per_child),
+                max_memory_kib=_limit(self.max_memory_per_child),
             ),
             on_loss=partial(losses.report, self.app, fails_plain_tasks=self.fails_lost_tasks),
         )

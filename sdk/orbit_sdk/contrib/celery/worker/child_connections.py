@@ -1,0 +1,22 @@
+"""Decides which database connections a child holds between tasks."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from orbit_sdk.contrib.django.pooling import close_pools, release_connections
+from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.running.django_connections import fresh_connections
+
+
+@contextmanager
+def around_task() -> Iterator[None]:
+    """Close the pools after each task, as Celery does. A session that is kept for the next task survives its pool."""
+    with fresh_connections(keeps_own=True):
+        yield
+    with errors_printed("closing the database pools"):
+        close_pools()
+
+
+def close_all() -> None:
+    release_connections()
+    close_pools()

@@ -1,6 +1,6 @@
 """Runs the statements that every Celery task needs. The ORM takes longer to build them than a short task runs."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypeVar
 
 from django.db import connections, models
@@ -36,6 +36,13 @@ def update(model: type[models.Model], fields: Mapping[str, object], *, where: Ma
     with connection.cursor() as cursor:
         cursor.execute(_update_sql(connection, model, fields, where), _values(fields, where))
         return bool(cursor.rowcount)
+
+
+def delete(model: type[models.Model], keys: Collection[str]) -> None:
+    """The ORM would add a transaction, and read every row if the project has a receiver for all deletions."""
+    table, placeholders = model._meta.db_table, ", ".join(["%s"] * len(keys))
+    with connections[entries.database()].cursor() as cursor:
+        cursor.execute(f"DELETE FROM {table} WHERE {model._meta.pk.name} IN ({placeholders})", list(keys))
 
 
 def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from celery import Celery
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.celery import revocations
+from orbit_sdk.contrib.celery import revocations, statements
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
@@ -82,7 +82,7 @@ class Follower:
             if (reference := self._reference_if_never_begun(latest[task_id])) is not None:
                 doubtful.add(reference)
         if agreed:
-            Delivery.objects.filter(reference__in=agreed).delete()
+            statements.delete(Delivery, agreed)
         if doubtful:
             Delivery.objects.filter(reference__in=doubtful).update(is_urgent=True, check_at=0.0)
 

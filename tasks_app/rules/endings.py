@@ -25,14 +25,14 @@ class StopReason(Enum):
 
 
 class Report(StrEnum):
-    """What is known of the attempt: the columns of the table. All but the last are outcomes of a worker's `finish`."""
+    """What is known of the attempt: the columns of the table, and the outcomes of a worker's `finish`."""
 
     SUCCEEDED = "SUCCEEDED"
     FAILED = "FAILED"
     CANCELED = "CANCELED"
     UNKNOWN = "UNKNOWN"  # the worker itself cannot know
     WAITING = "WAITING"  # the task releases its slot and is claimed again later
-    LEASE_ENDED = "LEASE_ENDED"
+    LEASE_ENDED = "LOST"  # The lease expired, or the worker gave it up because the task's process has ended.
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from tasks_app.admin.tasks.task_list import TaskList
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.models import AuditEntry, BulkOperation, Inquiry, Task
 from tasks_app.rules.endings import Report
+from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import InquiryKind, TaskState
 from tests.admin.world import TASKS, World, detail, text, url
 from tests.support.admin.bulk import drawn, finished, kept
@@ -64,6 +65,30 @@ def test_the_incident_links_to_its_worker_and_back(world: World, viewer):
         assert url("unknown") + query in text(viewer.get(detail(source)))
         page = text(viewer.get(url("unknown") + query))
         assert page.count("A worker was lost") == 1 and detail(worker) in page
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("code", "heading", "in_list"),
+    [("PROCESS_DIED", "these tasks died", "Process died: "), ("DRAIN_EXPIRED", "time to shut down", "at shutdown: ")],
+)
+def test_a_reported_loss_is_named(world: World, operator, viewer, code, heading, in_list):
+    f.finish(offer := world.started(), Report.LEASE_ENDED, error_code=code, error_message="by <signal> 9")
+
+    assert in_list in text(viewer.get(TASKS))
+    assert heading in text(viewer.get(url("unknown")))
+    for address in (url("unknown"), detail(Task.objects.get(pk=f.id_of(offer)))):
+        assert b"&lt;signal&gt; 9" in operator.get(address).content
+        assert b"signal&gt; 9" not in viewer.get(address).content
+    Task.objects.update(is_sensitive=True)
+    assert b"signal&gt; 9" not in operator.get(url("unknown")).content
+
+
+def test_a_dead_letter_shows_how_its_process_died(world: World, operator):
+    offer = f.running(world.tenant, retry=RetryPolicy.safe(max_attempts=1))
+    f.finish(offer, Report.LEASE_ENDED, error_code="PROCESS_DIED", error_message="by signal 9")
+
+    assert "by signal 9" in text(operator.get(TASKS, {"attention": "DEAD"}))
 
 
 def test_the_pager_reaches_every_incident(world: World, viewer, monkeypatch):

@@ -583,7 +583,7 @@ def leases_were_kept(database: Database, *, lease_ms: int) -> list[str]:
         f"attempt {attempt_id} lost its lease after {lasted // 1000} of {lease_ms} ms"
         for attempt_id, lasted in database.rows(
             "SELECT a.attempt_id, a.finished_at - a.started_at FROM orbit_attempt a JOIN orbit_task t"
-            " ON t.task_id = a.task_id WHERE a.state = 'LOST' AND t.deadline_at IS NULL"
+            " ON t.task_id = a.task_id WHERE a.state = 'LOST' AND a.error IS NULL AND t.deadline_at IS NULL"
             f" AND t.attempt_timeout_ms IS NULL AND a.finished_at < a.started_at + {lease_ms * 1000}"
         )
     ]

@@ -291,7 +291,7 @@ class FakeNode:
         held.report, held.state = item, TaskState.SUCCEEDED
         self.held.pop(item.attempt_id, None)
         started = None if item.next is None else self._start(wire.Item(item.next))
-        state = TaskState.SCHEDULED if item.outcome == "WAITING" else TaskState(item.outcome)
+        state = TaskState({"WAITING": "SCHEDULED", "LOST": "UNKNOWN"}.get(item.outcome, item.outcome))
         return Result(item.attempt_id, answer, state=state, revision=3, next=started)
 
     def _release(self, item: wire.Item) -> Result:

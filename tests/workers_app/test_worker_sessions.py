@@ -37,6 +37,7 @@ def test_welcome_reports_the_session_and_the_times(worker: Worker) -> None:
         "namespace_policy": "AGED",
         "start_next": True,
         "retry_requests": True,
+        "loss_reports": True,
         "resumed": False,
         "held": [],
     }

@@ -59,6 +59,7 @@ _OUTCOME_MEMBERS: Final = {
     Report.CANCELED: (None, {"error"}),
     Report.UNKNOWN: ("error", {"error"}),
     Report.WAITING: ("wait", {"wait"}),
+    Report.LEASE_ENDED: ("error", {"error"}),
 }
 _OUTCOMES: Final = {outcome.value: outcome for outcome in _OUTCOME_MEMBERS}
 _FINDING_MEMBERS: Final[dict[Finding, tuple[str | None, set[str]]]] = {

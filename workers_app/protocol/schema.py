@@ -242,6 +242,7 @@ def _finish_items() -> list[Schema]:
         _attempt({"outcome": {"const": Report.CANCELED.value}}, error | following),
         _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}, following),
         _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}, following),
+        _attempt({"outcome": {"const": Report.LEASE_ENDED.value}, **error}, following),
     ]
 
 
@@ -286,6 +287,7 @@ def _server_messages() -> dict[str, Schema]:
                 "start_next": start_next,
                 "inquiries": BOOLEAN,
                 "retry_requests": described(BOOLEAN, "The node supports `retry_requested` in `finish`."),
+                "loss_reports": described(BOOLEAN, "The node supports the outcome `LOST` in `finish`."),
             },
         ),
         "heartbeat_ack": _answer("heartbeat_ack", {"server_time": ref("instant")}),

@@ -78,6 +78,7 @@ def welcome(
         "resumed": resumed,
         "start_next": True,
         "retry_requests": True,
+        "loss_reports": True,
         "held": [
             {
                 "attempt_id": task.attempt_id,

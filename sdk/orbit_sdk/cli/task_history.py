@@ -40,6 +40,8 @@ def lost_worker(task: Task) -> str | None:
         return None
     last = attempts[-1]
     why = "timed out" if task.error and task.error.code == "ATTEMPT_TIMEOUT" else "worker lost"
+    if last.error is not None:
+        return f"{why}: attempt {last.attempt} on {last.worker_name}: {last.error.code}: {last.error.message}"
     loss = f"{why}: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"
     if last.late_report is None:
         return loss

@@ -238,6 +238,11 @@ def failure(code: str, message: str, *, retryable: bool, details: Any = None) ->
     return Report("FAILED", code=code, message=message, details=_details(details), retryable=bool(retryable))
 
 
+def lost(code: str, message: str) -> Report:
+    """The report of an attempt whose process has ended without an outcome. Orbit treats it as an expired lease."""
+    return Report("LOST", code=code, message=clean_message(message))
+
+
 def _clean_code(code: object) -> str:
     """`code` as a valid error code. A plain str, since the report may have to be pickled."""
     characters = code if isinstance(code, str) else text_of(code)  # the value of an enum member, not its name

@@ -138,7 +138,7 @@ class SituationFilter(ConditionFilter):
         "late": (_("Ready for more than 10 minutes"), _late),
         "overdue": (_("Scheduled state change is overdue"), _overdue),
         "retried": (_("More than one attempt"), Q(attempts__gt=1)),
-        "lost": (_("Lease expired during an attempt"), Q(losses__gt=0)),
+        "lost": (_("An attempt was lost"), Q(losses__gt=0)),
         "yielded": (_("Yielded to a higher priority"), Q(yields__gt=0)),
         "stopping": (_("Cancellation requested, still running"), _stopping),
     }

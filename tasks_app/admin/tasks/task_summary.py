@@ -10,6 +10,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.columns import shortened
 from tasks_app.admin.task_actions.available import is_dead_letter
 from tasks_app.models import Task
+from tasks_app.rules.endings import WORKER_LOST
 from tasks_app.states import TaskState
 
 ERROR_SHOWN_MAX = 160
@@ -53,6 +54,9 @@ def error_summary(task: Task) -> str:
 
 def error_message(error: str | None) -> str:
     try:
-        return json.loads(error or "{}").get("message") or ""
+        members = json.loads(error or "{}")
+        if members.get("code") == WORKER_LOST:  # The worker's own report says how.
+            members = members.get("cause") or members
+        return members.get("message") or ""
     except (ValueError, AttributeError):
         return ""

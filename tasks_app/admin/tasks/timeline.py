@@ -183,7 +183,9 @@ class Timeline:
         if attempt.progress_percent is not None:
             message = attempt.progress_message if self.may_read else None
             row.notes.append(f"{attempt.progress_percent}% {message or ''}".strip())
-        if attempt.state == AttemptState.LOST:
+        if attempt.state == AttemptState.LOST and attempt.error:
+            row.notes.append(_("The task’s process ended before it reported an outcome."))
+        elif attempt.state == AttemptState.LOST:
             row.notes.append(_("The lease expired before the worker reported an outcome."))
         if self.may_read and attempt.error:
             row.error = shortened(error_message(attempt.error), ERROR_SHOWN_MAX)

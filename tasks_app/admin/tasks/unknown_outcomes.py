@@ -8,9 +8,11 @@ from urllib.parse import urlencode
 from django.core.paginator import Paginator
 from django.db.models import F, Q
 from django.http import HttpRequest, HttpResponse
+from django.utils.functional import Promise
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import Route
 from tasks_app.admin.columns import relative_time
 from tasks_app.admin.filters import NameFilter, sessions_named
@@ -19,6 +21,7 @@ from tasks_app.admin.task_actions.resolve_selection import ResolveSelectionPage
 from tasks_app.admin.tasks.task_filters import HandlerFilter
 from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks import incidents
 from tasks_app.domain.tasks.incidents import Cause, Incident, UnknownTask
 from tasks_app.domain.tasks.inquiries.status import needs_person
@@ -33,6 +36,20 @@ _CAUSES: Final = {
     Cause.TIMEOUT: _("These tasks exceeded their timeout"),
     Cause.REPORTED: _("These tasks reported an unknown outcome, or failed in an open step"),
     Cause.RESTORED: _("These tasks may have run before the database was restored"),
+}
+
+
+class _LossText(NamedTuple):
+    heading: Promise
+    detail: Promise
+
+
+_LEASE_EXPIRED: Final = _LossText(_CAUSES[Cause.WORKER_LOST], _("Worker lost: %(worker)s"))
+_LOSSES: Final[dict[str | None, _LossText]] = {  # by the code that the worker reported
+    "PROCESS_DIED": _LossText(_("The processes that ran these tasks died"), _("Process died: %(worker)s")),
+    "DRAIN_EXPIRED": _LossText(
+        _("A worker killed these tasks when its time to shut down ran out"), _("Killed at shutdown: %(worker)s")
+    ),
 }
 
 
@@ -76,13 +93,15 @@ class UnknownOutcomePages(ResolveSelectionPage):
 
 def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, object]]:
     now_us = database_now_us()
+    may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
     namespaces = Namespace.objects.select_related("application").in_bulk({one.namespace_id for one in shown})
     names = {name for incident in shown for name in incident.workers.values()}
     kept = {one for name in names for one in sessions_named(request, name)}  # A task can outlive its worker's page.
     return [
         {
             "id": incident.incident_id,
-            "cause": _CAUSES[incident.cause],
+            "cause": _heading(incident),
+            "losses": sorted({task.loss_message for task in incident.tasks if may_read and task.loss_message}),
             "namespace": namespaces.get(incident.namespace_id),
             "since": relative_time(to_datetime(incident.first_at), now_us),
             "workers": [(name, one if one in kept else None) for one, name in incident.workers.items()],
@@ -93,11 +112,16 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
     ]
 
 
+def _heading(incident: Incident) -> Promise:
+    code, *others = {task.loss_code for task in incident.tasks}
+    return _LOSSES[code].heading if code in _LOSSES and not others else _CAUSES[incident.cause]
+
+
 def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask]) -> _Group:
     return _Group(
         handler=handler,
         query=_query(incident, handler_name=handler),
-        error_codes=sorted({task.error_code for task in tasks if task.error_code}),
+        error_codes=sorted({code for task in tasks if (code := task.error_code or task.loss_code)}),
         tasks=len(tasks),
         open_steps=sum(task.has_open_step for task in tasks),
         automatic=sum(not task.needs_person for task in tasks),
@@ -115,10 +139,10 @@ def list_details(rows: Sequence[Task]) -> dict[str, str]:
         return {}
     unexplained = [task.task_id for task in unknown if task.error_code is None]
     lost = Attempt.objects.filter(task_id__in=unexplained, number=F("task__attempts"), state=AttemptState.LOST)
-    details = {
-        task_id: gettext("Worker lost: %(worker)s") % {"worker": worker_name}
-        for task_id, worker_name in lost.values_list("task_id", "worker_name")
-    }
+    details = {}
+    for task_id, worker_name, error in lost.values_list("task_id", "worker_name", "error"):
+        texts = _LOSSES.get(incidents.reported_loss(error).get("code"), _LEASE_EXPIRED)
+        details[task_id] = str(texts.detail) % {"worker": worker_name}
     automatic = Task.objects.filter(~needs_person(database_now_us()), pk__in=[task.task_id for task in unknown])
     return details | dict.fromkeys(automatic.values_list("task_id", flat=True), gettext("Resolving automatically"))
 

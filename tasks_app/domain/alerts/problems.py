@@ -111,6 +111,8 @@ def _incident_problem(incident: Incident, times: Collection[int], *, resolving: 
         "worker": _listed(Counter(task.worker_name for task in incident.tasks if task.worker_name)) or "not known",
         "since": _time_text(incident.first_at),
     }
+    if losses := Counter(task.loss_code for task in incident.tasks if task.loss_code):
+        facts["reported by the worker"] = _listed(losses)
     if resolving:
         facts["other tasks that may resolve themselves"] = str(resolving)
     # The leases of a lost worker expire at different times, but all within one lease period.

@@ -5,6 +5,7 @@ them. An incident ends when its last task is resolved.
 """
 
 import hashlib
+import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from datetime import datetime
 from enum import StrEnum
 from typing import Final
 
-from django.db.models import F, FilteredRelation, Q
+from django.db.models import Case, F, FilteredRelation, Q, When
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
@@ -48,6 +49,8 @@ class UnknownTask:
     session_id: str | None
     worker_name: str | None
     needs_person_since: int | None  # None while workers are asked about the outcome
+    loss_code: str | None  # from a worker that reported the attempt as lost
+    loss_message: str | None  # None for a sensitive task
 
     @property
     def needs_person(self) -> bool:
@@ -104,8 +107,9 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[Unkn
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
-    columns += ["needs_person", "inquiry__due_at", "inquiry__asked_at"]
+    columns += ["needs_person", "inquiry__due_at", "inquiry__asked_at", "loss", "is_sensitive"]
     annotated = unknown.annotate(last=last_attempt, needs_person=needs_person(database_now_us()))
+    annotated = annotated.annotate(loss=Case(When(last__state=AttemptState.LOST, then=F("last__error"))))
     rows = using_index(annotated, "task_needing_attention").values(*columns)
     while after is not None:
         page = list(rows.filter(task_id__gt=after)[:READ_TASKS])
@@ -114,6 +118,7 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[Unkn
             has_attempt = cause is not Cause.RESTORED  # The attempts since the backup are not recorded.
             since = from_datetime((has_attempt and row["last__finished_at"]) or row["updated_at"])
             left_at = _left_to_person_at(row["inquiry__due_at"], row["inquiry__asked_at"])
+            loss = reported_loss(row["loss"] if cause is Cause.WORKER_LOST else None)
             yield UnknownTask(
                 task_id=row["task_id"],
                 revision=row["revision"],
@@ -127,8 +132,16 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[Unkn
                 session_id=row["last__session_id"] if has_attempt else None,
                 worker_name=row["last__worker_name"] if has_attempt else None,
                 needs_person_since=max(since, left_at) if row["needs_person"] else None,
+                loss_code=loss.get("code"),
+                loss_message=None if row["is_sensitive"] else loss.get("message"),
             )
         after = page[-1]["task_id"] if len(page) == READ_TASKS else None
+
+
+def reported_loss(error: str | None) -> dict[str, str]:
+    """The `code` and `message` in a LOST attempt's stored error. Empty if its lease expired."""
+    members = json.loads(error or "{}", parse_int=str)  # `details` may hold more digits than int() accepts.
+    return {name: members[name] for name in ("code", "message") if name in members}
 
 
 def _left_to_person_at(due_at: datetime | None, asked_at: datetime | None) -> int:

@@ -105,6 +105,14 @@ def test_show_names_a_lost_worker_only_for_the_last_attempt(
     assert (lines.get("cause"), lines.get("open step")) == (cause, None)
 
 
+def test_show_names_the_loss_that_a_worker_reported(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN", attempts=1, losses=1)
+    api.page(PRICE)
+    api.page(attempt(1, "LOST") | {"error": {"code": "PROCESS_DIED", "message": "signal 9"}})
+
+    assert shown(orbit)["cause"] == "worker lost: attempt 1 on w-1: PROCESS_DIED: signal 9"
+
+
 def test_show_does_not_blame_the_worker_for_a_timeout(api: FakeApi, orbit: Orbit) -> None:
     api.task(state="UNKNOWN", attempts=1, losses=1, error={"code": "ATTEMPT_TIMEOUT", "message": "too long"})
     api.page(PRICE)

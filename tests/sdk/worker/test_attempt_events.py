@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk.worker.events import EventLog
-from orbit_sdk.worker.outcomes import Report
+from orbit_sdk.worker.outcomes import Report, lost
 from tests.support.sdk.worker_session import Session
 
 
@@ -94,3 +94,18 @@ def test_a_retry_request_is_sent_only_to_a_node_that_supports_it(is_supported: b
     session.protocol.report(session.executed[0], Report("FAILED", code="RETRY", retry_requested=True))
 
     assert ("retry_requested" in session.sent()[0]["items"][0]) == is_supported
+
+
+def test_a_loss_is_not_resent_to_an_older_node_but_its_successor_starts() -> None:
+    session = Session()
+    session.run_short_tasks()
+    session.occupy_slot()
+    successor = session.offer()
+    session.protocol.report(session.executed[-1], lost("PROCESS_DIED", "killed"))
+    (item,) = session.sent()[0]["items"]
+    assert (item["outcome"], item["next"]) == ("LOST", successor)
+
+    session.connect(loss_reports=False)
+
+    assert [(message["type"], message["items"]) for message in session.sent()] == [("start", [successor])]
+    assert session.events[-1][0] == "left_to_its_lease"

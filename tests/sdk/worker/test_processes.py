@@ -71,11 +71,11 @@ def test_what_a_dead_child_did_is_not_guessed(
 
     attempt = node.submit("die")
     with caplog.at_level(logging.WARNING, "orbit_sdk.worker"), worker:
-        node.wait(lambda: any(getattr(record, "orbit_event", None) == "left_to_its_lease" for record in caplog.records))
-        node.lose(attempt)
+        report = node.report_of(attempt)
         node.report_of(node.submit("pid"))
 
-    assert attempt not in node.attempts_in(wire.Finish)
+    assert report.outcome == "LOST"
+    assert report.error == wire.ErrorReport("PROCESS_DIED", "the process that ran the task die was killed by signal 9")
     assert "the process that ran the task die " in caplog.text
 
 

@@ -49,6 +49,7 @@ def test_welcome_reports_the_session_and_its_times() -> None:
         "namespace_policy": "STRICT",
         "start_next": True,
         "retry_requests": True,
+        "loss_reports": True,
         "held": [held(task_id=TASK_ID, state="RUNNING", lease_until=NOON_TEXT)],
     }
 

@@ -12,7 +12,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler
-from orbit_sdk.worker.outcomes import Report, failure
+from orbit_sdk.worker.outcomes import Report, failure, lost
 from orbit_sdk.worker.running import processes
 from orbit_sdk.worker.running.children import Child, NotStarted, StartProcess, spawn
 from orbit_sdk.worker.running.execution import OnOutcome
@@ -35,7 +35,11 @@ class Loss(enum.Enum):
 
 def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
     """Without a report, the attempt's lease expires."""
-    return failure("PROCESS_NOT_STARTED", message, retryable=True) if loss is Loss.NOT_STARTED else None
+    if loss is Loss.NOT_STARTED:
+        return failure("PROCESS_NOT_STARTED", message, retryable=True)
+    if context.cancel_reason == "LEASE_LOST":  # The child's death is the consequence, not the cause.
+        return None
+    return lost("PROCESS_DIED" if loss is Loss.DIED else "DRAIN_EXPIRED", message)
 
 
 @dataclass(frozen=True)

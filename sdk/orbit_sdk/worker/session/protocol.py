@@ -136,6 +136,8 @@ class WorkerProtocol:
         connection, outgoing = self.connection, self._outgoing
         if not connection.is_established:
             return []
+        if not connection.accepts_loss_reports:
+            self._leave_losses_to_their_leases()
         frames = self._renew_frames(now)
         frames += self._heartbeat_frames(now)
         if now < connection.retry_at:
@@ -157,6 +159,15 @@ class WorkerProtocol:
         frames += outgoing.drain_frames()
         frames += self._resize_frames()
         return frames
+
+    def _leave_losses_to_their_leases(self) -> None:
+        """This is decided just before sending, because a report may be resent to an older node."""
+        finishes = self._outgoing.finishes
+        for attempt in [one for one in finishes if one.report is not None and one.report.outcome == "LOST"]:
+            finishes.remove(attempt)
+            self._discard(attempt, "left_to_its_lease")
+            if attempt.successor is not None:
+                self._outgoing.starts.append(attempt.successor)
 
     def _renew_frames(self, now: float) -> list[str]:
         if now < self._next_renewal_scan_at:
@@ -312,6 +323,7 @@ class WorkerProtocol:
         self.connection.starts_next = message.get("start_next", False)
         self.connection.inquires = message.get("inquiries", False)
         self.connection.accepts_retry_requests = message.get("retry_requests", False)
+        self.connection.accepts_loss_reports = message.get("loss_reports", False)
         self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
         if self.profile.reconcilers:
             self._warn_if_node_is_too_old([name for name, _ in self.profile.reconcilers])
@@ -496,7 +508,8 @@ class WorkerProtocol:
         """Replace an invalid report with a failure, once."""
         # The worker cancelled this handler although the server still held the lease. That is not a task failure.
         was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
-        if attempt.report_rejected or was_cancelled_locally:
+        is_loss = attempt.report is not None and attempt.report.outcome == "LOST"
+        if attempt.report_rejected or was_cancelled_locally or is_loss:
             self._discard(attempt, "left_to_its_lease")
             return
         code, reason = item["code"], item["message"]
@@ -536,9 +549,9 @@ class WorkerProtocol:
     # -- Handler events
 
     def report(self, attempt: Attempt, report: Report | None) -> None:
-        """Queue a handler's result. `report` is None if its process died; the lease is then left to expire."""
+        """Queue a handler's result. Without a `report`, the lease is left to expire."""
         self.slots.handler_ended(attempt)
-        if report is None:
+        if report is None or (attempt.lost and report.outcome == "LOST"):
             self._late.running.discard(attempt)
             self._discard(attempt, "left_to_its_lease")
         elif attempt.lost:

@@ -77,8 +77,11 @@ def _finish_running(
     )
     if message := _validation_error(tx, item, ending):
         return Result(attempt_id, Answer.INVALID, message=message)
-    run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
-    tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
+    if item.outcome is Report.LEASE_ENDED:
+        tx.after_commit(telemetry.LEASES_LOST.inc)
+    else:
+        run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
+        tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
     ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
     if item.wait is not None and ending.event is EventType.WAITING:
         waits.suspend(ledger, row, item.wait)
@@ -118,6 +121,8 @@ def _finish_late(
     if accepted is not None and bytes(accepted) == digest:
         return Result(held.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
     inquiry_rows.restart_wait(tx, row, held)
+    if item.outcome is Report.LEASE_ENDED:  # It is no evidence of an outcome.
+        return Result(held.attempt_id, Answer.LOST)
     report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
     if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():
         report = {"outcome": item.outcome.name}  # Nothing would erase the rest.
@@ -178,7 +183,10 @@ def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tu
     """Returns the task's error, as JSON, and its code. If Orbit's own error is used, the worker's becomes its cause."""
     reported, reported_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
     own_code = ending.error_code
-    prefer_own = reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
+    is_lost = ending.attempt_state is AttemptState.LOST
+    if is_lost and not own_code:  # The task's code must not depend on how Orbit learned of the loss.
+        return None, None
+    prefer_own = is_lost or reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
     if not own_code or not prefer_own:
         return reported, reported_code
     details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None

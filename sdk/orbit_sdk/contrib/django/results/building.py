@@ -382,7 +382,7 @@ def _errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[comp
     """One error for each attempt that failed, timed out or lost its worker."""
     errors = []
     for attempt in attempts:
-        if attempt.error is not None:
+        if attempt.error is not None and attempt.state != "LOST":
             errors.append(_reported_error(attempt.error))
         elif (text := _unreported_failure(attempt, timeout_ms)) is not None:
             errors.append(_error(OrbitTaskFailed, text))
@@ -390,9 +390,11 @@ def _errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[comp
 
 
 def _unreported_failure(attempt: Attempt, timeout_ms: int | None) -> str | None:
-    """Why an attempt without an error failed, or None if it did not."""
+    """Why an attempt that raised no error failed, or None if it did not."""
     is_lost = attempt.state == "LOST"
     no_report = f"the worker {attempt.worker_name} did not report an outcome"
+    if attempt.error is not None:
+        no_report += f", because {attempt.error.message}"
     duration = (attempt.finished_at or attempt.started_at) - attempt.started_at
     if timeout_ms is not None and duration >= timedelta(milliseconds=timeout_ms):
         exceeded = f"Attempt {attempt.attempt} exceeded its timeout of {timeout_ms / 1000:g} s"

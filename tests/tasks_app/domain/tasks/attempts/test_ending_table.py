@@ -36,6 +36,17 @@ CELLS = [
 ]
 
 
+def asked_to_stop(tenant: Tenant, retry: RetryPolicy, asked: StopReason) -> Offer:
+    offer = f.running(tenant, retry=retry, expires_in_ms=3_600_000, attempt_timeout_ms=60_000)
+    if asked is StopReason.CANCEL:
+        f.cancel(tenant, offer)
+    elif asked is StopReason.DEADLINE:
+        f.pass_deadline(offer)
+    elif asked is StopReason.ATTEMPT_TIMEOUT:
+        f.pass_attempt_timeout(offer)
+    return offer
+
+
 def end(offer: Offer, report: Report) -> None:
     if report is Report.LEASE_ENDED:
         f.lose(offer)
@@ -46,13 +57,7 @@ def end(offer: Offer, report: Report) -> None:
 @in_turn(("asked", "report", "safe", "never"), CELLS)
 def test_every_cell_of_the_table(tenant: Tenant, asked: StopReason, report: Report, safe: tuple, never: tuple):
     for retry, (state, code) in ((RetryPolicy.safe(initial_backoff_ms=600_000), safe), (NEVER, never)):
-        offer = f.running(tenant, retry=retry, expires_in_ms=3_600_000, attempt_timeout_ms=60_000)
-        if asked is StopReason.CANCEL:
-            f.cancel(tenant, offer)
-        elif asked is StopReason.DEADLINE:
-            f.pass_deadline(offer)
-        elif asked is StopReason.ATTEMPT_TIMEOUT:
-            f.pass_attempt_timeout(offer)
+        offer = asked_to_stop(tenant, retry, asked)
         end(offer, report)
         task, (attempt,), lost = f.row(offer), f.attempts_of(offer), report is Report.LEASE_ENDED
         assert (task.state, task.error_code, task.error is None) == (state, code, code is None)
@@ -117,3 +122,23 @@ def test_a_strict_retry_keeps_or_lowers_its_priority(
     offer = f.running(strict_tenant, retry=f.SAFE_AT_ONCE, priority=was)
     end(offer, ends)
     assert (f.row(offer).priority, f.row(offer).tier) == (now, -now)
+
+
+@in_turn(("asked", "report", "safe", "never"), [cell for cell in CELLS if cell[1] is Report.LEASE_ENDED])
+def test_a_reported_loss_ends_like_an_expired_lease(tenant: Tenant, asked, report, safe, never):
+    cause = {"code": "PROCESS_DIED", "message": "it broke"}
+    for retry, (state, code) in ((RetryPolicy.safe(initial_backoff_ms=600_000), safe), (NEVER, never)):
+        offer = asked_to_stop(tenant, retry, asked)
+        answers = [f.finish(offer, report, error_code="PROCESS_DIED").answer for _ in range(2)]
+        task, (attempt,) = f.row(offer), f.attempts_of(offer)
+        assert answers == [Answer.COMMITTED, Answer.ALREADY]
+        assert (task.state, task.error_code, task.losses) == (state, code, 1)
+        assert json.loads(task.error or "{}").get("cause") == (cause if code else None)
+        assert (attempt.state, json.loads(attempt.error)) == ("LOST", cause)
+
+
+def test_a_loss_that_is_reported_late_is_no_late_report(tenant: Tenant):
+    f.lose(offer := f.running(tenant, retry=NEVER))
+    with f.nothing_changes():
+        assert f.finish(offer, Report.LEASE_ENDED, error_code="PROCESS_DIED").answer is Answer.LOST
+    assert f.attempts_of(offer)[0].late_report is None

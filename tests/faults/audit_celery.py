@@ -36,6 +36,8 @@ REPEATED_LATE, REPEATED_PLAIN = "Celery runs repeated by acks_late", "Celery run
 BY_OPERATOR, BY_FOLLOWER, BY_LATE_RESULT = (
     f"decisions on Celery tasks by {whom}" for whom in ("an operator", "the follower", "a late result")
 )
+FAILED_BY_KILL = "plain Celery tasks failed by the death of their child"
+REPORTED_LOSSES = "Celery attempts that their worker reported as lost"
 IN_CELERY = {"SUCCEEDED": "SUCCESS", "FAILED": "FAILURE"}
 TASKS = "orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref AND h.handler_version = 'celery'"
 
@@ -47,6 +49,8 @@ class Task(NamedTuple):
     state: str
     error_code: str | None = None
     lost_attempts: int = 0
+    attempts: int = 1
+    reported_losses: int = 0
 
 
 @dataclass
@@ -84,12 +88,15 @@ def audit_celery(evidence: Evidence) -> Report:
             report.counts[UNDONE] += not entry["committed"]
             if entry["committed"] != (entry["job"] in evidence.jobs):
                 report.faults.append(f"Celery call {entry['job']}: the database and its caller disagree on its commit")
+    killed = _failed_by_kills([trails[one] for one, part in parts.items() if not part.acks_late], evidence.history)
+    report.counts[FAILED_BY_KILL] = len(killed)
+    report.counts[REPORTED_LOSSES] = sum(task.reported_losses for task in evidence.tasks)
     for celery_id, part in parts.items():
         trail = trails[celery_id]
         faults = (
             *_sent_once(trail, [trails[one] for one in part.after]),
             *_started_once(trail, part, report.counts),
-            *_ending_is_earned(trail, part),
+            *_ending_is_earned(trail, part, killed),
             *_backend_agrees(celery_id, trail, *evidence.backend.get(celery_id, ("PENDING", None))),
         )
         report.faults += [f"Celery task {celery_id} {fault}" for fault in faults]
@@ -118,7 +125,9 @@ def read_evidence(orbit: Database, project: Database, history: list[dict[str, An
         Task(json.loads(payload)["celery"]["headers"]["id"], json.loads(result or "null"), *columns)
         for payload, result, *columns in orbit.rows(
             "SELECT t.payload, t.result, t.task_id, t.state, t.error_code,"
-            f" (SELECT COUNT(*) FROM orbit_attempt a WHERE a.task_id = t.task_id AND a.state = 'LOST') FROM {TASKS}"
+            " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.task_id = t.task_id AND a.state = 'LOST'), t.attempts,"
+            " (SELECT COUNT(a.error) FROM orbit_attempt a WHERE a.task_id = t.task_id AND a.state = 'LOST')"
+            f" FROM {TASKS}"
         )
     ]
     reconciled = orbit.rows(
@@ -184,11 +193,32 @@ def _started_once(trail: Trail, part: Part, counts: Counter[str]) -> Iterator[st
             yield f"started again after attempt {earlier['attempt']} without an operator's decision"
 
 
-def _ending_is_earned(trail: Trail, part: Part) -> Iterator[str]:
-    """No function raises an error, so only an operator or too many crashes can fail a task."""
+def _failed_by_kills(plain: list[Trail], history: list[dict[str, Any]]) -> set[str]:
+    """The tasks whose failure a killed child explains. Each kill explains at most one."""
+    kills = Counter(entry["pid"] for entry in history if entry["event"] == "killing")
+    explained, unlogged = set(), []
+    for trail in plain:
+        for task in trail.tasks:
+            if (task.state, task.error_code) != ("FAILED", "WORKER_LOST"):
+                continue
+            last = next((start for start in trail.starts if start["attempt"] == task.attempts), None)
+            if last is None:  # A child can die after it has taken up a task, and before the function's first line.
+                unlogged.append(task.task_id)
+            elif kills[last["pid"]]:
+                kills[last["pid"]] -= 1
+                explained.add(task.task_id)
+    return explained.union(unlogged[: kills.total()])
+
+
+def _ending_is_earned(trail: Trail, part: Part, killed: set[str]) -> Iterator[str]:
+    """No function raises an error, so only an operator, a killed child or too many crashes can fail a task."""
     for task in trail.tasks:
         was_given_up = part.acks_late and task.error_code == "WORKER_LOST" and task.lost_attempts >= LOSSES_MAX
-        if task.state in trail.decisions.values() or (task.state == "FAILED" and was_given_up):
+        if (
+            task.state in trail.decisions.values()
+            or (task.state == "FAILED" and was_given_up)
+            or task.task_id in killed
+        ):
             continue
         if task.state != "SUCCEEDED":
             yield f"is {task.state} {task.error_code}"

@@ -2,7 +2,16 @@
 
 from collections.abc import Mapping
 
-from tests.faults.audit_celery import BY_OPERATOR, COMMITTED, COMPLETED, REPEATED_LATE, REPEATED_PLAIN, UNDONE
+from tests.faults.audit_celery import (
+    BY_OPERATOR,
+    COMMITTED,
+    COMPLETED,
+    FAILED_BY_KILL,
+    REPEATED_LATE,
+    REPEATED_PLAIN,
+    REPORTED_LOSSES,
+    UNDONE,
+)
 from tests.faults.audit_outbox import AFTER_CANCEL
 from tests.faults.audit_outcomes import CHARGE, FROM_RECORD, IN_FLIGHT, ROLLED_BACK, TRANSFER
 
@@ -46,7 +55,7 @@ OUTCOMES_MIN = {  # if the run has `atomic` and `reconcile` tasks
 }
 CELERY_CALLS_MIN = dict.fromkeys([*COMMITTED.values(), UNDONE], 30)
 CELERY_ENDS_MIN = dict.fromkeys(COMPLETED.values(), 15)
-CELERY_CRASHES_MIN = {BY_OPERATOR: 9, REPEATED_LATE: 1, REPEATED_PLAIN: 1}
+CELERY_CRASHES_MIN = {BY_OPERATOR: 9, REPEATED_LATE: 1, REPEATED_PLAIN: 1, FAILED_BY_KILL: 1, REPORTED_LOSSES: 1}
 CASES_FROM_TASKS = 10_000  # in a smaller run, chance decides whether the rarer cases occur
 
 

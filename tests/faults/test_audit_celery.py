@@ -29,7 +29,7 @@ class Run(Evidence):
 
     def start(self, one: str, attempt: int, **more: Any) -> "Run":
         start = {"celery_id": one, "task_id": one, "attempt": attempt, "retries": 0, "received": RECEIVED.get(one, [])}
-        self.history.insert(0, {"event": "started", **start, **more})
+        self.history.insert(0, {"event": "started", "pid": 7, **start, **more})
         return self
 
     def ask(self, one: str, attempt: int, decision: str) -> "Run":
@@ -60,6 +60,10 @@ class Run(Evidence):
         self.drop(one).tasks.append(Task(one, None, one, "FAILED", "WORKER_LOST", losses))
         return self
 
+    def kill(self, pid: int) -> "Run":
+        self.history.append({"event": "killing", "pid": pid})
+        return self
+
     def never_run(self, one: str) -> "Run":
         self.history = [entry for entry in self.history if entry.get("celery_id") != one]
         return self
@@ -80,6 +84,8 @@ class Run(Evidence):
         Run().never_run(PLAIN).decide(PLAIN, 1, "SUCCEEDED"),
         Run().fail(PLAIN).decide(PLAIN, 1, "FAILED"),
         Run().fail(SECOND),
+        Run().kill(7).fail(PLAIN),
+        Run().kill(8).never_run(PLAIN).fail(PLAIN),
         Run().fail(RIGHT).drop(BODY).never_run(BODY),
     ],
 )
@@ -104,6 +110,10 @@ def test_what_a_crash_may_cause_is_not_reported(run: Run) -> None:
         (Run().start(RETRY, 4), "went from retry 2 to retry 0"),
         (Run().never_run(PLAIN).reconcile(PLAIN, "SUCCEEDED"), "succeeded without its work"),
         (Run().fail(PLAIN), "is FAILED WORKER_LOST"),
+        (Run().kill(8).fail(PLAIN), "is FAILED WORKER_LOST"),
+        (Run().never_run(PLAIN).fail(PLAIN), "is FAILED WORKER_LOST"),
+        (Run().kill(7).fail(PLAIN).fail(THIRD), "is FAILED WORKER_LOST"),
+        (Run().kill(7).fail(LATE, losses=1), "is FAILED WORKER_LOST"),
         (Run().fail(LATE, losses=2), "is FAILED WORKER_LOST"),
         (Run().store(RETRY, "RETRY"), "is SUCCEEDED in Orbit, but RETRY in Celery"),
         (Run().fail(LATE).store(LATE, "SUCCESS"), "is FAILED in Orbit, but SUCCESS in Celery"),

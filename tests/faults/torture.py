@@ -49,7 +49,7 @@ from tests.faults.auditor import (
     starts_with_a_finish,
 )
 from tests.faults.database_servers import DatabaseServer
-from tests.faults.depot_processes import Depot
+from tests.faults.depot_processes import KILLS, Depot
 from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
 from tests.faults.load_minimums import CASES_MIN, OUTCOMES_MIN, celery_too_rare, too_rare
 from tests.faults.parties import ANSWER_SECONDS, HANDLER
@@ -152,7 +152,7 @@ class Torture(Stage):
 
     def start(self) -> list[Callable[[], None]]:
         observers: list[Callable[[], None]] = [self.look]
-        if self.depot:  # First, because its child processes are slow to start on a busy machine.
+        if self.depot:  # First, because its worker is slow to start on a busy machine.
             self.depot.start()
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
@@ -395,7 +395,7 @@ class Torture(Stage):
         if self.shop:
             counts["tasks with a fairness key"] = keyed, tasks // 5
             counts["replaced tasks"] = replaced, tasks // 100
-        of_project = self.shop.faults() if self.shop else {}  # the smallest run has each of these once
+        of_project = [*KILLS, *(self.shop.faults() if self.shop else ())]  # the smallest run has each of these once
         counts |= {
             f"x {kind}": (self.result.hits[kind], max(self.cases_min, int(kind in of_project))) for kind in kinds
         }

@@ -47,5 +47,8 @@ def _worker_for(app: Celery) -> str | None:
 def _refuse_other_worker(sender: object = None, **kwargs: object) -> None:
     """Celery would log an ordinary exception from a receiver, and continue."""
     if isinstance(sender, WorkController) and issubclass(sender.Blueprint, Blueprint) and uses_orbit(sender.app):
-        advice = "Run `celery worker` or app.Worker(). In a test, use orbit_in_memory() or the broker memory://"
+        advice = (
+            "Install orbit-sdk with pip, and run `celery worker` or app.Worker(). "
+            "In a test, use orbit_in_memory() or the broker memory://"
+        )
         raise SystemExit(str(unsupported(f"the worker class {type(sender).__name__}", advice)))

@@ -65,6 +65,11 @@ def import_tasks(app: Celery) -> None:
     app.loader.import_default_modules()
 
 
+def adopt_shared_tasks(app: Celery) -> None:
+    """An app copies the tasks of other apps once. Orbit's system check causes that before later checks import more."""
+    _state._announce_app_finalized(app)
+
+
 def leave_connections_to_orbit() -> None:
     """Orbit resets the database connections between tasks, so Celery must leave them alone."""
     for one in all_apps():

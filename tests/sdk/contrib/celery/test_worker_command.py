@@ -42,6 +42,7 @@ class TestPrefork:
     @pytest.mark.smoke
     def test_a_child_has_what_the_checks_the_flags_and_the_launcher_loaded(self, site):
         assert site.get("app.send_task('in_views')") == "found"
+        assert site.get("app.send_task('of_second_app')") == "shared"
         assert site.get("app.send_task('included')") == "included"
         assert site.in_task("receivers(), settings.LAUNCHED") == [["received"], "by the launcher"]
 
@@ -106,10 +107,11 @@ class TestPrefork:
         assert launched.wait_for("timer", 2)["hostname"] == "one@here"
         assert launched.notes("step_received")
 
-    def test_a_queue_that_only_a_route_names_is_left_to_its_own_worker(self, site):
+    def test_a_queue_that_only_a_route_names_is_left_to_its_own_worker(self, site, launched):
         queues = site.web("app.control.inspect().active_queues()['one@here']")
 
         assert [one["name"] for one in queues] == ["celery", "default"]
+        assert launched.wait_for("queues")["names"] == ["celery"]
 
     @pytest.mark.each_engine
     def test_a_killed_child_fails_its_task_and_its_chord(self, site, launched):
@@ -191,6 +193,7 @@ def test_each_supervised_worker_has_a_template_and_takes_its_children_along(site
     more = "CELERY_WORKER_MAX_MEMORY_PER_CHILD = 250_000; SILENCED_SYSTEM_CHECKS = ['orbit_celery.E013']"
     with site.working(*MANAGE, "--max-memory=600", "--loglevel=info", MORE_SETTINGS=more, NEEDY="1") as worker:
         assert site.get("app.send_task('in_views')") == "found"
+        assert site.get("app.send_task('of_second_app')") == "shared"
         large = site.in_task("kept.append(b'x' * 250_000_000) or os.getpid()")
         assert worker.wait_for("inherited_exit_handler")["pid"] == large
         assert site.in_task("Path(scratch.name).exists()")

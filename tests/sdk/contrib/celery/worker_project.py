@@ -15,8 +15,8 @@ CELERY_TASK_ROUTES = {"elsewhere": {"queue": "gpu"}}
 exec(os.environ.get("MORE_SETTINGS", ""))
 """
 VIEWS = """
-from celery import shared_task
-from jobs.tasks import saved
+from celery import Celery, shared_task
+from jobs.tasks import app, saved
 
 urlpatterns = []
 saved.connect(lambda **_: "received", weak=False)
@@ -24,6 +24,12 @@ saved.connect(lambda **_: "received", weak=False)
 @shared_task(name="in_views")
 def in_views():
     return "found"
+
+app.finalize()  # The checks run in any order, and Orbit's does this.
+
+@Celery("second", set_as_current=False).task(name="of_second_app")
+def of_second_app():
+    return "shared"
 """
 INCLUDED = """
 from celery import shared_task
@@ -67,6 +73,10 @@ def note_signal(signal, how=None, **_):
 for name in ("init", "ready", "process_init", "process_shutdown", "shutting_down"):
     getattr(signals, f"worker_{name}").connect(note_signal)
 atexit.register(note, "inherited_exit_handler")
+
+@signals.worker_ready.connect
+def note_queues(sender, **_):
+    note("queues", names=[queue.name for queue in sender.task_consumer.queues])
 
 @signals.worker_init.connect
 def prepare(**_):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from graphlib import TopologicalSorter
+from types import SimpleNamespace
 from typing import Any
 
 from celery import Celery
@@ -32,6 +33,11 @@ class Consumer:
     timer: Timer | None = None
     controller: Any = None
     steps: list[Step] = field(default_factory=list)
+
+    @property
+    def task_consumer(self) -> SimpleNamespace:
+        """Receivers of `worker_ready` read the worker's queues from this."""
+        return SimpleNamespace(queues=list(self.app.amqp.queues.consume_from.values()))
 
 
 class Bootsteps:

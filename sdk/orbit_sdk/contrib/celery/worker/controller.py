@@ -65,6 +65,7 @@ class Controller(CeleryWorker):
         self._is_ready = False
         self._announced: Shutdown | None = None
         all_tasks(app)
+        internals.adopt_shared_tasks(app)
         internals.leave_connections_to_orbit()
         super().__init__(app, **{**options, "use_eventloop": False})
         this_process.identity = Identity(

@@ -56,6 +56,7 @@ def set_up_spawned(worker: Identity, app_path: str | None, modules: Iterable[str
 def prepare_tasks(app: Celery) -> None:
     """Make the tasks runnable in a process that neither has a `Controller` nor was forked from one."""
     all_tasks(app)
+    internals.adopt_shared_tasks(app)
     internals.leave_connections_to_orbit()
     app.loader.init_worker()
     internals.prepare_tracing(app, this_worker().hostname)

@@ -13,7 +13,7 @@ class Identity:
     pid: int
     time_limit: float | None = None  # Both apply to the tasks that have none.
     soft_time_limit: float | None = None
-    keeps_context: bool = False  # Context variables outlive the task that sets them.
+    has_celery_defaults: bool = False  # Its command is `celery worker`. See docs/reference/celery-worker.md.
 
     @property
     def name(self) -> str:

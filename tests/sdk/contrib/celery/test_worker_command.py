@@ -172,6 +172,19 @@ def test_orderly_stops_are_no_crashes_of_a_late_task(site):
     assert site.project.rows(f"SELECT state FROM orbit_attempt WHERE task_id = '{task_id}'") == [("WAITING",)] * 3
 
 
+def test_a_cold_stop_leaves_a_plain_task_unknown_and_names_the_cause(site):
+    with site.working(*CELERY, "-c1") as worker:
+        celery_id = site.web("held.delay('cold').id")
+        worker.wait_for("cold")
+        task_id = eventually(lambda: site.web(f"OutboxEntry.objects.get(key__startswith={celery_id!r}).task_id"))
+
+        worker.process.send_signal(signal.SIGQUIT)
+
+        assert worker.process.wait(SECONDS) == 1
+    assert site.project.rows(f"SELECT state FROM orbit_task WHERE task_id = '{task_id}'") == [("UNKNOWN",)]
+    assert "DRAIN_EXPIRED" in str(site.project.rows(f"SELECT * FROM orbit_attempt WHERE task_id = '{task_id}'"))
+
+
 def test_without_its_template_a_worker_finishes_its_tasks_and_fails(site):
     with site.working(*CELERY, "-c1", "-B", "-f", "child%I.log", MORE_SETTINGS=BEAT) as worker:
         worker.wait_for("tick")

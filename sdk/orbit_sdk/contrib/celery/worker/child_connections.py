@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.django.pooling import close_pools, release_connections
 from orbit_sdk.worker.observers import errors_printed
-from orbit_sdk.worker.running.django_connections import fresh_connections
+from orbit_sdk.worker.running.django_connections import fresh_connections, reset_connections
 
 
 @contextmanager
@@ -17,6 +18,9 @@ def around_task() -> Iterator[None]:
         close_pools()
 
 
-def close_all() -> None:
-    release_connections()
+def on_idle() -> None:
+    if this_worker().has_celery_defaults:
+        release_connections()
+    else:
+        reset_connections()  # This follows CONN_MAX_AGE.
     close_pools()

@@ -14,7 +14,7 @@ _UNSET = object()
 
 def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> object:
     """Each attempt has a context of its own, and the variables that Orbit sets there must end with it."""
-    if not this_worker().keeps_context:
+    if not this_worker().has_celery_defaults:
         return run(ctx, payload)
     of_attempt = copy_context()
     for variable, value in getattr(_thread, "kept", ()):

@@ -53,9 +53,7 @@ class Controller(CeleryWorker):
 
     Blueprint = Bootsteps
     app_path: str | None = None  # the value of `celery --app`
-    fails_lost_tasks = False  # Otherwise a plain task whose child dies becomes UNKNOWN.
-    keeps_exit_handlers = True  # See `Template`.
-    keeps_context = False  # See `Identity`.
+    has_celery_defaults = False  # See `Identity`.
     heartbeat_seconds = 5.0
 
     def __init__(self, app: Celery, **options: Any) -> None:
@@ -69,7 +67,7 @@ class Controller(CeleryWorker):
         internals.leave_connections_to_orbit()
         super().__init__(app, **{**options, "use_eventloop": False})
         this_process.identity = Identity(
-            self.hostname, os.getpid(), self.time_limit, self.soft_time_limit, self.keeps_context
+            self.hostname, os.getpid(), self.time_limit, self.soft_time_limit, self.has_celery_defaults
         )
         self.consumer = Consumer(app, self.hostname, self.timer, self)
         self._consumer_steps = Bootsteps(app.steps["consumer"])
@@ -103,7 +101,7 @@ class Controller(CeleryWorker):
             signals.worker_before_create_process.send(sender=self)
             close_before_fork()
             try:
-                self._template = Template(keeps_exit_handlers=self.keeps_exit_handlers)
+                self._template = Template(keeps_exit_handlers=not self.has_celery_defaults)
             except OSError as error:
                 raise OrbitError(f"the template process cannot be forked: {error}") from error
             stack.callback(self._template.close)
@@ -141,11 +139,11 @@ class Controller(CeleryWorker):
             routine=Routine(
                 set_up,
                 around_job=child_connections.around_task,
-                on_idle=child_connections.close_all,
+                on_idle=child_connections.on_idle,
                 max_tasks=_limit(self.max_tasks_per_child),
                 max_memory_kib=_limit(self.max_memory_per_child),
             ),
-            on_loss=partial(losses.report, self.app, fails_plain_tasks=self.fails_lost_tasks),
+            on_loss=partial(losses.report, self.app, fails_plain_tasks=self.has_celery_defaults),
         )
 
     def _watch_template(self, stopping: threading.Event) -> None:

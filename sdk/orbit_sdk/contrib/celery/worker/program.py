@@ -46,9 +46,7 @@ BEAT_EXIT_SECONDS = 10.0
 class Worker(Controller):
     """`app.Worker` of an app whose broker is Orbit."""
 
-    fails_lost_tasks = True
-    keeps_exit_handlers = False
-    keeps_context = True
+    has_celery_defaults = True
 
     def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
         this_process.app = app = app or self.app

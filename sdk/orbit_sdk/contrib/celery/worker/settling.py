@@ -194,7 +194,7 @@ def _exception_of(task: Task) -> Exception:
     elif error.code == time_limits.HARD_LIMIT and isinstance(error.details, dict) and "seconds" in error.details:
         found = TimeLimitExceeded(json.loads(as_text(error.details["seconds"])))
     elif error.code in ("WORKER_LOST", SystemExit.__name__):
-        found = WorkerLostError(error.message)
+        found = WorkerLostError((error.cause or error).message)
     else:
         found = TaskError(f"{error.code}: {error.message}")
     return cast(Exception, found)

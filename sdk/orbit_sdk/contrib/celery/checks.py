@@ -14,10 +14,21 @@ from django.db import connections, router
 
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.ignored_settings import check_ignored
-from orbit_sdk.contrib.celery.installation import CONTROL
+from orbit_sdk.contrib.celery.installation import BACKEND_ADVICE, CONTROL
+from orbit_sdk.contrib.celery.internals import all_apps
 from orbit_sdk.contrib.celery.options import NAMES, options_of
-from orbit_sdk.contrib.celery.project import all_tasks, celery_app, configured_queues, declared_queues, orbit_backend
+from orbit_sdk.contrib.celery.package_checks import check_packages
+from orbit_sdk.contrib.celery.project import (
+    CHOICE_ADVICE,
+    all_tasks,
+    celery_app,
+    configured_queues,
+    declared_queues,
+    orbit_backend,
+    unclear_choice,
+)
 from orbit_sdk.contrib.celery.sending import priority_order
+from orbit_sdk.contrib.celery.tenants import tenant_headers
 from orbit_sdk.contrib.celery.transport import EXCHANGE_TYPES
 from orbit_sdk.contrib.celery.worker import bootsteps
 from orbit_sdk.contrib.django.atomic.databases import database_of, require_migration
@@ -55,6 +66,8 @@ def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         if is_eager or not uses_orbit(app):  # Tests, and both directions of a switch, must be able to run.
             message.level = WARNING
         yield message
+    if problem := unclear_choice(app, all_apps()):  # Importing the tasks may have created more apps.
+        yield Warning(problem, hint=CHOICE_ADVICE, id="orbit_celery.W007")
 
 
 def _other_broker(app: Celery) -> CheckMessage:
@@ -103,6 +116,7 @@ def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
             problem = f"{task.name}: the rate_limit {task.rate_limit!r} is invalid."
             yield _error("E006", problem, "Use a number of tasks per second, or a string such as '10/m' or '10/h'.")
     yield from _check_unused_options(app, tasks)
+    yield from check_packages(app, tasks)
     for attribute, (code, hint) in _TASK_CLASSES.items():
         defaults = (getattr(Task, attribute), symbol_by_name(getattr(Task, attribute)))
         if custom := sorted(name for name, task in tasks.items() if getattr(type(task), attribute) not in defaults):
@@ -149,11 +163,14 @@ def _is_rate(value: object) -> bool:
 def _check_app(app: Celery) -> Iterator[CheckMessage]:
     try:
         priority_order(app)
+        tenant_headers(app)
     except ConfigError as error:
         yield _error("E007", str(error))
     backend = str(app.backend_cls or app.conf.result_backend)
     if backend.partition(":")[0] == "rpc" or "celery.backends.rpc" in backend:
         yield _unsupported("E010", "the result_backend rpc://", "Use another, such as that of django-celery-results.")
+    if backend.partition("://")[0] == SCHEME:
+        yield _unsupported("E010", f"the result_backend {SCHEME}://", f"{BACKEND_ADVICE}.")
     for name, (code, hint) in _NEED_DEFAULT.items():
         if name in DEFAULTS and (app.conf[name] or DEFAULTS[name]) != DEFAULTS[name]:
             yield _unsupported(code, f"Celery's setting {name}", hint)

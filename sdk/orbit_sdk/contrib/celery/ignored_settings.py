@@ -18,6 +18,7 @@ _HAS_NO_EVENTS = "Remove it, and monitor tasks with Orbit's admin site, /metrics
 # These work, or have their own check.
 _EXEMPT = (
     *("broker_url", "broker_read_url", "broker_write_url", "broker_transport", "broker_transport_options"),
+    "broker_pool_limit",
     *("worker_log_*", "worker_task_log_*", "worker_hijack_root_logger", "worker_redirect_stdouts"),
     *("worker_disable_rate_limits", "worker_deduplicate_successful_tasks", "worker_direct", "worker_consumer"),
     *("worker_concurrency", "worker_max_*_per_child", "worker_pool", "worker_pool_start_method"),
@@ -50,11 +51,14 @@ def check_ignored(app: Celery) -> Iterator[Warning]:
         pattern = next((one for one in (*_EXEMPT, *_IGNORED) if fnmatchcase(name, one)), "")
         if pattern in _IGNORED and app.conf.get(name, default) != default:
             yield _ignored(f"Celery's setting {name}", *_IGNORED[pattern])
+    if app.conf.worker_pool in ("gevent", "eventlet", "custom"):
+        problem = f"`celery worker` refuses to start with the worker_pool {app.conf.worker_pool}."
+        yield Warning(problem, hint="Use threads for tasks that mostly wait, or prefork.", id=_WORKER)
     if uses_orbit(app) and not reads_from_orbit(app):
         yield _ignored("Celery's setting broker_read_url", _BROKER, _USES_DATABASE)
     for name in app.conf.broker_transport_options:
-        if name != "priority_order":
-            yield _ignored(f"{name!r} in broker_transport_options", _BROKER, "Only priority_order applies. Remove it.")
+        if name not in ("priority_order", "tenant_headers"):
+            yield _ignored(f"{name!r} in broker_transport_options", _BROKER, _USES_DATABASE)
     for queue in configured_queues(app) if app.conf.task_queues else ():
         limits = [name for name in ("expires", "message_ttl", "max_length", "max_length_bytes") if getattr(queue, name)]
         for name in (*limits, *(queue.queue_arguments or ()), *(queue.consumer_arguments or ())):

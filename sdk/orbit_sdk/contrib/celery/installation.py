@@ -1,9 +1,11 @@
 """Makes `orbit://` known to Celery. This needs no Django, and an app with another broker behaves as before."""
 
 from functools import cache
+from typing import Any, NoReturn
 
 import click
 from celery import Celery, signals
+from celery.app.backends import BACKEND_ALIASES
 from celery.app.control import Control
 from celery.bootsteps import Blueprint
 from celery.utils.imports import instantiate
@@ -16,20 +18,38 @@ from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.errors import ConfigError
 
 CONTROL = f"{__name__}:control_for"
+BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django-db' of django-celery-results"
 
 
 @cache
 def install() -> None:
     TRANSPORT_ALIASES[SCHEME] = "orbit_sdk.contrib.celery.transport:Transport"
+    BACKEND_ALIASES[SCHEME] = f"{__name__}:refuse_result_backend"
+    internals.let_pools_grow(SCHEME)
     internals.replace_default_control(CONTROL)
     internals.remember_declared("orbit")
     internals.choose_worker_class(_worker_for)
     signals.worker_init.connect(_refuse_other_worker)
+    signals.beat_init.connect(_prepare_beat)
 
 
 def control_for(app: Celery) -> Control:
     """Create `app.control`. Its class is chosen now, because an app is configured after its creation."""
     return instantiate("orbit_sdk.contrib.celery.control:OrbitControl" if uses_orbit(app) else Control, app=app)
+
+
+def refuse_result_backend(**options: object) -> NoReturn:
+    raise unsupported(f"the result_backend {SCHEME}://", BACKEND_ADVICE)
+
+
+def _prepare_beat(sender: Any, **kwargs: object) -> None:
+    if uses_orbit(sender.app) and not sender.app.conf.task_always_eager:
+        from orbit_sdk.contrib.celery.project import require_django
+
+        require_django()
+        from orbit_sdk.contrib.celery import beat
+
+        beat.pause_during_outages(sender.scheduler)
 
 
 def _worker_for(app: Celery) -> str | None:
@@ -45,10 +65,10 @@ def _worker_for(app: Celery) -> str | None:
 
 
 def _refuse_other_worker(sender: object = None, **kwargs: object) -> None:
-    """Celery would log an ordinary exception from a receiver, and continue."""
+    """SystemExit would end a test run that calls `start_worker()`, and make a parallel one hang."""
     if isinstance(sender, WorkController) and issubclass(sender.Blueprint, Blueprint) and uses_orbit(sender.app):
         advice = (
             "Install orbit-sdk with pip, and run `celery worker` or app.Worker(). "
             "In a test, use orbit_in_memory() or the broker memory://"
         )
-        raise SystemExit(str(unsupported(f"the worker class {type(sender).__name__}", advice)))
+        internals.fail_creation(sender, unsupported(f"the worker class {type(sender).__name__}", advice))

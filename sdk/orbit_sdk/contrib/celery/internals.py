@@ -15,6 +15,8 @@ from celery.backends.base import Backend
 from celery.canvas import Signature
 from celery.fixups.django import DjangoFixup
 from celery.worker.request import Request
+from kombu import Connection, pools
+from kombu.resource import Resource
 
 Around = Callable[[Callable[[], Any]], Any]  # gets the call of a task's function, and makes it or replaces it
 Interceptor = Callable[..., Any]  # gets a method of a result backend, followed by the arguments of its call
@@ -31,11 +33,50 @@ _installing = threading.Lock()
 
 
 def all_apps() -> list[Celery]:
-    return list(_state._get_active_apps())
+    references = _state._get_active_apps().data.copy()  # Another thread may create an app during an iteration.
+    return [app for reference in references if (app := reference()) is not None]
 
 
 def current_app() -> Celery:
     return _state._get_current_app()
+
+
+def is_fallback(app: Celery) -> bool:
+    """Celery creates this app if something asks for the current one before the project has any."""
+    return app.main == "default" and not app.set_as_current and not app._fixups
+
+
+def registered_task(app: Celery, name: str) -> Task | None:
+    """Reading `app.tasks` would finalize the app."""
+    return app._tasks.get(name)
+
+
+def let_pools_grow(transport: str) -> None:
+    """Make kombu's pools for this transport add a producer or a connection when they have none free.
+
+    Their holders wait for the database, so a caller that has a database connection or a lock must not wait for them.
+    `broker_pool_limit = 0` would rebuild both for every message, and for every other broker in the process too.
+    """
+
+    def create(original: Callable[..., Resource], connection: Connection, limit: int) -> Resource:
+        pool = original(connection, limit)
+        if connection.transport_cls == transport:
+            acquire = pool.acquire
+            pool.acquire = lambda block=False, timeout=None: acquire(block=False)
+            pool._add_when_empty = lambda: pool._resource.put_nowait(pool.new())
+        return pool
+
+    for group in (pools.connections, pools.producers):
+        group.create = partial(create, group.create)
+
+
+def fail_creation(worker: Any, error: Exception) -> None:
+    """For a receiver of `worker_init`, whose own exception Celery would only log. The blueprint is created next."""
+
+    def fail(**options: object) -> None:
+        raise error
+
+    worker.Blueprint = fail
 
 
 def replace_default_control(path: str) -> None:

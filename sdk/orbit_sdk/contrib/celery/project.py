@@ -1,5 +1,6 @@
 """Finds the project's Celery app, its tasks and queues, and the backend in TASKS that carries them."""
 
+import logging
 import os
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -23,7 +24,9 @@ from orbit_sdk.errors import ConfigError
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
 
+_log = logging.getLogger("orbit_sdk.celery")
 APP = "orbit_sdk.contrib.celery"
+CHOICE_ADVICE = "Set CELERY_APP in the OPTIONS of TASKS to the value that you give `celery -A`."
 
 
 def require_django() -> None:
@@ -46,14 +49,43 @@ def celery_app() -> Celery:
     """The app of `celery worker`, or else the one that CELERY_APP names, or the current one. Raises ConfigError."""
     if this_process.app is not None:
         return this_process.app
-    name = orbit_backend().options.get("CELERY_APP") if orbit_backends() else None
-    if name is not None:
+    if (name := _app_name()) is not None:
         return _named_app(name)
     if uses_orbit(current := internals.current_app()):
         return current
     if apps.ready:
         autodiscover_modules("tasks")  # Some projects import their app only there.
     return next(filter(uses_orbit, internals.all_apps()), internals.current_app())
+
+
+def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
+    """Describe the problem if several apps have a broker, and the project has not said which one counts."""
+    others = [app for app in candidates if app is not chosen and not internals.is_fallback(app)]
+    if not others or not orbit_backends() or this_process.app is not None or _app_name() is not None:
+        return None
+    names = sorted(
+        repr(app.main) if uses_orbit(app) else f"{app.main!r} (which sends to another broker)"
+        for app in others
+        if app.conf.broker_write_url
+    )
+    problem = f"Orbit uses the settings and tasks of the Celery app {chosen.main!r}, and not of {', '.join(names)}."
+    return problem if names else None
+
+
+def warn_about_choice(chosen: Celery) -> None:
+    """A web server runs no system checks, and it may import an app that they never see."""
+    in_use = [app for app in internals.all_apps() if app.configured]
+    if (problem := unclear_choice(chosen, in_use)) and "orbit_celery.W007" not in settings.SILENCED_SYSTEM_CHECKS:
+        _warn_once(problem)
+
+
+@cache
+def _warn_once(problem: str) -> None:
+    _log.warning("%s %s", problem, CHOICE_ADVICE)
+
+
+def _app_name() -> object:
+    return orbit_backend().options.get("CELERY_APP") if orbit_backends() else None
 
 
 def _named_app(name: object) -> Celery:
@@ -86,7 +118,15 @@ def find_task(app: Celery, name: str) -> Task | None:
     """`send_task()` may name a task that this process has not imported, and its options must still apply."""
     if name in app.tasks or not apps.models_ready:
         return app.tasks.get(name)
-    return (all_tasks(app) if apps.ready else _import_tasks(app)).get(name)  # A later `ready()` may add modules.
+    tasks = all_tasks(app) if apps.ready else _import_tasks(app)  # A later `ready()` may add modules.
+    return tasks.get(name) or _task_of_other_app(name)
+
+
+def _task_of_other_app(name: str) -> Task | None:
+    for app in internals.all_apps():
+        if (task := internals.registered_task(app, name)) is not None and uses_orbit(app):
+            return task
+    return None
 
 
 def configured_queues(app: Celery) -> list[Queue]:

@@ -11,6 +11,8 @@ from django.db import connections
 from orbit_sdk.contrib.django.outbox import entries
 
 T = TypeVar("T")
+_UNDEFINED = ("42P01", "42703", 1146, 1054)  # a table or a column, in PostgreSQL and in MySQL
+_UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named")
 
 
 def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
@@ -20,7 +22,9 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
     may_reconnect = before is not None and connection.autocommit and not connection.in_atomic_block
     try:
         return function()
-    except DatabaseError:
+    except DatabaseError as error:
+        if needs_migration(error):  # The class stays, because code that runs before the first `migrate` catches it.
+            error.add_note("The broker orbit:// keeps its messages in your database. Run `manage.py migrate`.")
         if not may_reconnect or (connection.connection is before and connection.is_usable()):
             raise
         with suppress(DatabaseError):  # mysqlclient refuses to close a connection twice. Django drops it anyway.
@@ -31,3 +35,8 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
         must_close = not apps.ready or connection.settings_dict["OPTIONS"].get("pool")
         if before is None and connection.autocommit and must_close:
             connection.close()
+
+
+def needs_migration(error: Exception) -> bool:
+    codes = (getattr(error.__cause__, "sqlstate", None), getattr(error.__cause__, "pgcode", None), *error.args[:1])
+    return any(code in _UNDEFINED for code in codes) or any(words in str(error) for words in _UNDEFINED_IN_SQLITE)

@@ -12,13 +12,14 @@ from functools import cache, partial
 from celery import Celery
 from django.db import transaction
 
-from orbit_sdk.contrib.celery import statements
+from orbit_sdk.contrib.celery import beat, statements
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
-from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend
+from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend, warn_about_choice
 from orbit_sdk.contrib.celery.reconnection import reconnecting
+from orbit_sdk.contrib.celery.tenants import within_tenant
 from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.contrib.celery.transactions import note_sent
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
@@ -55,7 +56,7 @@ def send(message: Message, queue: str) -> None:
     """Write the message in the current transaction, if there is one. Raises ConfigError."""
     outgoing = outside_event_loop(partial(reconnecting, partial(_prepare, message, queue)))
     if not _hold.get()(outgoing):
-        outside_event_loop(partial(reconnecting, partial(write, outgoing), partial(_write_if_missing, outgoing)))
+        outside_event_loop(partial(beat.retrying, partial(write, outgoing), partial(_write_if_missing, outgoing)))
 
 
 @contextmanager
@@ -100,6 +101,7 @@ def _prepare(message: Message, queue: str) -> Outgoing:
     if "orbit" in message.properties:
         raise unsupported("the option orbit in a call", "Set it in the task's decorator or in task_annotations")
     app, key = celery_app(), new_outbox_key(label=message.id)  # Celery runs a task again if its ID is used again.
+    warn_about_choice(app)
     submission = SubmitTask(
         queue=queue,
         handler=message.task_name,
@@ -116,7 +118,7 @@ def _prepare(message: Message, queue: str) -> Outgoing:
         else:
             submission = options.apply(submission, (), {})
     check_submission(submission)
-    return Outgoing(message, key, submission)
+    return Outgoing(message, key, within_tenant(submission, message, app))
 
 
 def priority_order(app: Celery) -> str | None:

@@ -2,13 +2,14 @@
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from contextvars import copy_context
 from functools import cache
 from typing import TypeVar
 
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
 
 T = TypeVar("T")
 
@@ -35,8 +36,22 @@ def _executor(pid: int) -> ThreadPoolExecutor:
 
 
 def _like_a_request(function: Callable[[], T]) -> T:
-    close_old_connections()
-    try:
-        return function()
-    finally:
+    with _without_pools():
         close_old_connections()
+        try:
+            return function()
+        finally:
+            close_old_connections()
+
+
+@contextmanager
+def _without_pools() -> Iterator[None]:
+    """The event loop waits for this thread, and the requests that hold a pool's connections wait for the loop."""
+    pooled = {alias: one for alias, one in connections.settings.items() if one["OPTIONS"].get("pool")}
+    for alias, database in pooled.items():
+        connections[alias].settings_dict = {**database, "OPTIONS": {**database["OPTIONS"], "pool": False}}
+    try:
+        yield
+    finally:
+        for alias, database in pooled.items():
+            connections[alias].settings_dict = database

@@ -13,6 +13,7 @@ from django.db import connections
 from django.db.transaction import TransactionManagementError
 
 from orbit_sdk.contrib.celery.broker import uses_orbit
+from orbit_sdk.contrib.celery.locking import takes_lock
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.django.atomic.callbacks import sends_through_outbox
 from orbit_sdk.contrib.django.outbox import entries
@@ -29,11 +30,15 @@ _CANNOT_WAIT = (
 @cache
 def install() -> None:
     """Programs create results from Celery's own classes, so a subclass would not be used."""
-    for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native"))):
+    for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native", "iter_native"))):
         for name in names:
             setattr(kind, name, _refusing_to_wait_forever(getattr(kind, name)))
     for kind in (Task, Signature, Proxy):
-        sends_through_outbox.register(kind, lambda one: isinstance(one, Task | Signature) and uses_orbit(one.app))
+        sends_through_outbox.register(kind, _only_writes_to_outbox)
+
+
+def _only_writes_to_outbox(work: Any) -> bool:
+    return isinstance(work, Task | Signature) and uses_orbit(work.app) and not takes_lock(work)
 
 
 @dataclass(frozen=True)

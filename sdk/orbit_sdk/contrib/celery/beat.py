@@ -1,0 +1,70 @@
+"""Makes beat wait for the database. Every scheduler records a run before it sends it, and only logs a failure."""
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any
+
+from celery.beat import Scheduler
+from django.db import Error as DatabaseError
+from django.db import InterfaceError, InternalError, OperationalError, connections
+
+from orbit_sdk.contrib.celery.reconnection import needs_migration, reconnecting
+from orbit_sdk.contrib.django.outbox import entries
+
+_log = logging.getLogger("orbit_sdk.celery")
+RETRY_SECONDS = 1.0
+REFUSALS_MAX = 60  # by a database that answers. A message that it never accepts must not stop the other schedules.
+_OUTAGES = (OperationalError, InterfaceError, InternalError)  # A read-only PostgreSQL raises the last one.
+_is_ticking: ContextVar[bool] = ContextVar("orbit_celery_is_ticking", default=False)
+
+
+def pause_during_outages(scheduler: Scheduler) -> None:
+    """A run stays due during the pause, so it also survives a restart of beat. No signal precedes a tick."""
+    tick = scheduler.tick
+
+    def tick_when_available(*args: Any, **kwargs: Any) -> Any:
+        _wait_for_database()
+        reset_token = _is_ticking.set(True)
+        try:
+            return tick(*args, **kwargs)
+        finally:
+            _is_ticking.reset(reset_token)
+
+    scheduler.tick = tick_when_available
+
+
+def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:
+    """Like `reconnecting`, but in beat it also outlasts an outage that begins during a tick."""
+    for _ in range(REFUSALS_MAX if _is_ticking.get() else 0):
+        try:
+            return reconnecting(write, repeat)
+        except _OUTAGES as error:
+            if needs_migration(error) or connections[entries.database()].in_atomic_block:
+                raise
+            _pause(error)
+        _wait_for_database()
+        write = repeat
+    return reconnecting(write, repeat)
+
+
+def _wait_for_database() -> None:
+    while True:
+        try:
+            return reconnecting(_ping)
+        except _OUTAGES as error:
+            _pause(error)
+
+
+def _ping() -> None:
+    with connections[entries.database()].cursor() as cursor:
+        cursor.execute("SELECT 1")
+
+
+def _pause(error: Exception) -> None:
+    _log.warning("Beat is waiting for the database, and will send due tasks late: %s", error)
+    with suppress(DatabaseError):  # mysqlclient refuses to close a connection twice. Django drops it anyway.
+        connections[entries.database()].close()  # After a failover, only a new connection reaches the primary.
+    time.sleep(RETRY_SECONDS)

@@ -97,8 +97,10 @@ class Runtime:
         self._publisher = ChildPublisher(credentials)
         self._threads = ThreadPool(profile.concurrency, name=f"orbit-{profile.worker_name}")
         self._coroutines = CoroutineLoop(name=f"orbit-{profile.worker_name}-coroutines")
-        self._pools: dict[str | None, Pool] = {None: Pool(PoolOptions(), credentials)}
-        self._pools.update({version: Pool(options, credentials) for version, options in settings.pools.items()})
+        self._pools: dict[str | None, Pool] = {None: Pool(PoolOptions(), credentials, self._wake)}
+        self._pools.update(
+            {version: Pool(options, credentials, self._wake) for version, options in settings.pools.items()}
+        )
         self._interrupted: set[Attempt] = set()
         self._database_threads = DatabaseThreads()
         self._stuck = stuck.StuckHandlers()
@@ -438,6 +440,7 @@ class Runtime:
             was_replaced = self._lingering.ended(attempt) or self._report(attempt, report)
             if was_replaced and run_in is not RunIn.COROUTINE:
                 self._threads.retire_one()
+        self.protocol.slots.unready = sum(pool.unready for pool in self._pools.values())
         self._check_limits()  # Before the freed slots are filled.
         self._link.wake_writer()
 

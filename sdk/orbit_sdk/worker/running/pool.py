@@ -53,7 +53,8 @@ class PoolOptions:
 
 
 class Pool:
-    def __init__(self, options: PoolOptions, credentials: Credentials) -> None:
+    def __init__(self, options: PoolOptions, credentials: Credentials, on_started: Callable[[], None]) -> None:
+        self._on_started = on_started  # called in any thread, when a child is ready or has failed to start
         self.credentials = credentials  # replaced after a rotation; children get them with their next message
         self._options = options
         self._lock = threading.RLock()
@@ -117,6 +118,12 @@ class Pool:
                 for ready in [one for one in self._idle if _is_ready(one) and one.result().has_died_idle]:
                     self._idle.remove(ready)
                     self._replace(ready.result().index, ready.result())
+
+    @property
+    def unready(self) -> int:
+        """The number of children that are starting, and for which no task waits."""
+        with self._lock:
+            return sum(not child.done() for child in self._idle)
 
     def pids(self) -> list[int]:
         with self._lock:
@@ -182,6 +189,7 @@ class Pool:
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
         """In another thread, end `old` and start the next child with that index. The caller holds the lock."""
         ready: Future[Child] = Future()
+        ready.add_done_callback(lambda _: self._on_started())
         needs_successor = old is None or index < self._options.size
         thread = threading.Thread(
             target=self._renew, args=(index, old, ready if needs_successor else None), daemon=True

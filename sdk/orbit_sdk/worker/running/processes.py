@@ -78,6 +78,10 @@ class Routine:
     max_tasks: int | None = None
     max_memory_kib: int | None = None
 
+    @property
+    def has_limits(self) -> bool:
+        return bool(self.max_tasks or self.max_memory_kib)
+
 
 class PreparedCall:
     """A handler's function that a child loads before the attempt begins, because loading may set up tracing."""

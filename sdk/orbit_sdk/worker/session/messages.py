@@ -64,6 +64,7 @@ class Profile:
     normal_reserved_slots: int = 0
     steps: bool = False  # A handler records steps, so the server must support them.
     max_starts: int | None = None  # The worker starts no more attempts than this.
+    replaces_children: bool = False  # A slot is then regularly unavailable.
     keeps_reserve: bool = False  # The worker may hold a few tasks beyond `capacity` while its tasks are short.
     app_version: str | None = None  # The release of the program, for display on the admin site.
     late_results: bool = True
@@ -99,7 +100,9 @@ class Profile:
             "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
             "sdk": f"orbit-sdk/{VERSION} python{application}",
         }
-        has_slot_for_every_offer = self.capacity <= self.concurrency and self.max_starts is None
+        has_slot_for_every_offer = (
+            self.capacity <= self.concurrency and self.max_starts is None and not self.replaces_children
+        )
         optional = {
             "session_id": session_id,
             "start_on_offer": may_start and has_slot_for_every_offer and not for_old_server,

@@ -34,6 +34,7 @@ class Slots:
         self.starting = 0  # Attempts whose `start` is not acknowledged yet.
         self.running = 0  # Running handlers, including those that lost their lease.
         self.running_without_lease = 0
+        self.unready = 0  # Slots whose child is being replaced. That time must not count as a task's.
         self._attempts: dict[str, Attempt] = {}
         self._offers: list[_QueuedOffer] = []
         self._offer_count = 0
@@ -41,7 +42,7 @@ class Slots:
 
     @property
     def free(self) -> int:
-        return self.concurrency - self.running - self.starting
+        return self.concurrency - self.running - self.starting - self.unready
 
     @property
     def has_settled_slot(self) -> bool:

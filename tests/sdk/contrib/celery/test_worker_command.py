@@ -127,6 +127,18 @@ class TestPrefork:
         assert "WorkerLostError" in site.result(body)["raised"]
         assert "WorkerLostError" in launched.wait_for("errback")["error"]
 
+    @pytest.mark.parametrize("task", ["held", "held_late"])
+    def test_an_attempt_does_not_start_before_its_child(self, site, task):
+        (site.folder / "children-are-slow").touch()
+        ids = site.web(f"[{task}.delay('jobs').id for _ in range(3)]")
+        states = f"{{getattr(task_of(one), 'state', '') for one in {ids}}} - {{'SUCCEEDED', 'READY'}}"
+        eventually(lambda: site.web(f"list({states})") == ["RESERVED"], describe=lambda: site.web(states))
+        eventually(lambda: site.web("app.control.inspect().active()['one@here']") == [])
+
+        assert "RUNNING" not in site.web(states)
+        (site.folder / "children-are-slow").unlink()
+        assert [site.result(one) for one in ids] == ["jobs"] * 3
+
     @pytest.mark.parametrize("fault", ["children-fail", "forks-fail"])
     def test_tasks_wait_while_no_child_starts(self, site, launched, fault):
         earlier = launched.output().count("trying again in")

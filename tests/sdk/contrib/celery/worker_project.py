@@ -99,6 +99,8 @@ def prepare_child(**_):
     atexit.register(note, "own_exit_handler")
     if Path("children-fail").exists():
         os._exit(3)
+    while Path("children-are-slow").exists():
+        time.sleep(0.05)
 
 def refuse_fork(event, arguments):
     if event == "os.fork" and Path("forks-fail").exists():

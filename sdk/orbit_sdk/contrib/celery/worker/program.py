@@ -85,7 +85,7 @@ class Worker(Controller):
         yield self.autoscale, f"--autoscale keeps its maximum of {self.concurrency}"
         yield self.prefetch_multiplier != 4, "--prefetch-multiplier has no effect, as only short tasks are prefetched"
         yield self.optimization == "fair", "-O has no effect, as a task always goes to a free child"
-        yield self.task_events, "-E sends no events, so use the admin site or /metrics"
+        yield self.task_events, "task events (-E) are not sent, so use the admin site or /metrics"
         yield self.statedb, "--statedb has no effect, as revoked IDs are in the database"
         for name in ("gossip", "mingle", "heartbeat"):
             yield self.options.get(f"without_{name}"), f"--without-{name} has no effect, as workers exchange no events"

@@ -377,7 +377,9 @@ class Store:
     def finish(self, task: TaskRow, report: Report) -> None:
         """End an attempt, by the table of docs/reference/task-states.md."""
         self.end_attempt(task, report.outcome, error_of(report))
-        if report.outcome == "WAITING":
+        if report.outcome == "WAITING" and task.cancel_requested:
+            self.move(task, TaskState.CANCELED)
+        elif report.outcome == "WAITING":
             task.wait = wait = decode(report.wait or "{}")
             task.available_at = parse_instant(wait["until"]) if "until" in wait else self.now() + _NEVER
             task.max_attempts += 1

@@ -54,6 +54,10 @@ class ExtensibleWorker(Worker):
         runtime = self._runtime
         return runtime is not None and runtime.protocol.draining
 
+    def child_pids(self) -> list[int]:
+        runtime = self._runtime
+        return [] if runtime is None else runtime.child_pids()
+
     def is_saturated(self) -> bool:
         """Whether the worker runs in this process and has no free slot. Any thread may ask."""
         runtime = self._runtime

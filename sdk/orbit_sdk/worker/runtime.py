@@ -400,11 +400,11 @@ class Runtime:
 
     def _check_limits(self) -> None:
         if self._recycling is not None and not self.protocol.draining:
-            reason = self._recycling.reached_limit(self.protocol.slots.started, self._child_pids)
+            reason = self._recycling.reached_limit(self.protocol.slots.started, self.child_pids)
             if reason is not None:
                 self._recycle(reason)
 
-    def _child_pids(self) -> list[int]:
+    def child_pids(self) -> list[int]:
         return [pid for pool in self._pools.values() for pid in pool.pids()]
 
     def _recycle(self, reason: str) -> None:

@@ -1,10 +1,11 @@
 """Answers Celery's remote control commands from the project's database."""
 
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
+from celery import Celery
 from celery.app.control import Control
 from celery.platforms import signals
 from kombu import Connection
@@ -17,19 +18,16 @@ from orbit_sdk.contrib.celery.threads import outside_event_loop
 
 Replies = list[dict[str, Any]]
 
-_REVOKING = ("revoke", "terminate")
+_REVOKING = ("revoke", "terminate", "revoke_by_stamped_headers")
 _RESTART = "Restart `manage.py orbit` with another {}"
 _ADVICE = {
-    "purge": "Run `orbit task cancel-all`, or cancel the tasks in Orbit's admin site",
     "rate_limit": "Change the task's rate_limit, or run `orbit queue limits --start-rate`",
     "time_limit": "Change the task's time_limit, and restart `manage.py orbit`",
     "add_consumer": _RESTART.format("--queue, or without one to serve all queues"),
     "cancel_consumer": "Run `orbit queue pause`",
     **dict.fromkeys(("pool_grow", "pool_shrink", "autoscale"), _RESTART.format("--concurrency")),
     **dict.fromkeys(("shutdown", "pool_restart"), "Send SIGTERM to `manage.py orbit`"),
-    "reserved": "Count the waiting tasks with channel.client.llen(queue), or list them in Orbit's admin site",
-    **dict.fromkeys(("query_task", "revoked"), "Read AsyncResult(id).state, or search Orbit's admin site for the ID"),
-    "revoke_by_stamped_headers": "Call revoke() with the IDs of the tasks",
+    "revoked": "Read AsyncResult(id).state, or search Orbit's admin site for the ID",
 }
 
 
@@ -56,12 +54,10 @@ class OrbitControl(Control):
             raise ValueError(f"destination must be a list or a tuple, not {destination!r}")
         if command in _REVOKING and (destination or pattern):
             raise unsupported(f"{command}() with a destination or a pattern", "Omit it to reach every worker")
-        if command == "registered" and any(arguments.values()):
-            raise unsupported("registered() with arguments", "Read the attributes of tasks from app.tasks")
         require_django()
         from orbit_sdk.contrib.celery.reconnection import reconnecting  # It needs Django's apps.
 
-        answers = outside_event_loop(partial(reconnecting, partial(_execute, command, arguments)))
+        answers = outside_event_loop(partial(reconnecting, partial(_execute, self.app, command, arguments)))
         if not reply:
             return None
         replies = [
@@ -74,25 +70,43 @@ class OrbitControl(Control):
                 callback(one)
         return replies
 
-    def purge(self, connection: object = None) -> NoReturn:
-        _refuse("purge")
 
-    discard_all = purge
-
-
-def _execute(command: str, arguments: dict[str, Any]) -> dict[str, Any]:
+def _execute(app: Celery, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the answer of each worker by its node name."""
-    from orbit_sdk.contrib.celery import inspection, revocations  # They need Django's apps.
+    from orbit_sdk.contrib.celery import inspection  # It needs Django's apps.
 
     if command in _REVOKING:
-        given = arguments["task_id"]
-        ids = [str(one) for one in (given if isinstance(given, list | tuple | set) else [given]) if one is not None]
-        terminates = command == "terminate" or arguments.get("terminate")
-        revocations.revoke(ids, _signal_number(arguments.get("signal") or "TERM") if terminates else 0)
-        return {node.name: {"ok": f"tasks {ids} flagged as revoked"} for node in inspection.nodes()}
+        answer = _revoke(app, command, arguments)
+        return {node.name: {"ok": answer} for node in inspection.nodes()}
     if command not in inspection.QUESTIONS:
         _refuse(command)
     return {node.name: inspection.QUESTIONS[command](node, arguments) for node in inspection.nodes()}
+
+
+def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
+    from orbit_sdk.contrib.celery import revocations  # It needs Django's apps.
+
+    terminates = command == "terminate" or arguments.get("terminate")
+    number = _signal_number(arguments.get("signal") or "TERM") if terminates else 0
+    if command == "revoke_by_stamped_headers":
+        stamps = _stamps_in(arguments.get("headers"))
+        is_terminated = bool(revocations.revoke_stamps(app, stamps, number))
+        return f"headers {stamps} {'revoked' if is_terminated else 'flagged as revoked, but not terminated'}"
+    given = arguments["task_id"]
+    ids = [str(one) for one in (given if isinstance(given, list | tuple | set) else [given]) if one is not None]
+    revocations.revoke(app, ids, number)
+    return f"tasks {ids} flagged as revoked"
+
+
+def _stamps_in(headers: object) -> Mapping[str, Any]:
+    if isinstance(headers, Mapping):
+        return headers
+    if not isinstance(headers, list | tuple) or not all(isinstance(one, str) and "=" in one for one in headers):
+        raise ValueError(f"headers must be a dictionary, or a list of 'name=value' strings, not {headers!r}")
+    stamps: dict[str, list[str]] = {}
+    for name, value in (one.split("=", 1) for one in headers):
+        stamps.setdefault(name, []).append(value)
+    return stamps
 
 
 def _signal_number(given: str | int) -> int:

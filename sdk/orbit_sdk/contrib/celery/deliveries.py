@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django.db import transaction
+from django.db.models import QuerySet
 
 from orbit_sdk.contrib.celery import statements
 from orbit_sdk.contrib.celery.identity import this_worker
@@ -23,6 +24,7 @@ from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.outcomes import Fail
 
 REQUEUED = "requeued"  # the outcome of `Reject(requeue=True)`
+_PURGED_AT = "purged_at"  # the only key in the outcome of a waiting delivery that must not start
 
 
 class Step(enum.Enum):
@@ -31,6 +33,7 @@ class Step(enum.Enum):
     OVERRULE = enum.auto()  # Orbit's final state differs from what Celery was told.
     REOPEN = enum.auto()  # The task is replayed.
     LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
+    PURGE = enum.auto()  # The task leaves its queue before Orbit has the cancel.
     ABANDON = enum.auto()  # The attempt was lost, and the task waits for a decision.
 
 
@@ -42,6 +45,7 @@ TRANSITIONS: dict[Step, tuple[tuple[State, ...], tuple[State, ...]]] = {
     Step.OVERRULE: (_RESULTS, (*_RESULTS, State.IGNORED)),
     Step.REOPEN: (tuple(State), (State.WAITING,)),
     Step.LINK: ((State.WAITING,), (State.WAITING,)),
+    Step.PURGE: ((State.WAITING,), (State.WAITING,)),
     Step.ABANDON: ((State.RUNNING,), (State.RUNNING,)),
 }
 
@@ -106,6 +110,15 @@ def reopen(delivery: Delivery, task_id: str) -> bool:
 
 def link(delivery: Delivery, task_id: str) -> bool:
     return _take(Step.LINK, delivery, {"state": State.WAITING, "task_id": task_id})
+
+
+def purge(delivery: Delivery) -> bool:
+    return _take(Step.PURGE, delivery, {"state": State.WAITING, "outcome": as_text({_PURGED_AT: time.time()})})
+
+
+def purged_at(delivery: Delivery) -> float | None:
+    outcome = ending_of(delivery).outcome
+    return outcome.get(_PURGED_AT) if isinstance(outcome, dict) else None
 
 
 def abandon(delivery: Delivery) -> bool:
@@ -185,8 +198,12 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
         raise Fail("INVALID_PAYLOAD", f"the payload is not a Celery message: {error!r}") from error
 
 
+def waiting() -> QuerySet[Delivery]:
+    return Delivery.objects.filter(state=State.WAITING).exclude(outcome__startswith=f'{{"{_PURGED_AT}"')
+
+
 def queue_length(queue: str) -> int:
     """The number of tasks that are due and have not started, including those in the outbox."""
     if not has_table(entries.database(), Delivery._meta.db_table):
         return 0  # A project's system check may ask before the first `migrate`.
-    return Delivery.objects.filter(state=State.WAITING, queue=queue, starts_at__lte=time.time()).count()
+    return waiting().filter(queue=queue, starts_at__lte=time.time()).count()

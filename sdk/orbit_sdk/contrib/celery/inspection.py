@@ -1,21 +1,31 @@
 """Answers the commands of `control.inspect()`. The workers of one host answer as one node."""
 
 import json
+import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from celery.app.defaults import DEFAULTS
+from celery.app.utils import HIDDEN_SETTINGS
+from django.db.models import QuerySet
 from kombu.exceptions import ContentDisallowed, DecodeError
 
-from orbit_sdk.contrib.celery.deliveries import message_of
+from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.contrib.celery import deliveries
+from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State, Worker
-from orbit_sdk.contrib.celery.project import celery_app, orbit_backend
+from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, orbit_backend
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.worker.outcomes import Fail
 
+_log = logging.getLogger("orbit_sdk.celery")
+_MASK = "********"
 SILENCE_SECONDS_MAX = 15.0
 _TIMER_PRIORITY = 6  # Celery reports this for every scheduled task.
 
@@ -27,6 +37,15 @@ class Node:
     queues: set[str] = field(default_factory=set)
     tasks: set[str] = field(default_factory=set)
     concurrency: int = 0
+    processes: list[int] = field(default_factory=list)
+    uptime: int = 0
+
+
+@dataclass(frozen=True)
+class Call:
+    delivery: Delivery
+    message: Message
+    is_sensitive: bool
 
 
 def nodes() -> list[Node]:
@@ -38,37 +57,77 @@ def nodes() -> list[Node]:
         node.queues.update(description["queues"])
         node.tasks.update(description["tasks"])
         node.concurrency += description["concurrency"]
+        node.processes += description.get("processes", ())  # A worker of 1.6.0 records neither.
+        node.uptime = max(node.uptime, round(time.time() - description.get("started_at", worker.seen_at)))
     return list(found.values())
 
 
+def calls(found: Iterable[Delivery]) -> Iterator[Call]:
+    for delivery in found:
+        if (entry := entries.find(delivery.reference)) is not None:
+            submission = decode(entry.request)
+            payload, is_sensitive = submission.get("payload"), bool(submission.get("sensitive"))
+        else:
+            task = task_with_payload(orbit_backend().client, delivery.task_id or delivery.reference)
+            payload, is_sensitive = task.payload, task.sensitive
+        try:
+            yield Call(delivery, deliveries.message_of(delivery, payload), is_sensitive)
+        except Fail as failure:  # Its arguments were erased.
+            _log.warning("Task %s cannot be inspected: %s", delivery.task_id or delivery.reference, failure)
+
+
+def _running(node: Node) -> QuerySet[Delivery]:
+    return Delivery.objects.filter(state=State.RUNNING, worker__in=node.workers).order_by("starts_at")
+
+
+def _waiting(node: Node) -> QuerySet[Delivery]:
+    """No worker holds these tasks, so the first node that serves a queue lists them."""
+    queues = node.queues.difference(*(other.queues for other in nodes() if other.name < node.name))
+    return deliveries.waiting().filter(queue__in=queues).order_by("starts_at")
+
+
 def _active(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
-    running = Delivery.objects.filter(state=State.RUNNING, worker__in=node.workers).order_by("starts_at")
-    return [_describe(delivery, node, is_safe=bool(arguments.get("safe"))) for delivery in running]
+    return [_describe(call, node, arguments) for call in calls(_running(node))]
+
+
+def _reserved(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    """As many due tasks as Celery's worker would prefetch."""
+    prefetch_count = node.concurrency * int(celery_app().conf.worker_prefetch_multiplier)
+    due = _waiting(node).filter(starts_at__lte=time.time())[: prefetch_count or None]
+    return [_describe(call, node, arguments) for call in calls(due)]
 
 
 def _scheduled(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
-    """No worker holds these tasks, so the first node that serves a queue lists them."""
-    queues = node.queues.difference(*(other.queues for other in nodes() if other.name < node.name))
-    waiting = Delivery.objects.filter(state=State.WAITING, queue__in=queues, starts_at__gt=time.time())
-    not_started = {"time_start": None, "acknowledged": False, "worker_pid": None}
     return [
         {
-            "eta": datetime.fromtimestamp(delivery.starts_at, UTC).isoformat(),
+            "eta": datetime.fromtimestamp(call.delivery.starts_at, UTC).isoformat(),
             "priority": _TIMER_PRIORITY,
-            "request": {**_describe(delivery, node, is_safe=False), **not_started},
+            "request": _describe(call, node, arguments),
         }
-        for delivery in waiting.order_by("starts_at")
+        for call in calls(_waiting(node).filter(starts_at__gt=time.time()))
     ]
 
 
-def _describe(delivery: Delivery, node: Node, *, is_safe: bool) -> dict[str, Any]:
-    if (entry := entries.find(delivery.reference)) is not None:
-        message = message_of(delivery, decode(entry.request)["payload"])
-    else:
-        message = message_of(delivery, orbit_backend().client.get_task(delivery.task_id).payload)
+def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]]:
+    ids = arguments.get("ids") or ()
+    digests = [reference_of(str(one)) for one in ([ids] if isinstance(ids, str) else ids)]
+    found = (_waiting(node) | _running(node)).filter(id_digest__in=digests)
+    return {call.message.id: [_stage_of(call.delivery), _describe(call, node, arguments)] for call in calls(found)}
+
+
+def _stage_of(delivery: Delivery) -> str:
+    if delivery.state == State.RUNNING:
+        return "active"
+    return "scheduled" if delivery.starts_at > time.time() else "reserved"
+
+
+def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
+    delivery, message, is_running = call.delivery, call.message, call.delivery.state == State.RUNNING
     received = message.as_kombu(celery_app().conf.accept_content)
-    args, kwargs = message.headers["argsrepr"], message.headers["kwargsrepr"]
-    if not is_safe:
+    args, kwargs = message.headers.get("argsrepr"), message.headers.get("kwargsrepr")
+    if call.is_sensitive:
+        args, kwargs = ("()", "{}") if arguments.get("safe") else ([], {})
+    elif not arguments.get("safe"):
         with suppress(ContentDisallowed, DecodeError):  # One unreadable message must not fail a health check.
             args, kwargs = received.payload[:2]
     return {
@@ -78,10 +137,10 @@ def _describe(delivery: Delivery, node: Node, *, is_safe: bool) -> dict[str, Any
         "args": args,
         "kwargs": kwargs,
         "hostname": node.name,
-        "time_start": delivery.starts_at,
-        "acknowledged": True,
+        "time_start": delivery.starts_at if is_running else None,
+        "acknowledged": is_running,
         "delivery_info": {**received.delivery_info, "priority": message.properties["priority"]},
-        "worker_pid": delivery.pid,
+        "worker_pid": delivery.pid if is_running else None,
     }
 
 
@@ -90,11 +149,52 @@ def _active_queues(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]
     return [(declared.get(name) or declared.new_missing(name)).as_dict(recurse=True) for name in sorted(node.queues)]
 
 
+def _registered(node: Node, arguments: dict[str, Any]) -> list[str]:
+    names = set(node.tasks)
+    if arguments.get("builtins"):
+        names.update(name for name in all_tasks(celery_app()) if name.startswith("celery."))
+    attributes = [one for one in map(str, arguments.get("taskinfoitems") or ()) if not one.startswith("_")]
+    return [_with_attributes(name, attributes) if attributes else name for name in sorted(names)]
+
+
+def _with_attributes(name: str, attributes: list[str]) -> str:
+    task = find_task(celery_app(), name)
+    values = {one: name if one == "name" else getattr(task, one, None) for one in attributes}
+    shown = " ".join(f"{one}={value}" for one, value in values.items() if value is not None)
+    return f"{name} [{shown}]" if shown else name
+
+
+def _stats(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
+    pool = {"max-concurrency": node.concurrency, "processes": node.processes}
+    return {"pid": int(node.workers[0].rpartition(":")[2]), "pool": pool, "uptime": node.uptime}
+
+
+def _conf(node: Node, arguments: dict[str, Any]) -> dict[str, object]:
+    """Celery's own table would include all of Django's settings, and miss some of their secrets."""
+    conf, names = celery_app().conf, sorted({*DEFAULTS, "deprecated_settings"})
+    is_secret = {name for name in names if HIDDEN_SETTINGS.search(name) or name.endswith("connection_string")}
+    return {name: _MASK if name in is_secret else _masked(getattr(conf, name, None)) for name in names}
+
+
+def _masked(value: object) -> object:
+    if isinstance(value, str):
+        scheme, separator, address = value.partition("://")
+        return f"{scheme}{separator}{address and _MASK}"
+    if isinstance(value, list | tuple | set):
+        return [_masked(one) for one in value]
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    return value if value is None or isinstance(value, int | float) else _MASK
+
+
 QUESTIONS: dict[str, Callable[[Node, dict[str, Any]], object]] = {
     "ping": lambda node, arguments: {"ok": "pong"},
     "active": _active,
     "active_queues": _active_queues,
-    "registered": lambda node, arguments: sorted(node.tasks),
+    "conf": _conf,
+    "query_task": _query_task,
+    "registered": _registered,
+    "reserved": _reserved,
     "scheduled": _scheduled,
-    "stats": lambda node, arguments: {"pool": {"max-concurrency": node.concurrency}},
+    "stats": _stats,
 }

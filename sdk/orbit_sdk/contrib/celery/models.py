@@ -5,6 +5,7 @@ Times are seconds since the epoch, so that USE_TZ does not affect them.
 
 from __future__ import annotations
 
+import time
 from typing import TypeAlias, TypeVar
 
 from django.apps import apps
@@ -58,6 +59,7 @@ class Delivery(models.Model):
     worker: Text = models.CharField(max_length=255, default="", help_text="the name of the worker that runs it")
     pid: Integer = models.IntegerField(default=0, help_text="of the process that runs it")
     starts_at: Seconds = models.FloatField(help_text="when it is due, or when it started")
+    origin_at: Seconds = models.FloatField(default=time.time, db_default=0.0, help_text="when its canvas was sent")
 
     check_at: Seconds = models.FloatField(help_text="when it is next compared with Orbit's task")
     is_urgent: Flag = models.BooleanField(default=False, help_text="that comparison is likely to find a difference")
@@ -80,7 +82,7 @@ class Delivery(models.Model):
 
 
 class Revocation(models.Model):
-    """A call of `revoke()`. It also applies to a message that is sent later, such as the next one of a chain."""
+    """A revoked ID or stamp. It also applies to a message that is sent later, such as the next one of a chain."""
 
     id_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of Celery's task ID")
     signal: Integer = models.SmallIntegerField(default=0, help_text="for a running task; 0 lets it finish")

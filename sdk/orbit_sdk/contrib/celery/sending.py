@@ -12,7 +12,7 @@ from functools import cache, partial
 from celery import Celery
 from django.db import transaction
 
-from orbit_sdk.contrib.celery import beat, statements
+from orbit_sdk.contrib.celery import beat, origins, statements
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
@@ -76,6 +76,7 @@ def write(outgoing: Outgoing) -> None:
         reference=reference,
         id_digest=reference_of(outgoing.message.id),
         queue=task.queue,
+        origin_at=origins.current(),
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,

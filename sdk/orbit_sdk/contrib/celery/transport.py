@@ -78,8 +78,11 @@ class Channel(virtual.Channel):
     def _size(self, queue: str) -> int:
         return self.client.llen(queue)
 
-    def _purge(self, queue: str) -> NoReturn:
-        raise unsupported("purge", f"Run `orbit task cancel-all --queue {queue}`, or use Orbit's admin site")
+    def _purge(self, queue: str) -> int:
+        require_django()
+        from orbit_sdk.contrib.celery import reconnection, revocations
+
+        return outside_event_loop(partial(reconnection.reconnecting, partial(revocations.purge, queue)))
 
     def queue_delete(self, queue: str, *args: object, **options: object) -> NoReturn:
         raise unsupported("queue_delete()", f"To discard its tasks, run `orbit task cancel-all --queue {queue}`")

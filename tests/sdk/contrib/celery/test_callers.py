@@ -287,14 +287,13 @@ def test_a_queue_is_empty_before_its_table_exists(web):
 @pytest.mark.parametrize(
     "call",
     [
-        *(f"app.control.{name}()" for name in ("purge", "discard_all", "shutdown", "heartbeat", "pool_restart")),
+        *(f"app.control.{name}()" for name in ("shutdown", "heartbeat", "pool_restart")),
         *(f"app.control.{name}()" for name in ("pool_grow", "pool_shrink", "enable_events", "disable_events")),
         *(f"app.control.{name}('a', 1)" for name in ("rate_limit", "time_limit", "autoscale", "election")),
         *(f"app.control.{name}('a')" for name in ("add_consumer", "cancel_consumer", "broadcast")),
-        *(f"app.control.inspect().{name}()" for name in ("reserved", "revoked", "report", "clock", "conf")),
-        *(f"app.control.inspect().{name}()" for name in ("query_task", "memsample", "memdump", "objgraph")),
-        "app.control.inspect().registered('rate_limit')",
-        "app.control.revoke_by_stamped_headers({'a': 1})",
+        *(f"app.control.inspect().{name}()" for name in ("revoked", "report", "clock")),
+        *(f"app.control.inspect().{name}()" for name in ("memsample", "memdump", "objgraph")),
+        "app.control.revoke_by_stamped_headers({'a': 1}, destination=['celery@a'])",
         "app.control.revoke('a', destination=['celery@a'])",
         "app.control.revoke('a', connection=app.connection('memory://'))",
         "app.control.terminate('a', signal='HUP')",
@@ -347,7 +346,7 @@ def test_celery_call_applies_the_options_of_a_task_that_is_not_imported(project,
     ("command", "status", "words"),
     [
         ("inspect ping", 0, "2 nodes online"),
-        ("purge -f", 1, "cancel-all"),
+        ("purge -f", 0, "No messages purged"),
     ],
 )
 def test_the_celery_program_answers_or_gives_advice(project, web, command, status, words):

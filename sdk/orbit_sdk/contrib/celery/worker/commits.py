@@ -10,7 +10,7 @@ from celery.backends.base import DisabledBackend
 from celery.worker.request import Request
 from django.db import connections, transaction
 
-from orbit_sdk.contrib.celery import deliveries, internals, sending
+from orbit_sdk.contrib.celery import deliveries, internals, origins, revocations, sending
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.django.outbox import entries
@@ -41,6 +41,7 @@ class Commit:
                 internals.holding_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
                 # A result backend that calls `close_old_connections()` would undo this transaction on every try.
                 internals.replaced(connection, close=lambda: None),
+                origins.continuing(self.delivery),
             ):
                 self._tell_celery()
             connection.validate_no_broken_transaction()  # Celery catches some errors.
@@ -53,11 +54,19 @@ class Commit:
     def _tell_celery(self) -> None:
         if self.delivery.state == State.SUCCESS:  # Most backends refuse to overwrite a success.
             forget_result(self.request.task, self.request.id)
+        if self.ending.state in (State.FAILURE, State.REVOKED):
+            self._forget_revoked_members()
         for create_counter in self.chord_counters:
             create_counter()
         for outgoing in self.messages:
             sending.write(outgoing)
         self.store_result()
+
+    def _forget_revoked_members(self) -> None:
+        """Celery would take a later step that `revoke()` has marked for one that its chord has counted."""
+        for options in (step["options"] for step in self.request.request_dict.get("chain") or ()):
+            if options.get("chord") and revocations.find(options.get("task_id")):
+                forget_result(self.request.task, options["task_id"])
 
     @property
     def _is_one_statement(self) -> bool:

@@ -10,10 +10,11 @@ from typing import Any, NoReturn
 from celery import Task, signals
 from celery.worker.request import Request
 
-from orbit_sdk.contrib.celery import deliveries, revocations
+from orbit_sdk.contrib.celery import deliveries, origins, revocations
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.worker import rate_limits, records, requests, results
 from orbit_sdk.contrib.celery.worker.bootsteps import Consumer
 from orbit_sdk.contrib.celery.worker.runs import CANNOT_BE_STORED, Run, is_in_worker
@@ -38,7 +39,8 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
         ending = _discard_if_revoked(ctx, request, delivery) or _wait_if_early(ctx, request, delivery)
     if ending is None:
         _announce(request)
-        ending = Run(ctx, options, request, delivery).to_end()
+        with origins.continuing(delivery) if task.name == CHORD_UNLOCK else nullcontext():  # It sends the body itself.
+            ending = Run(ctx, options, request, delivery).to_end()
     return _report(ctx, ending)
 
 
@@ -73,7 +75,7 @@ def _waiting_out_errors(ctx: Context) -> Iterator[None]:
 def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> Ending | None:
     # A deadline in Orbit would also stop a running task, which `expires` does not.
     is_expired = request.expires is not None and request.expires < datetime.now(UTC)
-    if not is_expired and not (delivery.may_be_revoked and _is_revoked(ctx, request)):
+    if not is_expired and not _is_revoked(ctx, request, delivery):
         return None
     records.received(request)
     return requests.revoke(request, delivery, requests.EXPIRED if is_expired else "revoked")
@@ -90,12 +92,12 @@ def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> Ending
     return ending
 
 
-def _is_revoked(ctx: Context, request: Request) -> bool:
-    revocation = revocations.find(request.id)
-    if revocation is None:
+def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
+    revoked_at = revocations.revoked_at(delivery, request.request_dict.get("stamps") or {})
+    if revoked_at is None:
         return False
     task = AttemptState(ctx).publisher.client.get_task(ctx.task.task_id)
-    return task.replayed_from is None or task.created_at.timestamp() < revocation.revoked_at
+    return task.replayed_from is None or task.created_at.timestamp() < revoked_at
 
 
 def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> float | None:

@@ -17,10 +17,12 @@ from orbit_sdk.contrib.celery import revocations, statements
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
-from orbit_sdk.contrib.django.models import FeedPosition
+from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.pooling import release_connections, release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import poll
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.events import Event
@@ -33,6 +35,8 @@ WAIT_MS = 1000
 URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two such rounds, so that a large backlog costs little
+BATCH_MIN = 20  # The outbox has no index of task IDs, so for fewer cancels it is cheaper to ask Orbit about each.
+PRUNE_SECONDS = 3600.0
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
 # The bounds of the time until the next check, in seconds. Within them, it grows with the delivery's age.
@@ -46,6 +50,7 @@ class Follower:
         self._app = app
         self._client = client
         self._routine_at = 0.0
+        self._prune_at = 0.0
 
     def run(self, stopping: threading.Event) -> None:
         def check() -> float:
@@ -71,13 +76,15 @@ class Follower:
 
     def _note(self, events: Sequence[Event]) -> None:
         latest = {event.task_id: event for event in events}
+        canceled = {task_id for task_id, event in latest.items() if event.type is EventType.CANCELED}
+        settled = self._settle_canceled(canceled) if len(canceled) >= BATCH_MIN else set()
         known = list(Delivery.objects.filter(task_id__in=latest).values_list("reference", "task_id", "state"))
         agreed = {
             reference
             for reference, task_id, state in known
             if latest[task_id].state is TaskState.SUCCEEDED and state in (State.SUCCESS, State.IGNORED)
         }
-        doubtful = {reference for reference, _, _ in known} - agreed
+        doubtful = {reference for reference, _, _ in known} - agreed - settled
         for task_id in latest.keys() - {task_id for _, task_id, _ in known}:
             if (reference := self._reference_if_never_begun(latest[task_id])) is not None:
                 doubtful.add(reference)
@@ -85,6 +92,23 @@ class Follower:
             statements.delete(Delivery, agreed)
         if doubtful:
             Delivery.objects.filter(reference__in=doubtful).update(is_urgent=True, check_at=0.0)
+
+    def _settle_canceled(self, task_ids: set[str]) -> set[str]:
+        """Read the tasks' messages from the outbox together. Return the references that need no further check."""
+        sent = OutboxEntry.objects.using(entries.database()).filter(task_id__in=task_ids)
+        by_reference = {reference_of(one.key): one for one in sent.values_list("key", "task_id", "request", named=True)}
+        try:
+            for delivery in Delivery.objects.filter(pk__in=by_reference, state=State.WAITING, has_ended=False):
+                entry = by_reference[delivery.reference]
+                submission = decode(entry.request)
+                if reference_in(submission.get("payload")) is not None:  # It may have been erased.
+                    Settlement(self._app, self._client, delivery).run_canceled(entry.task_id, submission)
+        except (Exception, SystemExit):  # Backends can raise anything.
+            _log.exception("Celery's results of some canceled tasks will be updated one by one.")
+            release_connections()
+        revoked = Delivery.objects.filter(task_id__in=task_ids, state=State.REVOKED)
+        revoked.filter(is_urgent=False).update(check_at=time.time() + _PAUSES[NextCheck.AFTER_RETENTION][0])
+        return set(revoked.values_list("pk", flat=True))
 
     def _reference_if_never_begun(self, event: Event) -> str | None:
         """A delivery learns its task's ID from the first attempt."""
@@ -101,6 +125,8 @@ class Follower:
         if time.monotonic() >= self._routine_at:
             self._routine_at = time.monotonic() + ROUTINE_SECONDS
             batch += due.filter(is_urgent__in=[False])[:ROUTINE_PER_ROUND]
+        if time.monotonic() >= self._prune_at:
+            self._prune_at = time.monotonic() + PRUNE_SECONDS
             revocations.prune()
         for reference, check_at in batch:
             if not stopping.is_set():

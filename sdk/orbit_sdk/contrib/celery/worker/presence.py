@@ -32,6 +32,7 @@ class Presence:
         self._name = this_worker().name
         self._queue_names: dict[str, str] = {}
         self._recorded_at = -math.inf
+        self._started_at = time.time()
 
     @property
     def is_listed(self) -> bool:
@@ -61,6 +62,8 @@ class Presence:
             "queues": list(self._queue_names.values()),
             "tasks": [name for name in self._app.tasks if not name.startswith("celery.")],
             "concurrency": self._worker.concurrency,
+            "processes": self._worker.child_pids() or [this_worker().pid],
+            "started_at": self._started_at,
         }
         fields = {"description": json.dumps(description), "seen_at": time.time()}
         if not Worker.objects.filter(name=self._name).update(**fields):

@@ -74,6 +74,12 @@ class Settlement:
             self._resolve_unknown(task)
         return self._settle_ended(task) if task.ended else NextCheck.ROUTINE
 
+    def run_canceled(self, task_id: str, submission: dict[str, Any]) -> None:
+        """Settle a waiting delivery without asking Orbit, whose feed has said that its task is canceled."""
+        delivery = self._delivery
+        if delivery.task_id == task_id or (not delivery.task_id and deliveries.link(delivery, task_id)):
+            requests.revoke(self._request(submission["handler"], submission["payload"]), delivery, "revoked")
+
     def _find(self, task_id: str) -> Task | None:
         try:
             return self._client.get_task(task_id) if task_id else None

@@ -1,0 +1,25 @@
+"""Passes the time when a canvas was sent on to its later steps. That time decides which revocations apply to them."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from orbit_sdk.contrib.celery.models import Delivery
+
+_continued: ContextVar[Delivery | None] = ContextVar("orbit_celery_continued", default=None)
+
+
+@contextmanager
+def continuing(delivery: Delivery) -> Iterator[None]:
+    """The messages that the block writes belong to the canvas of `delivery`."""
+    reset_token = _continued.set(delivery)
+    try:
+        yield
+    finally:
+        _continued.reset(reset_token)
+
+
+def current() -> float:
+    delivery = _continued.get()
+    return time.time() if delivery is None else delivery.origin_at

@@ -1,0 +1,191 @@
+"""Applications inspect, revoke and purge their Celery tasks."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.sdk import celery_senders
+from tests.support.sdk.celery_project import celery_project
+from tests.support.sdk.node_project import SECONDS
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(600)]
+SETTINGS = """
+CACHE_ADDRESS = CELERY_CACHE_BACKEND = "memory://user:hunter2@/"
+CELERY_RESULT_BACKEND_TRANSPORT_OPTIONS = {"auth": "hunter2"}
+CELERY_REDIS_PASSWORD = "hunter2"
+"""
+TASKS = """
+from django.db.models import F
+from django.test.utils import CaptureQueriesContext
+from orbit_sdk.contrib.celery import revocations
+from orbit_sdk.contrib.celery.models import Revocation
+from orbit_sdk.contrib.django import task
+
+inspect = app.control.inspect
+
+@task(queue_name="default")
+def of_django():
+    pass
+
+@shared_task(name="one", time_limit=900)
+def hold():
+    time.sleep(600)
+
+def stamped(call, **stamps):
+    call.stamp(**stamps)
+    return call
+
+def pass_a_day(orbit):
+    Revocation.objects.update(revoked_at=F("revoked_at") - 86400)
+    Delivery.objects.update(origin_at=F("origin_at") - 86400)
+    revocations.prune()
+    orbit.advance(86400)
+    orbit.run_pending()
+
+def revoke_late_step():
+    with in_test_case() as orbit:
+        result = (echo.s(1).set(countdown=600) | echo.s().set(countdown=100_000) | echo.s()).delay()
+        result.revoke()
+        pass_a_day(orbit)
+        pass_a_day(orbit)
+        pass_a_day(orbit)
+        seen = [result.parent.state, result.state]
+        result.forget()
+        again = echo.apply_async([1], task_id=result.id)
+        orbit.run_pending()
+        clear()
+        revocations.prune()
+        return [*seen, again.state, Revocation.objects.count()]
+
+def revoke_now(*ids):
+    with TestCase.captureOnCommitCallbacks(execute=True):
+        app.control.revoke(ids)
+
+def cancel_many(count):
+    with in_test_case() as orbit:
+        results = [app.send_task("missing") for _ in range(count)]
+        orbit.run_pending()
+        orbit.cancel_tasks(queue="celery")
+        with CaptureQueriesContext(connection) as queries:
+            orbit.run_pending()
+        own = sum("orbit_celery" in one["sql"] or "orbit_outbox" in one["sql"] for one in queries)
+        return [own, channel().client.llen("celery"), list({one.state for one in results})]
+"""
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    with ExitStack() as stack:
+        folder = tmp_path_factory.mktemp("control")
+        yield celery_project(folder, stack, tasks=celery_senders.TASKS + TASKS, settings=SETTINGS)
+
+
+@pytest.fixture(scope="module")
+def process(project):
+    return project.web()
+
+
+@pytest.fixture
+def web(process):
+    assert process("clear()") is None
+    return process
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(("rollback", "state"), [(False, "REVOKED"), (True, "PENDING")])
+def test_a_chain_is_revoked_at_the_commit(web, rollback, state):
+    web("(result := (echo.s(1) | echo.s()).delay())")
+
+    assert web(f"atomically(result.revoke, {rollback}) or result.state") == state
+
+
+@pytest.mark.parametrize("state", ["SUCCESS", "PROGRESS"])
+def test_revoke_keeps_a_stored_state(web, state):
+    web(f"app.backend.store_result({state!r}, 1, {state!r})")
+
+    assert web(f"app.control.revoke({state!r}) or app.AsyncResult({state!r}).state") == state
+
+
+def test_a_revocation_lasts_as_long_as_its_chain_and_spares_a_later_call(web):
+    assert web("revoke_late_step()") == ["SUCCESS", "REVOKED", "SUCCESS", 0]
+
+
+def test_a_chord_counts_a_revoked_step_that_is_never_sent(web):
+    member = "echo.s(1).set(countdown=600, task_id='first') | echo.s().set(task_id='last')"
+    send = f"chord([{member}, echo.s(2)], echo.s()).delay"
+
+    assert web(f"in_memory({send}, lambda *_: revoke_now('first', 'last'))")[0] == "FAILURE"
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("headers", "state"), [({"job": ["b", "c"]}, "REVOKED"), (["job=a"], "REVOKED"), ({"other": "a"}, "SUCCESS")]
+)
+def test_a_stamp_revokes_the_tasks_that_have_it(web, headers, state):
+    send = f"app.control.revoke_by_stamped_headers({headers}) or stamped(echo.s(1), job=['a', 'b']).delay()"
+
+    assert web(f"in_memory(lambda: {send})")[0] == state
+
+
+def test_invalid_headers_are_refused(web):
+    assert "headers must be" in web("app.control.revoke_by_stamped_headers(['job'])")["raised"]
+
+
+@pytest.mark.smoke
+def test_one_host_lists_the_waiting_tasks(web):
+    web("add_workers()")
+    due, later = web("echo.delay(1).id, echo.apply_async([2], countdown=600).id")
+
+    [reserved], others = web("inspect().reserved()").values()
+    found = web(f"inspect().query_task({[due, later, 'unknown']})")
+
+    assert (reserved["args"], reserved["acknowledged"], others, found["celery@b"]) == ([1], False, [], {})
+    assert {key: stage for key, (stage, _) in found["celery@a"].items()} == {due: "reserved", later: "scheduled"}
+
+
+def test_registered_has_the_named_attributes(web):
+    assert web("add_workers() or inspect().registered('time_limit', 'absent')")["celery@a"] == ["one [time_limit=900]"]
+
+
+def test_conf_has_no_secrets(web):
+    conf = web("add_workers() or inspect().conf()")["celery@a"]
+
+    assert (conf["broker_url"], conf["result_backend"], conf["accept_content"]) == ("orbit://", "django-db", ["json"])
+    assert "hunter2" not in str(conf)
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(("prepare", "count"), [("None", 2), ("add_workers()", 1)])
+def test_purge_takes_what_a_broker_would_hold(web, prepare, count):
+    web(f"{prepare}, echo.delay(1), echo.apply_async([2], countdown=600)")
+
+    assert web("app.control.purge(), app.control.purge(), channel().client.llen('celery')") == [count, 0, 0]
+
+
+def test_canceled_tasks_are_settled_together(web):
+    statements, length, states = web("cancel_many(100)")
+
+    assert (length, states) == (0, ["REVOKED"])
+    assert statements <= 2 * 100 + 60
+
+
+def test_a_real_worker_is_purged_inspected_and_told_to_terminate(project, web):
+    def wait_for(expression):
+        eventually(lambda: web(expression) is True, timeout=SECONDS)
+
+    web("(old := echo.apply_async([1], queue='default')), (kept := of_django.enqueue())")
+    worker = project.popen("-m", "celery", "-A", "jobs", "worker", "--purge", "-c1", "-Qdefault", "-nw@here")
+    wait_for("old.state == 'REVOKED' and of_django.get_result(kept.id).status == 'SUCCESSFUL'")
+    web("(held := stamped(hold.s(), job='held').apply_async(queue='default'))")
+    wait_for("inspect().query_task(held.id)['w@here'][held.id][0] == 'active'")
+    wait_for("inspect().stats()['w@here']['pool']['processes'] == [inspect().active()['w@here'][0]['worker_pid']]")
+    wait_for("inspect().stats()['w@here']['uptime'] > 0")
+
+    assert web("(behind := echo.apply_async([1], queue='default')) and channel().queue_purge('default')") == 1
+    assert web("held.state, inspect().stats()['w@here']['pid']") == ["PENDING", worker.pid]
+
+    web("app.control.revoke_by_stamped_headers({'job': 'held'}, terminate=True)")
+    wait_for("held.state == behind.state == 'REVOKED'")
+    worker.terminate()
+    assert worker.wait(SECONDS) == 0

@@ -2,6 +2,7 @@
 
 import os
 import threading
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
@@ -108,7 +109,9 @@ def import_tasks(app: Celery) -> None:
 
 def adopt_shared_tasks(app: Celery) -> None:
     """An app copies the tasks of other apps once. Orbit's system check causes that before later checks import more."""
-    _state._announce_app_finalized(app)
+    with warnings.catch_warnings():  # Celery also defines its built-in tasks again, and keeps the first ones.
+        warnings.filterwarnings("ignore", r"Task name 'celery\.\w+' is already registered")
+        _state._announce_app_finalized(app)
 
 
 def leave_connections_to_orbit() -> None:

@@ -9,9 +9,13 @@ from contextvars import copy_context
 from functools import cache
 from typing import TypeVar
 
-from django.db import close_old_connections, connections
+from django.db import OperationalError, close_old_connections, connections
 
 T = TypeVar("T")
+_LOCKED = (
+    "In an event loop, Orbit writes through a second connection, and SQLite allows one writer. To use the open "
+    "transaction, make the call with sync_to_async(). In a test, you can also use TransactionTestCase."
+)
 
 
 def outside_event_loop(function: Callable[[], T]) -> T:
@@ -40,6 +44,10 @@ def _like_a_request(function: Callable[[], T]) -> T:
         close_old_connections()
         try:
             return function()
+        except OperationalError as error:
+            if getattr(error.__cause__, "sqlite_errorname", "").startswith(("SQLITE_BUSY", "SQLITE_LOCKED")):
+                error.add_note(_LOCKED)
+            raise
         finally:
             close_old_connections()
 

@@ -41,6 +41,18 @@ def without_table(function):
     with mock.patch.object(Delivery._meta, "db_table", "missing"):
         return report_of(unittest.TestCase, function)
 
+def send_in_loop_while_writing():
+    add_workers()
+    with mock.patch.dict(connection.settings_dict["OPTIONS"], timeout=0):
+        in_loop(echo.s(1).delay)
+
+def warnings_of_adoption():
+    from orbit_sdk.contrib.celery.internals import adopt_shared_tasks
+    app.finalize()
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        adopt_shared_tasks(app)
+    return [str(one.message) for one in caught]
+
 def with_second_app(broker):
     second = Celery("second", broker=broker, set_as_current=False)
     task = second.task(name=broker, shared=False, orbit={"resource_key": "own"})(echo.run)
@@ -122,6 +134,18 @@ def test_a_second_app_is_reported_and_keeps_its_options(web, broker, words, keys
 
     assert [words in text and "CELERY_APP" in text for text in warnings] == [True, True]
     assert found == keys
+
+
+def test_adopting_the_tasks_of_other_apps_warns_of_no_duplicates(web):
+    assert web("warnings_of_adoption()") == []
+
+
+@pytest.mark.each_engine
+def test_async_code_that_is_locked_out_by_its_test_case_gets_advice(web):
+    if web("connection.vendor") != "sqlite":
+        pytest.skip("Only SQLite has a single writer.")
+
+    assert "sync_to_async()" in web("report_of(TestCase, send_in_loop_while_writing)")
 
 
 @pytest.mark.each_engine

@@ -1,6 +1,7 @@
 """Shows a task in a list as a call, such as `send_receipt(order=4711)`.
 
 Lists read only the start of each payload. That need not be valid JSON, so it is split into tokens instead of parsed.
+A Celery message is read whole if its call must come from its headers.
 """
 
 import json
@@ -15,12 +16,16 @@ from django.utils.safestring import SafeString
 
 from tasks_app.admin.columns import shortened
 from tasks_app.admin.json_viewer import TOKEN
-from tasks_app.models import Task
+from tasks_app.models import Handler, Task
+from tasks_app.shared.celery_calls import SHOWN_MARK, VERSION, celery_call
+from tasks_app.shared.generated_keys import label_of
 
 READ_CHARACTERS_MAX: Final = 2000
 VALUE_CHARACTERS_MAX: Final = 40  # A UUID fits.
 SHOWN_CHARACTERS_MAX: Final = 160
 _ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")
+_REPR_TOKEN: Final = re.compile(r"'(?:[^'\\]|\\.)*'|.", re.DOTALL)
+_REPR_MEMBER: Final = re.compile(r"'(\w+)': (.*)", re.DOTALL)
 _SPACED: Final = {",": ", ", ":": ": "}
 _CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}
 
@@ -32,7 +37,15 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
     is_shown = Q(is_sensitive=None) if among is None else Q(is_sensitive=None, pk__in=among)
     # With LEFT, PostgreSQL would fetch the whole value.
     start = Substr("payload", 1, READ_CHARACTERS_MAX + 1)
-    return Case(When(is_shown, then=start), default=Value(""), output_field=TextField())
+    is_celery = Q(handler__in=Handler.objects.filter(handler_version=VERSION))
+    is_plain = Q(payload__startswith='{"args":', payload__contains=SHOWN_MARK)
+    of_celery = Case(When(is_plain, then=start), default="payload", output_field=TextField())
+    return Case(
+        When(is_shown & is_celery, then=of_celery),
+        When(is_shown, then=start),
+        default=Value(""),
+        output_field=TextField(),
+    )
 
 
 def with_payload_start(tasks: QuerySet[Task], *, may_read: bool) -> QuerySet[Any]:
@@ -53,6 +66,11 @@ def call(handler: str, start: str) -> SafeString:
 
 def arguments_text(start: str) -> str:
     """Returns plain text, with an ellipsis wherever something is left out."""
+    celery = celery_call(start)
+    if celery is not None and (celery.is_hidden or not celery.has_json):
+        described = [*_described(celery.argsrepr, ("()", "[]")), *_described(celery.kwargsrepr, ("{}",))]
+        return shortened(", ".join(described), SHOWN_CHARACTERS_MAX)
+    start = start[: READ_CHARACTERS_MAX + 1]
     is_cut = len(start) > READ_CHARACTERS_MAX
     tokens = TOKEN.findall(start)
     if tokens[:1] == ["{"]:
@@ -61,6 +79,24 @@ def arguments_text(start: str) -> str:
         arguments = [] if tokens == ["null"] else [_value(tokens)]
     text = ", ".join(arguments)
     return shortened(text.removesuffix("…") + "…" if is_cut else text, SHOWN_CHARACTERS_MAX)
+
+
+def celery_id(handler: Handler, key: str | None, payload: str) -> str | None:
+    """A replay has no key, and an erased task no payload."""
+    if handler.handler_version != VERSION:
+        return None
+    celery = celery_call(payload)
+    return celery.id if celery else label_of(key or "")
+
+
+def _described(text: str, brackets: tuple[str, ...]) -> Iterator[str]:
+    """Splits Celery's `argsrepr` or `kwargsrepr` into arguments. A caller can set them to any text."""
+    is_split = text[:1] + text[-1:] in brackets
+    for item in _items(_REPR_TOKEN.findall(text[:READ_CHARACTERS_MAX])) if is_split else [[text]]:
+        argument = "".join(item).strip()
+        name, value = (f"{named[1]}=", named[2]) if (named := _REPR_MEMBER.match(argument)) else ("", argument)
+        if value:
+            yield name + shortened(_visible(value), VALUE_CHARACTERS_MAX if is_split else SHOWN_CHARACTERS_MAX)
 
 
 def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str], bool]:
@@ -84,7 +120,7 @@ def _items(tokens: list[str]) -> Iterator[list[str]]:
     item: list[str] = []
     depth = 0
     for piece in tokens[1:]:
-        depth += (piece in ("[", "{")) - (piece in ("]", "}"))
+        depth += (piece in ("[", "{", "(")) - (piece in ("]", "}", ")"))
         if depth < 0:
             break
         if piece == "," and depth == 0:
@@ -102,7 +138,10 @@ def _value(tokens: list[str]) -> str:
 
 def _readable(text: str) -> str:
     """Decodes escaped letters, and escapes invisible characters, some of which would reorder the text around them."""
-    text = _ESCAPES.sub(_decoded, text)
+    return _visible(_ESCAPES.sub(_decoded, text))
+
+
+def _visible(text: str) -> str:
     return text if text.isprintable() else "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 

@@ -134,10 +134,12 @@ def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
     return [] if _sessions_of is None else _sessions_of(worker_name, namespace_ids(request))
 
 
-def handlers_named(request: HttpRequest, name: str) -> list[int]:
+def handlers_named(request: HttpRequest, name: str, *, in_any_module: bool = False) -> list[int]:
     """Returns every version of a handler, or one for `name@version`, in every namespace that the user may see."""
     handler, at, version = name.rpartition("@")
     named = Q(handler=name) | (Q(handler=handler, handler_version=version) if at else Q())
+    if in_any_module:
+        named |= Q(handler__endswith=f".{name}")
     handlers = Handler.objects.filter(named, namespace_id__in=namespace_ids(request))
     return list(handlers.values_list("handler_ref", flat=True))
 

@@ -2,16 +2,30 @@
 
 import json
 import re
-from typing import Final
+from typing import Any, Final
 
-from django.db.models import Q, Transform
-from django.db.models.functions import Lower
+from django.db.models import Q, Transform, Value
+from django.db.models.functions import Lower, StrIndex, Substr
 
 from tasks_app.fields import LongTextField
+from tasks_app.shared.celery_calls import MESSAGE_MARK, SHOWN_MARK
 
 _PUNCTUATION: Final = re.compile(r"[{}\[\],:]")
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]")
 _PHRASES_MAX: Final = 50  # SQLite limits the size of a condition.
+# Matching any other task's payload would reveal it piece by piece.
+HAS_SHOWN_PAYLOAD: Final = Q(is_sensitive=None) & (~Q(payload__contains=MESSAGE_MARK) | Q(payload__contains=SHOWN_MARK))
+
+
+class _CeleryHeaders(Transform):
+    """The part of a Celery message that has its ID, `argsrepr` and `kwargsrepr`."""
+
+    lookup_name = "celery_headers"
+
+    def as_sql(self, compiler: Any, connection: Any, *args: Any, **kwargs: Any) -> Any:
+        rest = Substr(self.lhs, StrIndex(self.lhs, Value(MESSAGE_MARK)))
+        headers = Substr(rest, 1, StrIndex(rest, Value('},"properties":{')))
+        return compiler.compile(headers.resolve_expression(compiler.query))
 
 
 class _Unspaced(Transform):
@@ -19,6 +33,7 @@ class _Unspaced(Transform):
     template = "REPLACE(REPLACE(REPLACE(REPLACE(%(expressions)s, ' ', ''), '\t', ''), '\r', ''), '\n', '')"
 
 
+LongTextField.register_lookup(_CeleryHeaders)
 LongTextField.register_lookup(Lower)
 LongTextField.register_lookup(_Unspaced)
 
@@ -36,8 +51,10 @@ def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
 
 
 def payload_contains(text: str) -> Q:
-    """Matches tasks. Matching a sensitive payload would reveal it piece by piece."""
-    return json_contains("payload", text) & Q(is_sensitive=None)
+    """Matches tasks. If a Celery message may hide arguments, only its headers count."""
+    # In release 1.6.0, the headers of `chord_unlock` quote the arguments of the chord's body.
+    in_headers = json_contains("payload__celery_headers", text) & ~Q(payload__contains='"task":"celery.chord_unlock"')
+    return json_contains("payload", text) & (HAS_SHOWN_PAYLOAD | Q(in_headers, is_sensitive=None))
 
 
 def json_contains_in_any_case(field: str, text: str) -> Q:

@@ -22,6 +22,11 @@ def new_outbox_key(label: str = "") -> str:
     return prefix + _OUTBOX + secrets.token_urlsafe(16)
 
 
+def label_of(key: str) -> str | None:
+    found = re.fullmatch(f"({_LABEL}):{_OUTBOX}{_RANDOM}", key)
+    return found[1] if found else None
+
+
 def is_direct_key(key: str) -> bool:
     return re.fullmatch(_DIRECT + _RANDOM, key) is not None
 

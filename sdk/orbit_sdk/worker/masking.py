@@ -24,10 +24,29 @@ def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
     """The context in which `masked` and `logging` hide the values in `payload`."""
     if not when:
         return nullcontext()
-    if not isinstance(logging.getLogRecordFactory(), _MaskedRecords):
-        logging.setLogRecordFactory(_MaskedRecords())
+    _mask_records()
     scope = attempt_scope.current()
     return attempt_scope.entered(scope._replace(mask=scope.mask or _Mask(payload)))
+
+
+def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
+    """For values that the payload does not show. A mask that already applies keeps them after the block."""
+    scope = attempt_scope.current()
+    mask = scope.mask if isinstance(scope.mask, _Mask) else _Mask(None, in_logging=in_logging)
+    mask.add(values)
+    if in_logging:
+        _mask_records()
+    return attempt_scope.entered(scope._replace(mask=mask))
+
+
+def masks_logging() -> bool:
+    mask = attempt_scope.current().mask
+    return isinstance(mask, _Mask) and mask.in_logging
+
+
+def _mask_records() -> None:
+    if not isinstance(logging.getLogRecordFactory(), _MaskedRecords):
+        logging.setLogRecordFactory(_MaskedRecords())
 
 
 def masked(text: str) -> str:
@@ -46,10 +65,18 @@ def masked_json(value: object) -> object:
 
 
 class _Mask:
-    def __init__(self, payload: object) -> None:
+    def __init__(self, payload: object, *, in_logging: bool = True) -> None:
+        self.in_logging = in_logging
+        match payload:
+            case {"celery": {"reference": str()}, **arguments}:  # Logs must keep the task's name and Celery's ID.
+                payload = arguments
         if isinstance(payload, dict) and {"args", "kwargs"} <= payload.keys() <= _CALL_MEMBERS:
             payload = [payload["args"], payload["kwargs"]]  # Logs must keep the result's ID.
-        self._values = set(_values_in(payload))  # The task may change its payload later.
+        self._values = set(values_in(payload))  # The task may change its payload later.
+
+    def add(self, values: set[str]) -> None:
+        self._values = self._values | values
+        vars(self).pop("_forms", None)
 
     def __call__(self, text: str) -> str:
         for form in self._forms:
@@ -71,14 +98,19 @@ class _Mask:
         return sorted((form for form in forms if len(form) >= len(MASK)), key=lambda form: (-len(form), form))
 
 
-def _values_in(value: object) -> Iterator[str]:
+def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
+    """The texts to mask. Celery's arguments can be any objects, and can contain themselves."""
+    if id(value) in within or isinstance(value, bool | None):
+        return
     if isinstance(value, dict):
-        yield from (key for key in map(text_of, value) if not _FIELD_NAME.fullmatch(key))
-        yield from _values_in(list(value.values()))
-    elif isinstance(value, list):
+        yield from (key for key in map(text_of, dict.keys(value)) if not _FIELD_NAME.fullmatch(key))
+        yield from values_in(list(value.values()), (*within, id(value)))
+    elif isinstance(value, list | tuple | set | frozenset):
         for item in value:
-            yield from _values_in(item)
-    elif not isinstance(value, bool | None):
+            yield from values_in(item, (*within, id(value)))
+    elif isinstance(value, bytes):
+        yield from (value.decode(errors="replace"), repr(value)[2:-1])
+    else:
         yield text_of(value)
 
 
@@ -90,7 +122,7 @@ class _MaskedRecords:
 
     def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = self._create(*args, **kwargs)
-        if attempt_scope.current().mask is None:
+        if not masks_logging():
             return record
         if isinstance(record.msg, dict):  # The formatters of structured logging need it to stay a dict.
             record.msg = masked_json(record.msg)

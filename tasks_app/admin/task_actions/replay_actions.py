@@ -13,6 +13,7 @@ from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.workflows.inheritance import Edits, Records, SignalCorrection
 from tasks_app.models import Task
+from tasks_app.shared.celery_calls import hides_arguments
 from tasks_app.states import NOT_STARTED, REPLAYABLE, RetryMode, Steps, TaskState
 
 UNDO_SECONDS: Final = 10
@@ -122,7 +123,7 @@ ACTIONS += [
         right=Right.SUBMIT_TASK,
         run=_edit_and_replay,
         form=EditAndReplayForm,
-        applies_to=lambda task: _is_replayable(task) and not task.is_sensitive,
+        applies_to=lambda task: _is_replayable(task) and not task.is_sensitive and not hides_arguments(task.payload),
         seen=seen_state,
     ),
     EditingReplay(

@@ -18,6 +18,7 @@ from tasks_app.admin.tasks.task_search import ERROR_MODE, JSON_MODE, idempotency
 from tasks_app.domain.operators.exports import record_task_export
 from tasks_app.domain.operators.rights import Right
 from tasks_app.models import Handler, Queue, ResourceKey
+from tasks_app.shared.celery_calls import shown_payload
 
 _NAMES: Final = ("application", "namespace", "queue", "handler", "handler_version", "idempotency_key", "resource_key")
 _STORED: Final = (
@@ -89,6 +90,8 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
         for task in tasks:
             if task["is_sensitive"]:
                 task["payload"] = None
+            elif "payload" in task:
+                task["payload"] = shown_payload(task["payload"])
             names = (
                 *queues[task["queue_id"]],
                 *handlers[task["handler_id"]],

@@ -137,12 +137,14 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("task"))
     def handler_and_key(self, task: Any) -> SafeString:
-        """A random key or ID is shown only in place of hidden arguments."""
+        """Except for Celery's, a random key or ID is shown only in place of hidden arguments."""
         key = task.submitted_key
         lines = format_html('<span class="orbit-call">{}</span>', calls.call(task.handler.handler, task.payload_start))
         is_random = not key or is_direct_key(key) or is_outbox_key(key)
-        if not (is_random and task.payload_start):
-            lines += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(key or task.task_id))
+        celery_id = calls.celery_id(task.handler, key, task.payload_start)
+        if celery_id or not (is_random and task.payload_start):
+            name = celery_id or key or task.task_id
+            lines += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(name))
         return format_html('<span class="orbit-lines">{}</span>', lines)
 
     @admin.display(description=_("Run time"))

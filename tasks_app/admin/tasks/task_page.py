@@ -8,9 +8,10 @@ from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import key_links
+from tasks_app.admin import calls, key_links
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.columns import shortened
+from tasks_app.admin.json_search import HAS_SHOWN_PAYLOAD
 from tasks_app.admin.json_viewer import SHOWN_CHARACTERS_MAX, Excerpt, excerpt, highlighted
 from tasks_app.admin.task_actions.available import (
     RETRY_OR_REPLAY,
@@ -32,6 +33,7 @@ from tasks_app.domain.tasks import wait_reasons
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Plan, Step, Task
+from tasks_app.shared.celery_calls import hides_arguments, shown_payload
 from tasks_app.states import FINAL_STATES, TaskState
 
 HINT_CHARACTERS_MAX: Final = 500
@@ -78,7 +80,7 @@ class TaskPage(OrbitModelAdmin):
         """A lookup such as `?payload__contains=` would reveal a sensitive payload piece by piece."""
         tasks = super().get_queryset(request)
         looks_at_payloads = any(name.partition("__")[0] == "payload" for name in request.GET)
-        return tasks.filter(is_sensitive=None) if looks_at_payloads else tasks
+        return tasks.filter(HAS_SHOWN_PAYLOAD) if looks_at_payloads else tasks
 
     def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
         """Return what both the task's page and the pages of its actions show."""
@@ -89,6 +91,7 @@ class TaskPage(OrbitModelAdmin):
         unresolved_step = open_step(target) if is_unknown else None
         is_suspended = bool(reasons.suspended_ids([target]))
         blocker_ids = [] if why is None else [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]
+        key = idempotency_keys([target.task_id]).get(target.task_id)
         return {
             "has_own_header": True,
             "heading": target.handler.handler,
@@ -97,7 +100,8 @@ class TaskPage(OrbitModelAdmin):
             "now": now,
             "shown_state": state_badge(target, is_suspended=is_suspended),
             "is_suspended": is_suspended,
-            "submitted_key": idempotency_keys([target.task_id]).get(target.task_id),
+            "submitted_key": key,
+            **_name(target, key, may_read=may_read),
             "elapsed": elapsed_text((target.finished_at or now) - target.created_at),
             "why": None if why is None else reasons.sentence(why),
             "is_held_by_key": why is not None and why.reason in reasons.FAIRNESS_KEY_REASONS,
@@ -134,7 +138,7 @@ class TaskPage(OrbitModelAdmin):
         if task is not None and _is_hidden(task, name):
             raise Http404
         if task is not None and name in _DOCUMENTS:
-            text = getattr(task, name)
+            text = _document(task, name)
         elif task is not None and name in _RELATED_DOCUMENTS and is_id(row_id):
             model, column = _RELATED_DOCUMENTS[name]
             text = model.objects.filter(pk=row_id, task_id=task.task_id).values_list(column, flat=True).first()
@@ -181,21 +185,33 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
     step = unresolved_step or next(iter(answered_steps(task) if is_dead_letter(task) else ()), None)
     example = example_result(task, step) if step else None
     latest = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
-    form_shows_payload = bool(unresolved_step) and not task.is_sensitive
+    form_shows_payload = bool(unresolved_step) and not task.is_sensitive and not hides_arguments(task.payload)
     documents = {
         name: _Document(title, excerpt(text, SHOWN_CHARACTERS_MAX, document_address(task.task_id, name)))
         for name, title in _DOCUMENTS.items()
-        if (text := getattr(task, name)) is not None and not _is_hidden(task, name)
+        if (text := _document(task, name)) is not None and not _is_hidden(task, name)
     }
     return {
         "error": _error(task.error),
         "documents": documents,
+        "hides_arguments": not task.is_sensitive and hides_arguments(task.payload),
         # The form that resolves a step shows these.
         "form_shows_whole_payload": form_shows_payload and len(task.payload) <= HINT_CHARACTERS_MAX,
         "given": highlighted(shortened(task.payload, HINT_CHARACTERS_MAX)) if form_shows_payload else None,
         "said": None if latest is None else error_message(latest.error),
         "example": example and highlighted(shortened(example, HINT_CHARACTERS_MAX)),
     }
+
+
+def _name(task: Task, key: str | None, *, may_read: bool) -> dict[str, Any]:
+    """A Celery task is named by its call, which is hard to find in its payload."""
+    celery_id = calls.celery_id(task.handler, key, task.payload)
+    shows_arguments = celery_id and may_read and not task.is_sensitive
+    return {"celery_id": celery_id, "call": calls.call(task.handler.handler, task.payload if shows_arguments else "")}
+
+
+def _document(task: Task, name: str) -> str | None:
+    return shown_payload(task.payload) if name == "payload" else getattr(task, name)
 
 
 def _is_hidden(task: Task, document: str) -> bool:
@@ -219,7 +235,7 @@ def _object(value: object) -> dict[str, Any]:
 
 
 def _calls(task: Task) -> list[tuple[str, Any, str]]:
-    if task.is_sensitive or len(task.payload) > SHOWN_CHARACTERS_MAX:
+    if task.is_sensitive or len(task.payload) > SHOWN_CHARACTERS_MAX or hides_arguments(task.payload):
         return []
     return [("curl", "curl", as_curl(task)), ("python", "Python", as_python(task))]
 

@@ -61,7 +61,7 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
 
 
 def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    handlers = filters.handlers_named(request, term)
+    handlers = filters.handlers_named(request, term, in_any_module=True)
     return Match(Q(handler__in=handlers)) if handlers else None
 
 

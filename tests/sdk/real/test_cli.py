@@ -20,6 +20,7 @@ from tests.sdk.shell import ORBIT, Shell
 from tests.support.fixtures import RunningOrbit
 from tests.support.in_turn import in_turn
 from tests.support.python import PythonProcess
+from tests.support.sdk.celery_payloads import HIDDEN
 from tests.support.waiting import eventually
 
 NIGHT = "报表-夜间"
@@ -151,6 +152,16 @@ def test_a_queue_from_the_command_line(orbit: Orbit) -> None:
     orbit("task", "cancel", task_id)
     assert orbit("queue", "delete", "队列") == f"队列 ({queue['queue_id']}) is deleted\n"
     assert "队列" in orbit("task", "show", task_id)
+
+
+def test_only_json_output_has_what_a_celery_caller_hides(orbit: Orbit) -> None:
+    orbit("queue", "create", "hiding")
+    file = orbit.write("task.json", json.dumps({"queue": "hiding", "handler": "h", "payload": HIDDEN["marked"]}))
+    task_id = accepted(orbit("submit", "-f", file, "--key", "hidden-arguments"))
+    shown = orbit("task", "show", task_id) + orbit("task", "cancel", task_id)
+    assert "a.pdf" in shown and "s3cret" not in shown
+    assert orbit.json("task", "show", task_id)["task"]["payload"] == HIDDEN["marked"]
+    orbit("queue", "delete", "hiding")
 
 
 @pytest.mark.smoke

@@ -17,6 +17,7 @@ from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting
 from orbit_sdk.models.waits import describe_wait
+from orbit_sdk.shared.celery_calls import shown_payload
 from orbit_sdk.states import Decision, TaskState
 from orbit_sdk.tasks.controls import already_signaled, signal_key
 
@@ -81,7 +82,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "if it happened": step and task_history.continue_command(task, step),
         "payload": ("(erased)" if task.erased_at else "(hidden)")
         if task.sensitive
-        else encode_text(as_sent.get("payload")),
+        else shown_payload(encode_text(as_sent.get("payload"))),
         "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
     return "\n".join(f"{name + ':':<18}{cell_text(value)}" for name, value in lines.items() if value is not None)

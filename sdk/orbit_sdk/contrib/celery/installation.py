@@ -12,7 +12,7 @@ from celery.utils.imports import instantiate
 from celery.worker import WorkController
 from kombu.transport import TRANSPORT_ALIASES
 
-from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery import internals, published
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.errors import ConfigError
@@ -29,6 +29,7 @@ def install() -> None:
     internals.replace_default_control(CONTROL)
     internals.remember_declared("orbit")
     internals.choose_worker_class(_worker_for)
+    published.watch()
     signals.worker_init.connect(_refuse_other_worker)
     signals.beat_init.connect(_prepare_beat)
 

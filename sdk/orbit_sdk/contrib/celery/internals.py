@@ -229,6 +229,11 @@ def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractConte
     return _set(_interceptors, _interceptors.get({}) | added)
 
 
+def intercepting_storage(backend: Backend, store: Interceptor, **others: Interceptor) -> AbstractContextManager[None]:
+    """`store` surrounds the write of an encoded result, whatever intercepts `store_result`."""
+    return intercepting(backend, _store_result=store, **others)
+
+
 def _wrap_method(backend: Backend, name: str) -> None:
     own = vars(backend).get(name)
 

@@ -1,14 +1,16 @@
 """Converts between a Celery message and the payload of a task, which has one of three shapes.
 
-    {"args": […], "kwargs": {…}, "celery": {"reference", "headers", "properties", "embed"}}
-    {"celery": {"reference", "headers", "properties", "body", "content_type", "content_encoding"}}
-    {"celery": {"reference", "id"}}
+    {"args": […], "kwargs": {…}, "celery": {"reference", "hidden", "headers", "properties", "embed"}}
+    {"celery": {"reference", "hidden", "headers", "properties", "body", "content_type", "content_encoding"}}
+    {"celery": {"reference", "id", "argsrepr", "kwargsrepr"}}
 
 The first is for a JSON body, and the second has any other in base64. The third is for a message that exceeds Orbit's
-limits on size or JSON. Its `Delivery` then holds one of the other two.
+limits on size or JSON. Its `Delivery` then holds one of the other two. `hidden` says whether people may see only the
+descriptions `argsrepr` and `kwargsrepr`. Release 1.6.0 wrote no `hidden`, and no descriptions in the third shape.
 """
 
 import base64
+import enum
 import json
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
@@ -20,13 +22,22 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils import json as kombu_json
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, decode, encode_text
+from orbit_sdk.encoding.safe_text import printable
 from orbit_sdk.limits import PAYLOAD_BYTES_MAX
+from orbit_sdk.shared import celery_calls
 
-VERSION = "celery"  # of the handler of every Celery task
+VERSION = celery_calls.VERSION
+SECRECY = "orbit_secrecy"  # the property of a message that has a `Secrecy`
+_REPR_CHARACTERS_MAX = 2000
 JSON = "application/json"
 _ENVELOPE_LEVELS = 5  # the most that a request or a frame puts around a payload or a result
 # Headers that mean the same when they are missing as when they are None.
 _OPTIONAL_HEADERS = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
+
+
+class Secrecy(enum.StrEnum):
+    HIDDEN = "hidden"  # by `argsrepr` or `kwargsrepr`
+    SENSITIVE = "sensitive"
 
 
 @dataclass(frozen=True)
@@ -47,6 +58,10 @@ class Message:
     def task_name(self) -> str:
         return str(self.headers["task"])
 
+    @property
+    def secrecy(self) -> str | None:
+        return self.properties.get(SECRECY)
+
     def eta(self, zone: tzinfo) -> datetime | None:
         text = self.headers.get("eta")
         return maybe_make_aware(maybe_iso8601(text), zone).astimezone(UTC) if text else None
@@ -65,12 +80,22 @@ class Message:
 
     def as_payload(self, reference: str) -> dict[str, Any]:
         headers = {name: one for name, one in self.headers.items() if one is not None or name not in _OPTIONAL_HEADERS}
-        own = json.loads(kombu_json.dumps({"reference": reference, "headers": headers, "properties": self.properties}))
+        # The site's searches rely on the order of these members.
+        members = {"reference": reference, "hidden": self.secrecy is not None, "headers": headers}
+        own = json.loads(kombu_json.dumps({**members, "properties": self.properties}))
         if (parts := self._readable_body()) is not None:
             args, kwargs, embed = parts
             return {"args": args, "kwargs": kwargs, "celery": {**own, "embed": embed}}
         own.update(content_type=self.content_type, content_encoding=self.content_encoding)
         return {"celery": {**own, "body": base64.b64encode(self.body).decode()}}
+
+    def as_summary(self, reference: str) -> dict[str, Any]:
+        """The payload of a message that exceeds Orbit's limits."""
+        own = {"reference": reference, "id": self.id}
+        for name in celery_calls.REPRS:
+            text = printable(str(self.headers.get(name, "…")))
+            own[name] = text if len(text) <= _REPR_CHARACTERS_MAX else text[:_REPR_CHARACTERS_MAX] + "…"
+        return {"celery": own}
 
     def _readable_body(self) -> list[Any] | None:
         """A project can register its own serializer as JSON, so the body must be restorable byte for byte."""

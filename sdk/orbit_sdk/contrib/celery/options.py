@@ -12,7 +12,7 @@ from orbit_sdk.models.tasks import RetryPolicy
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import TaskOptions, refuse_unknown
 
-NAMES = ("retry", "atomic", "unique", "reconcile", "reconcile_after", "fairness_key", "resource_key")
+NAMES = ("retry", "atomic", "unique", "reconcile", "reconcile_after", "fairness_key", "resource_key", "sensitive")
 CHORD_UNLOCK = "celery.chord_unlock"
 _SAFE_TO_REPEAT = (CHORD_UNLOCK, "celery.accumulate", "celery.backend_cleanup")
 
@@ -36,6 +36,12 @@ def submission_options(task: Task) -> TaskOptions:
     if may_repeat and options.retry is None and options.reconcile is None:
         return replace(options, retry=RetryPolicy.safe())
     return options
+
+
+def is_sensitive(task: Task) -> bool:
+    """Unlike `options_of`, this does not let the invalid options of a later step stop the task that carries it."""
+    given = [one for one in internals.values_of(task, "orbit") if isinstance(one, Mapping) and "sensitive" in one]
+    return bool(given and given[-1]["sensitive"])
 
 
 def _merged(task: Task) -> dict[str, Any]:

@@ -14,11 +14,12 @@ from django.db import transaction
 
 from orbit_sdk.contrib.celery import beat, origins, statements
 from orbit_sdk.contrib.celery.errors import unsupported
-from orbit_sdk.contrib.celery.messages import VERSION, Message, fits_orbit
+from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
 from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend, warn_about_choice
 from orbit_sdk.contrib.celery.reconnection import reconnecting
+from orbit_sdk.contrib.celery.secrecy import classified
 from orbit_sdk.contrib.celery.tenants import within_tenant
 from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.contrib.celery.transactions import note_sent
@@ -82,10 +83,10 @@ def write(outgoing: Outgoing) -> None:
         is_urgent=may_join,
     )
     fits = fits_orbit(task.payload)
-    if may_join or not fits:
+    if may_join or task.sensitive or not fits:
         delivery.message = json.dumps(task.payload)
     if not fits:
-        task = replace(task, payload={"celery": {"reference": reference, "id": outgoing.message.id}})
+        task = replace(task, payload=outgoing.message.as_summary(reference))
     with transaction.atomic(using=entries.database(), savepoint=False):
         statements.insert(delivery)
         batches.add_new(outgoing.key, task, backend=orbit_backend().alias)
@@ -103,6 +104,7 @@ def _prepare(message: Message, queue: str) -> Outgoing:
         raise unsupported("the option orbit in a call", "Set it in the task's decorator or in task_annotations")
     app, key = celery_app(), new_outbox_key(label=message.id)  # Celery runs a task again if its ID is used again.
     warn_about_choice(app)
+    message = classified(app, message)
     submission = SubmitTask(
         queue=queue,
         handler=message.task_name,
@@ -110,6 +112,7 @@ def _prepare(message: Message, queue: str) -> Outgoing:
         payload=message.as_payload(reference_of(key)),
         priority=_level(app, message.properties["priority"]),
         available_at=message.eta(app.timezone),
+        sensitive=message.secrecy == Secrecy.SENSITIVE,
     )
     if (task := find_task(app, message.task_name)) is not None:
         options = submission_options(task)

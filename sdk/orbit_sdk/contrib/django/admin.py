@@ -5,7 +5,7 @@ from typing import Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import ChangeList
-from django.db.models import Count, QuerySet
+from django.db.models import Count, Q, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 from django.utils.html import format_html
@@ -17,8 +17,10 @@ from orbit_sdk.contrib.django.mounts import mounted_path, mounts
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.site.access import role_of
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
+from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import InvalidRequest, OrbitError
+from orbit_sdk.shared.celery_calls import MESSAGE_MARK, SHOWN_MARK, hides_arguments
 from orbit_sdk.shared.outbox.erasures import is_sensitive
 from orbit_sdk.states import TaskState
 
@@ -59,6 +61,13 @@ TASK_STATES = {
 }
 
 
+def _hides_arguments(request: str) -> bool:
+    try:
+        return MESSAGE_MARK in request and hides_arguments(encode_text(outbox.decode_request(request).payload))
+    except InvalidRequest:  # A damaged message may hide some.
+        return True
+
+
 @admin.register(OutboxEntry)
 class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not generic at run time
     """Entries are read-only, because their key and content must stay as the project committed them."""
@@ -83,7 +92,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         entries: QuerySet[OutboxEntry] = super().get_queryset(request).using(outbox.database())
         # A lookup such as `?request__contains=` would reveal sensitive arguments piece by piece.
         if any(name.partition("__")[0] == "request" for name in request.GET):
-            return entries.exclude(request__contains='"sensitive":true')
+            may_hide = Q(request__contains=MESSAGE_MARK) & ~Q(request__contains=SHOWN_MARK)
+            return entries.exclude(Q(request__contains='"sensitive":true') | may_hide)
         return entries
 
     def get_search_results(
@@ -137,9 +147,9 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         return dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
 
     def get_fields(self, request: HttpRequest, obj: OutboxEntry | None = None) -> list[Any]:
-        """Leave out a sensitive request, and empty error fields, which suggest that a failed task had no error."""
+        """Leave out a secret request, and empty error fields, which suggest that a failed task had no error."""
         hidden = [] if obj is None or obj.error_code or obj.error_message else list(SEND_ERROR_FIELDS)
-        if obj is not None and is_sensitive(obj.request):
+        if obj is not None and (is_sensitive(obj.request) or _hides_arguments(obj.request)):
             hidden.append("request")
         return [name for name in super().get_fields(request, obj) if name not in hidden]
 

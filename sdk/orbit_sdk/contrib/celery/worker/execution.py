@@ -17,6 +17,7 @@ from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.worker import rate_limits, records, requests, results
 from orbit_sdk.contrib.celery.worker.bootsteps import Consumer
+from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.runs import CANNOT_BE_STORED, Run, is_in_worker
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.errors import OrbitError, PermissionDenied
@@ -35,6 +36,12 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
     if delivery.state not in UNFINISHED:  # An earlier attempt lost its worker after the commit.
         return _report(ctx, deliveries.ending_of(delivery))
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, payload))
+    with concealing(request):
+        return _run_request(ctx, options, request, delivery)
+
+
+def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> object:
+    task = request.task
     with _waiting_out_errors(ctx):
         ending = _discard_if_revoked(ctx, request, delivery) or _wait_if_early(ctx, request, delivery)
     if ending is None:
@@ -155,6 +162,7 @@ def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
         except Fail as failure:  # This does not show that the work has failed.
             raise OrbitError(f"the task cannot be reconciled: {failure}") from failure
         ctx.args, ctx.kwargs = list(request.args), request.kwargs
-        return reconciler(function, lambda *_: nullcontext(), partial(results.stored, request))(ctx, payload)
+        with concealing(request):
+            return reconciler(function, lambda *_: nullcontext(), partial(results.stored, request))(ctx, payload)
 
     return ask

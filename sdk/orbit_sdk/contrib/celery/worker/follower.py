@@ -13,8 +13,9 @@ from contextlib import suppress
 from celery import Celery
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.celery import revocations, statements
-from orbit_sdk.contrib.celery.messages import reference_in
+from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
@@ -40,7 +41,12 @@ PRUNE_SECONDS = 3600.0
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
 # The bounds of the time until the next check, in seconds. Within them, it grows with the delivery's age.
-_PAUSES = {NextCheck.SOON: (0.5, 30.0), NextCheck.ROUTINE: (60.0, DAY), NextCheck.AFTER_RETENTION: (31 * DAY, 31 * DAY)}
+_PAUSES = {
+    NextCheck.SOON: (0.5, 30.0),
+    NextCheck.ROUTINE: (60.0, DAY),
+    NextCheck.AFTER_RETENTION: (31 * DAY, 31 * DAY),
+    NextCheck.UNTIL_ERASED: (1.0, 1800.0),
+}
 
 
 class Follower:
@@ -107,6 +113,7 @@ class Follower:
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
         revoked = Delivery.objects.filter(task_id__in=task_ids, state=State.REVOKED)
+        revoked = revoked.exclude(message__contains=SECRECY)  # Their checks must notice an erasure.
         revoked.filter(is_urgent=False).update(check_at=time.time() + _PAUSES[NextCheck.AFTER_RETENTION][0])
         return set(revoked.values_list("pk", flat=True))
 
@@ -114,7 +121,7 @@ class Follower:
         """A delivery learns its task's ID from the first attempt."""
         if event.type is not EventType.SUCCEEDED and "superseded_by" not in (event.data or {}):
             with suppress(NotFound):  # The task was pruned.
-                return reference_in(self._client.get_task(event.task_id).payload)
+                return reference_in(task_with_payload(self._client, event.task_id).payload)
         return None
 
     def _settle_due(self, stopping: threading.Event) -> bool:

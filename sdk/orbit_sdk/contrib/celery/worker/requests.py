@@ -16,6 +16,7 @@ from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker import records
 from orbit_sdk.contrib.celery.worker.commits import Commit, call_hook, forget_result
+from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.worker.outcomes import Fail, clean_message, report_of_exception, truncated_traceback
@@ -73,6 +74,7 @@ def failure_of(error: BaseException) -> Ending:
     return Ending(State.FAILURE, {"code": report.code, "message": clean_message(report.message), "details": details})
 
 
+@concealed
 def fail(request: Request, delivery: Delivery, error: Exception) -> None:
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
@@ -104,6 +106,7 @@ def announce_failure(request: Request, error: Exception) -> None:
         task.request_stack.pop()
 
 
+@concealed
 def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None = None) -> Ending:
     backend, context, ending = request.task.backend, internals.context_of(request), Ending(State.REVOKED, reason)
 

@@ -14,11 +14,13 @@ from celery.exceptions import TaskError, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.celery import deliveries, revocations
 from orbit_sdk.contrib.celery.messages import as_text
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
-from orbit_sdk.contrib.celery.worker import requests, results, time_limits
+from orbit_sdk.contrib.celery.worker import erasure, requests, results, time_limits
 from orbit_sdk.contrib.celery.worker.commits import Commit
+from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.tracing import Trace
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
@@ -45,6 +47,7 @@ class NextCheck(enum.Enum):
     SOON = enum.auto()
     ROUTINE = enum.auto()
     AFTER_RETENTION = enum.auto()  # Until then, the task can be replayed.
+    UNTIL_ERASED = enum.auto()  # The same, for a sensitive task.
     NEVER = enum.auto()
 
 
@@ -57,6 +60,13 @@ class Settlement:
         self._delivery = delivery
 
     def run(self) -> NextCheck:
+        next_check, delivery = self._compare(), self._delivery
+        has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
+        if (next_check is NextCheck.AFTER_RETENTION or has_lost_task) and erasure.holds_secrets(delivery):
+            return NextCheck.UNTIL_ERASED if erasure.may_run_again(self._client, delivery) else NextCheck.NEVER
+        return next_check
+
+    def _compare(self) -> NextCheck:
         delivery = self._delivery
         entry = None if delivery.task_id else entries.find(delivery.reference)
         if entry is not None and entry.state != OutboxState.SENT:
@@ -66,7 +76,7 @@ class Settlement:
             return NextCheck.NEVER if time.time() > delivery.starts_at + ORPHAN_SECONDS else NextCheck.ROUTINE
         if not delivery.task_id and not delivery.has_ended:
             # The task is read again, because an event that came before this update did not find the delivery.
-            return self.run() if deliveries.link(delivery, task.task_id) else NextCheck.SOON
+            return self._compare() if deliveries.link(delivery, task.task_id) else NextCheck.SOON
         if (current_id := task.replayed_as or task.task_id) != delivery.task_id:
             requests.reopen(self._celery_task(task.handler), task.payload, delivery, current_id)
             return NextCheck.SOON
@@ -82,7 +92,7 @@ class Settlement:
 
     def _find(self, task_id: str) -> Task | None:
         try:
-            return self._client.get_task(task_id) if task_id else None
+            return task_with_payload(self._client, task_id) if task_id else None
         except NotFound:
             return None
 
@@ -164,7 +174,7 @@ class _KnownSuccess(Trace):
 
     def tell(self) -> bool:
         """Return False if the delivery has changed."""
-        with project_statements():
+        with project_statements(), concealing(self._request):
             self.run(is_start=False)
         if self._error is not None:
             raise self._error

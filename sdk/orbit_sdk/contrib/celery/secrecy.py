@@ -1,0 +1,76 @@
+"""Marks a message that is being sent as sensitive, or as one whose caller has hidden arguments."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any
+
+from celery import Celery
+from celery.utils.saferepr import saferepr
+from kombu.exceptions import DecodeError
+
+from orbit_sdk.contrib.celery import published
+from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy
+from orbit_sdk.contrib.celery.options import is_sensitive
+from orbit_sdk.contrib.celery.project import find_task
+from orbit_sdk.shared.celery_calls import REPRS, has_hiding_signature, signatures_in
+
+MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}  # Celery copies these headers to logs and extended results.
+_running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")
+
+
+def classified(app: Celery, message: Message) -> Message:
+    """A message has the arguments of the signatures that it carries, so it is as secret as they are."""
+    body = _body_of(message)
+    earlier = _continued_request(message)
+    inherited = (earlier.get("properties") or {}).get(SECRECY)
+    tasks = (find_task(app, name) for name in {message.task_name, *(one["task"] for one in signatures_in(body))})
+    if inherited == Secrecy.SENSITIVE or any(task is not None and is_sensitive(task) for task in tasks):
+        return _marked(message, Secrecy.SENSITIVE, MASKED_REPRS)
+    if has_hiding_signature(body[:2]):  # Celery's description of a signature has its real arguments.
+        return _marked(message, Secrecy.HIDDEN, MASKED_REPRS)
+    if _has_own_reprs(app, message, body):
+        return _marked(message, Secrecy.HIDDEN, {})
+    if inherited:  # `self.retry()` drops the caller's descriptions.
+        return _marked(message, Secrecy.HIDDEN, {name: earlier.get(name) for name in REPRS})
+    return _marked(message, Secrecy.HIDDEN, {}) if has_hiding_signature(body[2:]) else message
+
+
+@contextmanager
+def passing_on(request: dict[str, Any]) -> Iterator[None]:
+    """Give the request's secrecy to the retries and replacements that the block sends."""
+    reset_token = _running.set(request)
+    try:
+        yield
+    finally:
+        _running.reset(reset_token)
+
+
+def _body_of(message: Message) -> list[Any]:
+    try:
+        body = published.body_of(message.id) or message.as_kombu([message.content_type]).payload
+    except DecodeError:  # The worker reports that.
+        return []
+    return list(body) if isinstance(body, list | tuple) else []
+
+
+def _continued_request(message: Message) -> dict[str, Any]:
+    """The running task's request, if the message is its retry or a part of its replacement."""
+    request = _running.get({})
+    nesting = "replaced_task_nesting"
+    is_replacement = (message.headers.get(nesting) or 0) > (request.get(nesting) or 0)
+    return request if is_replacement or str(request.get("id")) == message.id else {}
+
+
+def _has_own_reprs(app: Celery, message: Message, body: list[Any]) -> bool:
+    levels = app.conf.get("task_repr_maxlevels", 3)  # Older versions of Celery have no such setting.
+    sizes = (app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize)
+    return any(
+        message.headers.get(name) not in (None, saferepr(value, size, maxlevels=levels))
+        for name, value, size in zip(REPRS, body, sizes, strict=False)
+    )
+
+
+def _marked(message: Message, secrecy: Secrecy, reprs: dict[str, Any]) -> Message:
+    return replace(message, headers=message.headers | reprs, properties=message.properties | {SECRECY: secrecy.value})

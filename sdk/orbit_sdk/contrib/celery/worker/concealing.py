@@ -1,0 +1,91 @@
+"""Keeps sensitive arguments out of errors, logs and Celery's results, and hidden ones out of what Orbit is told."""
+
+import copy
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from celery.worker.request import Request
+
+from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery.messages import SECRECY, Secrecy
+from orbit_sdk.contrib.celery.secrecy import MASKED_REPRS, passing_on
+from orbit_sdk.shared.celery_calls import REPRS, signatures_in
+from orbit_sdk.worker.masking import also_masking, masked, masked_json, masks_logging, values_in
+
+P = ParamSpec("P")
+T = TypeVar("T")
+_CANVAS = ("chain", "chord", "callbacks", "errbacks")
+
+
+@contextmanager
+def concealing(request: Request) -> Iterator[None]:
+    """Surround whatever runs the project's code for the request, or stores its result."""
+    secrecy = request.message.properties.get(SECRECY)
+    if secrecy == Secrecy.SENSITIVE or masks_logging():  # The sender may not have known the task's options.
+        request.request_dict.update(MASKED_REPRS)
+        logging.getLogger("celery.app.trace").addFilter(_mask_data)
+        values = {value for arguments, _ in _calls(request) for value in values_in(arguments)}
+        with (
+            passing_on(request.request_dict),
+            also_masking(values, in_logging=True),
+            internals.intercepting_storage(request.task.backend, _store, prepare_exception=_prepare_exception),
+        ):
+            yield
+    elif secrecy == Secrecy.HIDDEN:
+        with passing_on(request.request_dict), also_masking(set(_hidden_values(request)), in_logging=False):
+            yield
+    else:
+        yield
+
+
+def concealed(function: Callable[Concatenate[Request, P], T]) -> Callable[Concatenate[Request, P], T]:
+    @wraps(function)
+    def call(request: Request, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with concealing(request):
+            return function(request, *args, **kwargs)
+
+    return call
+
+
+def _calls(request: Request) -> Iterator[tuple[list[Any], Mapping[str, Any]]]:
+    """The arguments and the options of the task, and of each call that it carries."""
+    yield [request.args, request.kwargs], request.request_dict
+    for one in signatures_in([request.request_dict.get(name) for name in _CANVAS]):
+        yield [one.get("args"), None if one.get("subtask_type") else one.get("kwargs")], one["options"]
+
+
+def _hidden_values(request: Request) -> Iterator[str]:
+    for arguments, options in _calls(request):
+        for given, described in zip(arguments, map(options.get, REPRS), strict=True):
+            if described is not None:
+                yield from (value for value in values_in(given) if value not in str(described))
+
+
+def _mask_data(record: logging.LogRecord) -> bool:
+    """The tracer repeats the exception and its traceback in `extra`."""
+    if masks_logging() and hasattr(record, "data"):
+        record.data = masked_json(record.data)
+    return True
+
+
+def _store(
+    store: Callable[..., object], celery_id: str, result: object, state: str, traceback: object = None, **options: Any
+) -> object:
+    """With `result_extended`, a backend stores the arguments of the request."""
+    if options.get("request") is not None:
+        options["request"] = copy.copy(options["request"])
+        vars(options["request"]).update(args=[], kwargs={})
+    return store(celery_id, result, state, masked(traceback) if isinstance(traceback, str) else traceback, **options)
+
+
+def _prepare_exception(prepare: Callable[..., Any], *args: object, **kwargs: object) -> object:
+    prepared = prepare(*args, **kwargs)
+    if isinstance(prepared, dict):
+        return {**prepared, "exc_message": masked_json(list(prepared["exc_message"]))}
+    prepared = copy.copy(prepared)  # The serializer takes exceptions, and the task's hooks get the original.
+    prepared.args = tuple(map(masked_json, prepared.args))
+    vars(prepared).update({name: masked_json(value) for name, value in vars(prepared).items()})
+    return prepared

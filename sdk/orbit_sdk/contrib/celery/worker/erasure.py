@@ -1,0 +1,33 @@
+"""Decides when the `Delivery` of a sensitive task that did not succeed is deleted, with its messages and its error.
+
+Such a row has a copy of its message, because Orbit may erase the payload before Celery has been told the outcome.
+"""
+
+import json
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy
+from orbit_sdk.contrib.celery.models import Delivery
+from orbit_sdk.contrib.django.models import CANCELED, OutboxState
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.errors import NotFound
+
+
+def holds_secrets(delivery: Delivery) -> bool:
+    stored = (text for text in (delivery.message, delivery.retry) if text and SECRECY in text)
+    return any(Message.of_payload(json.loads(text)).secrecy == Secrecy.SENSITIVE for text in stored)
+
+
+def may_run_again(client: OrbitClient, delivery: Delivery) -> bool:
+    """Whether its entry can be resent, or its first or its latest task can be replayed."""
+    entry = None if delivery.task_id else entries.find(delivery.reference)
+    if entry is not None and entry.state != OutboxState.SENT:
+        return entry.error_code != CANCELED
+    return any(_has_payload(client, task_id) for task_id in (delivery.task_id, delivery.reference) if task_id)
+
+
+def _has_payload(client: OrbitClient, task_id: str) -> bool:
+    try:
+        return client.get_task(task_id).erased_at is None
+    except NotFound:
+        return False

@@ -14,7 +14,6 @@ from celery.app.utils import HIDDEN_SETTINGS
 from django.db.models import QuerySet
 from kombu.exceptions import ContentDisallowed, DecodeError
 
-from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State, Worker
@@ -68,7 +67,7 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
             submission = decode(entry.request)
             payload, is_sensitive = submission.get("payload"), bool(submission.get("sensitive"))
         else:
-            task = task_with_payload(orbit_backend().client, delivery.task_id or delivery.reference)
+            task = orbit_backend().client.get_task(delivery.task_id or delivery.reference)
             payload, is_sensitive = task.payload, task.sensitive
         try:
             yield Call(delivery, deliveries.message_of(delivery, payload), is_sensitive)

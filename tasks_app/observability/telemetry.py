@@ -28,6 +28,7 @@ ENDED = Counter("orbit_tasks_ended_total", "Tasks that reached a final state or 
 LEASES_LOST = Counter("orbit_leases_lost_total", "Leases of running tasks that expired")
 STEPS = Counter("orbit_steps_total", "Steps that workers recorded, by event", ["event"])
 SIGNALS = Counter("orbit_signals_total", "Signals that were recorded")
+RETRIES = Counter("orbit_attempts_retried_total", "Attempts that ended in a retry")
 WAITS = Counter("orbit_waits_total", "Attempts that ended in a wait")
 YIELDS = Counter("orbit_yields_total", "Reservations yielded to more urgent tasks")
 _TASK_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800, 7200)

@@ -198,9 +198,12 @@ class FinishItem(Item):
     def next_start(self) -> StartItem | None:
         return None if self.next is None or self.starter is None else StartItem(self.next, self.starter)
 
+    postponed: bool = False  # The worker has imposed the wait, so the task is still due.
+
     def digest(self) -> bytes:
         """Identifies a repeat of this report. Digests are stored, so their content must not change."""
-        error = (None, None, None) if self.error is None else (self.error.code, self.error.message, self.error.details)
+        known = self.error if self.wait is None else None  # An older node gets the same wait without its error.
+        error = (None, None, None) if known is None else (known.code, known.message, known.details)
         content: list[object] = [f"finish {self.outcome}", self.result, *error, self.retryable, self.retry_after_ms]
         if self.wait is not None:
             content += [self.wait.until, self.wait.children, *self.wait.signals]

@@ -13,6 +13,8 @@ def audit_retry_requests(database: Database) -> Report:
     ):
         if is_on_request and json.loads(data).get("error_code") == "RETRY":
             report.counts["retries on request"] += 1
+        elif "until" in json.loads(data):  # The attempt reported a wait, as after Celery's `self.retry()`.
+            report.counts["retries as waits"] += 1
         else:
             report.faults.append(f"task {task_id} is not safe to repeat, but was retried after {data}")
     return report

@@ -38,6 +38,7 @@ def test_welcome_reports_the_session_and_the_times(worker: Worker) -> None:
         "start_next": True,
         "retry_requests": True,
         "loss_reports": True,
+        "wait_causes": True,
         "resumed": False,
         "held": [],
     }

@@ -51,14 +51,14 @@ _HELD_MEMBERS: Final = frozenset(_HELD)
 _FINISH_MEMBERS: Final = _HELD_MEMBERS | {"outcome"}
 _OPTIONAL_MEMBERS: Final = {"resize": ("reserve",), "answer": ("result", "error")}  # by type of message
 
-_REPORT_MEMBERS: Final = ("result", "error", "retryable", "retry_requested", "retry_after_ms", "wait")
+_REPORT_MEMBERS: Final = ("postponed", "result", "error", "retryable", "retry_requested", "retry_after_ms", "wait")
 # For each outcome that a worker may report: the member that it requires, and those that it allows.
 _OUTCOME_MEMBERS: Final = {
     Report.SUCCEEDED: (None, {"result"}),
     Report.FAILED: ("error", {"error", "retryable", "retry_requested", "retry_after_ms"}),
     Report.CANCELED: (None, {"error"}),
     Report.UNKNOWN: ("error", {"error"}),
-    Report.WAITING: ("wait", {"wait"}),
+    Report.WAITING: ("wait", {"wait", "error", "postponed"}),
     Report.LEASE_ENDED: ("error", {"error"}),
 }
 _OUTCOMES: Final = {outcome.value: outcome for outcome in _OUTCOME_MEMBERS}
@@ -410,6 +410,9 @@ def _finish_item(node: JsonNode) -> FinishItem:
     wait, wait_fault = fields.object("wait", optional=("until", "signals", "children")), None
     if wait is not None:
         item.wait, wait_fault = _wait(wait)
+    item.postponed = fields.boolean("postponed") or False
+    if item.wait is not None and (item.wait.signals or item.wait.children) and (item.error or item.postponed):
+        wait_fault = InvalidArgument.field("wait", "must have only until if the item has error or postponed")
     if following := fields.object("next", required=_HELD):
         item.next = _held(following)
     item.fault = (

@@ -235,13 +235,17 @@ def _finish_items() -> list[Schema]:
     until = {"type": "string", "format": "date-time", "description": f"At most {limits.HORIZON_DAYS_MAX:,} days ahead."}
     wait = exact_object({}, {"until": until, "signals": signals, "children": {"const": True}})
     wait = {"description": "The task resumes when the first of these conditions is met.", **wait, "minProperties": 1}
+    causes = {
+        "error": described(ref("error_report"), "The wait is a retry after this error."),
+        "postponed": described(BOOLEAN, "The task is still due, but the worker cannot run it before `until`."),
+    }
     following = {"next": described(ref("held_item"), "A reservation to start in the slot that this attempt frees.")}
     return [
         _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result, **following}),
         _attempt({"outcome": {"const": Report.FAILED.value}, **error}, retry | following),
         _attempt({"outcome": {"const": Report.CANCELED.value}}, error | following),
         _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}, following),
-        _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}, following),
+        _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}, causes | following),
         _attempt({"outcome": {"const": Report.LEASE_ENDED.value}, **error}, following),
     ]
 
@@ -287,6 +291,7 @@ def _server_messages() -> dict[str, Schema]:
                 "start_next": start_next,
                 "inquiries": BOOLEAN,
                 "retry_requests": described(BOOLEAN, "The node supports `retry_requested` in `finish`."),
+                "wait_causes": described(BOOLEAN, "The node supports `error` and `postponed` with `WAITING`."),
                 "loss_reports": described(BOOLEAN, "The node supports the outcome `LOST` in `finish`."),
             },
         ),

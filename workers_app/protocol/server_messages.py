@@ -79,6 +79,7 @@ def welcome(
         "start_next": True,
         "retry_requests": True,
         "loss_reports": True,
+        "wait_causes": True,
         "held": [
             {
                 "attempt_id": task.attempt_id,

@@ -383,7 +383,8 @@ class Store:
             task.wait = wait = decode(report.wait or "{}")
             task.available_at = parse_instant(wait["until"]) if "until" in wait else self.now() + _NEVER
             task.max_attempts += 1
-            self.move(task, TaskState.SCHEDULED, "WAITING")
+            task.error = error_of(report) or task.error
+            self.move(task, TaskState.SCHEDULED, "WAITING" if report.code is None else "RETRY_SCHEDULED")
         elif report.outcome in ("SUCCEEDED", "CANCELED"):
             task.result = decode(report.result or "null", numbers=Numbers.LITERAL)
             task.error = None

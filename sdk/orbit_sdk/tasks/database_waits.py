@@ -23,7 +23,7 @@ def run_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], object]) 
     try:
         return call()
     except Exception as error:
-        _wait_after_error(ctx, options, error)
+        wait_after_error(ctx, options, error)
         raise
 
 
@@ -35,7 +35,7 @@ async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Aw
         return await call()
     except Exception as error:
         if outages.is_suspected(MAIN_ALIAS) or failure_behind(error) is not None:
-            await asyncio.to_thread(_wait_after_error, ctx, options, error)
+            await asyncio.to_thread(wait_after_error, ctx, options, error)
         raise
 
 
@@ -49,7 +49,7 @@ def _wait_before_start(ctx: Context) -> None:
         raise postponed(ctx, _REASON)
 
 
-def _wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> None:
+def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> None:
     if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
         if (state := AttemptState(ctx)).has_steps:
             drive(state.steps.fail(error), perform)  # A step must run again, and not replay the exception.

@@ -7,7 +7,7 @@ policy allows. `Fail` reports a permanent failure. `Cancelled` reports CANCELED 
 
 import traceback
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, SupportsFloat
 
@@ -97,8 +97,10 @@ class Suspended(BaseException):
     Raised by `ctx.sleep`, `ctx.wait_for` and `ctx.gather`. Do not catch it. It is not an Exception subclass.
     """
 
-    def __init__(self, wait: Mapping[str, Any]) -> None:
+    def __init__(self, wait: Mapping[str, Any], *, retry_of: Fail | None = None, is_postponed: bool = False) -> None:
         self.wait = wait
+        self.retry_of = retry_of
+        self.is_postponed = is_postponed  # The task has not asked for this wait, so it is still due.
         super().__init__(f"waits for {dict(wait)}")
 
 
@@ -135,13 +137,19 @@ class Report:
     retry_after_ms: int | None = None
     wait: str | None = None
     retry_requested: bool = False
+    is_postponed: bool = False
 
-    def item(self, attempt_id: str, fencing_token: str, *, with_retry_request: bool = False) -> str:
-        """The item of a `finish` message, as JSON text. Older nodes refuse the member `retry_requested`."""
+    def item(
+        self, attempt_id: str, fencing_token: str, *, with_retry_request: bool = False, with_wait_cause: bool = False
+    ) -> str:
+        """The item of a `finish` message, as JSON text. Older nodes refuse `retry_requested` and a wait's cause."""
         text = f'{{"attempt_id":"{attempt_id}","fencing_token":"{fencing_token}","outcome":"{self.outcome}"'
         if self.result is not None:
             text += f',"result":{self.result}'
-        text += self.error_field
+        if self.wait is None or with_wait_cause:
+            text += self.error_field
+        if self.is_postponed and with_wait_cause:
+            text += ',"postponed":true'
         if self.wait is not None:
             text += f',"wait":{self.wait}'
         if self.outcome == "FAILED":
@@ -203,7 +211,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
         message = "the handler raised Cancelled, but no cancellation was requested"
         return failure("NOT_CANCELED", message, retryable=False)
     if isinstance(error, Suspended):
-        return Report("WAITING", wait=encode_text(error.wait))
+        return _report_of_wait(error)
     if isinstance(error, Unknown):
         known: dict[str, Any] = {} if error.step is None else {"step": error.step}
         if isinstance(error.__cause__, Fail) and (details_of_cause := _details(error.__cause__.details)) is not None:
@@ -222,6 +230,14 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
     details = {"traceback": truncated_traceback(error)} if with_traceback else None
     # A failed child and a time-out are recorded as steps: a retry would fail in the same way.
     return failure(code, text_of(error), details=details, retryable=not isinstance(error, ChildFailed | WaitTimeout))
+
+
+def _report_of_wait(suspended: Suspended) -> Report:
+    wait, cause = encode_text(suspended.wait), suspended.retry_of
+    if cause is None:
+        return Report("WAITING", wait=wait, is_postponed=suspended.is_postponed)
+    failed = failure(cause.code, cause.message, details=cause.details, retryable=True)
+    return replace(failed, outcome="WAITING", wait=wait)
 
 
 def _retry_message(retry: Retry) -> str:

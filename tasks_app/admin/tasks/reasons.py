@@ -56,7 +56,8 @@ def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
 
 def suspended_ids(tasks: Sequence[Task]) -> set[str]:
     """Return the IDs of the tasks that wait for a signal, child tasks or a sleep. Makes at most one query."""
-    attempts = {task.task_id: task.attempts for task in tasks if task.state == TaskState.SCHEDULED and task.attempts}
+    scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED and task.lane != Lane.BACK_OFF]
+    attempts = {task.task_id: task.attempts for task in scheduled if task.attempts}
     waits = Wait.objects.filter(pk__in=list(attempts)).values_list("pk", "attempt")
     return {task_id for task_id, attempt in waits if attempt == attempts[task_id]}
 
@@ -81,7 +82,7 @@ def _queue_position(detail: Mapping[str, Any]) -> str:
 
 def _phrase(task: Task, wait: Wait | None) -> str:
     due = {"time": utc_text(task.available_at)}
-    if wait is None or wait.attempt != task.attempts:
+    if wait is None or wait.attempt != task.attempts or task.lane == Lane.BACK_OFF:
         return (_("Retry at %(time)s") if task.lane == Lane.BACK_OFF else _("Starts at %(time)s")) % due
     if signals := json.loads(wait.signals):
         return _("Waiting for signal %(names)s") % {"names": _quoted(signals)}

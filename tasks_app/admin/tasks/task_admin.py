@@ -15,6 +15,7 @@ from tasks_app.admin.tasks.dead_letters import DeadLetterPages
 from tasks_app.admin.tasks.task_export import TaskExport
 from tasks_app.admin.tasks.task_list import TaskList
 from tasks_app.admin.tasks.task_page import TaskPage
+from tasks_app.admin.tasks.timeline import is_retry
 from tasks_app.admin.tasks.unknown_outcomes import UnknownOutcomePages
 from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.models import Attempt, Event, IdempotencyRecord, Task
@@ -48,7 +49,7 @@ class _TaskRecordAdmin(OrbitModelAdmin):
 @admin.register(Attempt)
 class AttemptAdmin(_TaskRecordAdmin):
     tenant_path = "task__namespace_id"
-    list_display = ("attempt", "task_link", "state", "worker", "started", "finished")
+    list_display = ("attempt", "task_link", "outcome", "worker", "started", "finished")
     list_filter = ("state", filters.CreatedFilter)
     list_filter_submit = True
     search_fields = ("=attempt_id", "=task_id", "=worker_name", "=session_id")
@@ -65,6 +66,10 @@ class AttemptAdmin(_TaskRecordAdmin):
         """Omits an empty result, which would suggest that the attempt returned nothing. The task has the result."""
         has_no_result = obj is not None and obj.result is None
         return [name for name in super().get_fields(request, obj) if not (name == "result" and has_no_result)]
+
+    @admin.display(description=_("state"))
+    def outcome(self, row: Attempt) -> str:
+        return str(_("Retried") if is_retry(row) else row.get_state_display())
 
     @admin.display(description=_("attempt"))
     def attempt(self, row: Attempt) -> str:

@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from django.core.paginator import Paginator
-from django.db.models import Count, Max, Q
+from django.db.models import Count, Exists, Max, Q
 from django.utils.translation import gettext as _
 
 from tasks_app.admin.columns import shortened
@@ -133,8 +133,9 @@ class Timeline:
 
     @cached_property
     def _wait(self) -> Wait | None:
-        """The wait in which the latest attempt ended, if it ended in one."""
-        return Wait.objects.filter(task_id=self.task.task_id, attempt=self.task.attempts).first()
+        """The wait in which the latest attempt ended, if it ended in one that is no retry."""
+        retry = Attempt.objects.filter(task_id=self.task.task_id, number=self.task.attempts, error__isnull=False)
+        return Wait.objects.filter(~Exists(retry), task_id=self.task.task_id, attempt=self.task.attempts).first()
 
     @cached_property
     def _awaited_signals(self) -> list[str]:
@@ -172,10 +173,12 @@ class Timeline:
         status = _("Suspended") if is_suspended else attempt.get_state_display()
         tone = "info" if is_suspended else _TONES.get(attempt.state, "neutral")
         row = Row("attempt", name, status, tone, attempt.started_at, attempt.finished_at or self.end)
+        if is_retry(attempt):
+            row.status, row.tone = _("Retried"), "warning"
         previous = self._attempts.get(attempt.number - 1)
         if previous is None:
             row.queued_at = self.task.created_at
-        elif previous.state != AttemptState.WAITING:  # A wait has its own row.
+        elif previous.state != AttemptState.WAITING or is_retry(previous):  # A wait has its own row.
             row.queued_at = previous.finished_at
         row.notes.append(
             _("Worker: %(worker)s · Node: %(node)s") % {"worker": attempt.worker_name, "node": attempt.node_id}
@@ -188,7 +191,7 @@ class Timeline:
         elif attempt.state == AttemptState.LOST:
             row.notes.append(_("The lease expired before the worker reported an outcome."))
         if self.may_read and attempt.error:
-            row.error = shortened(error_message(attempt.error), ERROR_SHOWN_MAX)
+            row.error = shortened(_error_text(attempt), ERROR_SHOWN_MAX)
             row.error_address = document_address(self.task.task_id, "attempt-error", attempt.attempt_id)
         if self.may_read and attempt.late_report_at is not None:
             self._add_late_report(row, attempt, attempt.late_report_at)
@@ -322,7 +325,7 @@ class Timeline:
             yield self._pending("gather", _("Child tasks"), self._stopped_at)
         is_only_timed = wait.until is not None and not self._awaited_signals and wait.child_id is None
         if is_only_timed and not kinds & {Kind.SLEEP, Kind.GATHER}:
-            yield self._pending("sleep", _("Sleep"), self._stopped_at, wait.until)
+            yield self._pending("sleep", _("Sleep"), self._stopped_at, self.task.available_at)
 
     def _child_row(self, child: Task) -> Row:
         tone = _TONES.get(child.state, "neutral")
@@ -351,6 +354,16 @@ class Timeline:
         if not self.may_read or step.result == "null":
             return None
         return excerpt(step.result, RESULT_SHOWN_MAX, document_address(self.task.task_id, "step", step.step_id))
+
+
+def is_retry(attempt: Attempt) -> bool:
+    return attempt.state == AttemptState.WAITING and attempt.error is not None
+
+
+def _error_text(attempt: Attempt) -> str:
+    """A retry also names its exception's class, which the page shows nowhere else once the task has succeeded."""
+    code = json.loads(attempt.error or "{}", parse_int=str).get("code") if is_retry(attempt) else None
+    return ": ".join(filter(None, (code, error_message(attempt.error))))
 
 
 def place(rows: Sequence[Row]) -> None:

@@ -49,6 +49,9 @@ def find(
     reserved = tasks.filter(state=TaskState.RESERVED, handler__in=served)
     own_attempt = Attempt.objects.filter(pk=OuterRef("attempt_id"), worker_name=worker_name)
     running = tasks.filter(Exists(own_attempt), state=TaskState.RUNNING)
+    held_back = _held_back(now_us).filter(queue_id__in=open_queues, handler__in=served)
+    if not resource_keys:
+        held_back = held_back.filter(resource=None)
 
     unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
     plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
@@ -63,6 +66,7 @@ def find(
     kind = Case(
         When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),
         When(Exists(unswept) | Exists(plans) | Exists(parents), then=Value(Due.MAINTENANCE.value)),
+        When(Exists(held_back), then=Value(Due.TASKS.value)),
         When(Exists(inquiries.filter(Q(due_at__lte=now_us) | is_being_asked)), then=Value(Due.INQUIRIES.value)),
         default=Value(Due.NOTHING.value),
     )
@@ -76,6 +80,13 @@ def _served(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> Quer
         matches |= Q(handler_version=version, handler__in=[name for name, own in handlers if own == version])
     paused = HandlerPause.objects.filter(namespace=namespace).values("handler")
     return Handler.objects.filter(matches, namespace=namespace).exclude(handler__in=paused)
+
+
+def _held_back(now_us: int) -> QuerySet[Task]:
+    """Tasks that are SCHEDULED only because a worker has postponed them, or because their restarts are throttled."""
+    pause = FairnessKey.objects.filter(queue=OuterRef("queue"), fairness_key=OuterRef("fairness_key"), paused=True)
+    is_due = Q(wait__attempt=F("attempts"), wait__until__lte=now_us)
+    return Task.objects.filter(is_due, ~Exists(pause), state=TaskState.SCHEDULED)
 
 
 def _unblocked(namespace: Namespace) -> QuerySet[Task]:

@@ -172,6 +172,10 @@ class Ledger:
         self._note_if_claimable(task)
         self._hint_about(task, HintKind.WORK_ADDED, handler_ref=task.handler_ref, priority=task.priority)
 
+    def count_retry(self, task: TaskRow) -> None:
+        """Counts a retry that has no event of its own."""
+        self._counted.append((EventType.RETRY_SCHEDULED, task.queue_id, task.handler_ref, None))
+
     def also(self, sql: str, params: Sequence[Any]) -> None:
         """Adds a statement that runs after the updates of the tasks."""
         self._statements.append((sql, params))
@@ -401,6 +405,8 @@ def _announce(hints: list[Hint], ended: list[TaskState], counted: list[tuple[Eve
         telemetry.ENDED.labels(state=state).inc()
     for event in counted:
         tallies.count(*event)
+        if event[0] is EventType.RETRY_SCHEDULED:
+            telemetry.RETRIES.inc()
 
 
 def _permit_freed(application_id: str, namespace_id: str, queue_id: str, resource_ref: int | None) -> Hint:

@@ -92,9 +92,9 @@ def explain(task_id: str) -> Waiting | None:
     now_us = database_now_us()
     now = to_datetime(now_us)
     if task.available_at > now:
-        wait = getattr(task, "wait", None)
+        wait = None if task.lane == Lane.BACK_OFF else getattr(task, "wait", None)
         if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
-            return Waiting(Reason.WAITS, _waits_for(wait))
+            return Waiting(Reason.WAITS, _waits_for(task, wait))
         return Waiting(Reason.NOT_DUE, {"available_at": from_datetime(task.available_at)})
     if task.lane == Lane.YIELDED and task.visible_at is not None and task.visible_at > now:
         return Waiting(Reason.YIELD_DELAY, {"visible_at": from_datetime(task.visible_at), "yields": task.yields})
@@ -128,10 +128,10 @@ def explain(task_id: str) -> Waiting | None:
     return Waiting(Reason.BEHIND_OTHERS, place)
 
 
-def _waits_for(wait: Wait) -> dict[str, Any]:
+def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
     detail: dict[str, Any] = {}
     if wait.until is not None:
-        detail["until"] = format_rfc3339(wait.until)
+        detail["until"] = format_rfc3339(max(wait.until, task.available_at))  # It may be held back.
     if signals := json.loads(wait.signals):
         detail["signals"] = signals
     if wait.child_id is not None:

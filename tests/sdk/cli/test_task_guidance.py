@@ -113,6 +113,14 @@ def test_show_names_the_loss_that_a_worker_reported(api: FakeApi, orbit: Orbit) 
     assert shown(orbit)["cause"] == "worker lost: attempt 1 on w-1: PROCESS_DIED: signal 9"
 
 
+def test_attempts_tells_a_retry_from_a_wait(api: FakeApi, orbit: Orbit) -> None:
+    api.page(attempt(1, "WAITING") | {"error": {"code": "OSError", "message": "down"}}, attempt(2, "WAITING"))
+
+    retry, wait = orbit(f"task attempts {TASK}").out.splitlines()[-2:]
+
+    assert "(retried)" in retry and "OSError: down" in retry and "retried" not in wait
+
+
 def test_show_does_not_blame_the_worker_for_a_timeout(api: FakeApi, orbit: Orbit) -> None:
     api.task(state="UNKNOWN", attempts=1, losses=1, error={"code": "ATTEMPT_TIMEOUT", "message": "too long"})
     api.page(PRICE)

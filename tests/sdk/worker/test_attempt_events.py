@@ -96,6 +96,19 @@ def test_a_retry_request_is_sent_only_to_a_node_that_supports_it(is_supported: b
     assert ("retry_requested" in session.sent()[0]["items"][0]) == is_supported
 
 
+@pytest.mark.parametrize("is_supported", [True, False])
+@pytest.mark.parametrize(("member", "cause"), [("error", {"code": "OSError"}), ("postponed", {"is_postponed": True})])
+def test_the_cause_of_a_wait_is_sent_only_to_a_node_that_supports_it(is_supported, member, cause) -> None:
+    session = Session()
+    session.protocol.connection.accepts_wait_causes &= is_supported
+    session.occupy_slot()
+
+    session.protocol.report(session.executed[-1], Report("WAITING", wait='{"until":"2030-01-01T00:00:00Z"}', **cause))
+
+    (item,) = session.sent()[0]["items"]
+    assert (item["outcome"], member in item) == ("WAITING", is_supported)
+
+
 def test_a_loss_is_not_resent_to_an_older_node_but_its_successor_starts() -> None:
     session = Session()
     session.run_short_tasks()

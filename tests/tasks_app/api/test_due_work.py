@@ -3,6 +3,7 @@
 import pytest
 from django.utils import timezone
 
+from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.models import HandlerPause
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
@@ -67,3 +68,27 @@ def test_the_backlog_of_a_paused_handler_is_not_read(tenant, due):
     alone = work_of(ask)
     f.backlog(paused, BACKLOG)
     assert_not_more(work_of(ask), alone)
+
+
+@pytest.mark.parametrize("postponed", [True, False])
+def test_only_a_postponed_task_keeps_its_age(tenant, postponed):
+    offer = f.running(tenant)
+    due_at = f.row(offer).available_at
+    f.finish(offer, f.Report.WAITING, wait=f.Wait(f.now() + 3_600_000_000, (), False), postponed=postponed)
+
+    f.come_due(offer)
+
+    assert (f.row(offer).state, f.row(offer).available_at == due_at) == ("READY", postponed)
+
+
+def test_a_wait_counts_only_if_the_task_has_not_asked_for_it(tenant, due):
+    wait = f.Wait(database_now_us() + 3_600_000_000, (), False)
+    f.finish(f.running(tenant), f.Report.WAITING, wait=wait)
+    f.finish(f.running(tenant), f.Report.WAITING, wait=wait, error_code="OSError")
+    assert due() == "NOTHING"
+
+    f.finish(f.running(tenant), f.Report.WAITING, wait=wait, postponed=True)
+    assert due() == "TASKS"
+
+    f.pause(tenant)
+    assert due() == "NOTHING"

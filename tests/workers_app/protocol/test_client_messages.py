@@ -387,6 +387,8 @@ FINISHES: list[tuple[str, Frame, str | None]] = [
     ("WAITING for children", waiting(children=True), None),
     ("WAITING for no children", waiting(children=False), "INVALID_ARGUMENT"),
     ("WAITING for nothing", waiting(), "INVALID_ARGUMENT"),
+    ("postponed for children", held(outcome="WAITING", wait={"children": True}, postponed=True), "INVALID_ARGUMENT"),
+    ("postponed success", held(outcome="SUCCEEDED", postponed=True), "INVALID_ARGUMENT"),
     ("WAITING without wait", held(outcome="WAITING"), "INVALID_ARGUMENT"),
     ("WAITING with result", {**waiting(children=True), "result": 1}, "INVALID_ARGUMENT"),
     ("SUCCEEDED with wait", succeeded(wait={"children": True}), "INVALID_ARGUMENT"),

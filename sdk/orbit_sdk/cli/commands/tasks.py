@@ -200,6 +200,8 @@ def attempts(task_id: TaskId) -> None:
 def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
     late = attempt.late_report
     state = attempt.state if late is None else f"{attempt.state} (reported {late.outcome} too late)"
+    if attempt.state == "WAITING" and attempt.error is not None:
+        state += " (retried)"
     error = attempt.error or (late.error if late else None)
     reason = timeout if error is None else f"{error.code}: {error.message}"
     return attempt.attempt, state, attempt.worker_name, attempt.started_at, reason

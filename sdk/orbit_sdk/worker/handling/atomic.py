@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from orbit_sdk.worker.handling.step_options import StepFunction
     from orbit_sdk.worker.handling.steps import Steps
 
+DUE_ATTEMPTS_MAX = 10  # Their pauses add up to about a minute, after which `--burst` leaves a task that cannot start.
 PAUSE_SECONDS_MAX = 30
 
 
@@ -149,7 +150,7 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
 
 def postponed(ctx: Context, reason: object) -> Suspended:
     """The exception that makes a task wait for its database."""
-    return Suspended({"until": format_instant(_postpone(ctx, reason))})
+    return Suspended({"until": format_instant(_postpone(ctx, reason))}, is_postponed=ctx.attempt <= DUE_ATTEMPTS_MAX)
 
 
 def _postpone(ctx: Context, reason: object) -> datetime:

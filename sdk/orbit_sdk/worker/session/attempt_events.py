@@ -23,7 +23,7 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
         "seconds": f"{now - attempt.started_at:.3f}",
     }
     runs_again = task_state in ("SCHEDULED", "READY")
-    if report is not None and report.outcome == "FAILED":
+    if report is not None and (report.outcome == "FAILED" or (report.wait and report.code and runs_again)):
         fields |= {"code": report.code, "message": report.message}
         return Event("task_failed", fields | {"attempt": attempt.task.get("attempt"), "will_retry": runs_again})
     if report is not None and report.wait is not None and runs_again:

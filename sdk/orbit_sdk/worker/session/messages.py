@@ -190,14 +190,19 @@ class Requests:
         return f'{{"type":"{request.kind}","seq":{self._seq}{fields}}}'
 
 
-def finish_item(attempt: Attempt, *, with_retry_request: bool) -> str:
+def finish_item(attempt: Attempt, *, with_retry_request: bool, with_wait_cause: bool) -> str:
     assert attempt.report is not None  # noqa: S101 (set before it is queued)
-    return attempt.report.item(attempt.attempt_id, attempt.fencing_token, with_retry_request=with_retry_request)
+    return attempt.report.item(
+        attempt.attempt_id,
+        attempt.fencing_token,
+        with_retry_request=with_retry_request,
+        with_wait_cause=with_wait_cause,
+    )
 
 
-def finish_and_next_item(attempt: Attempt, *, with_retry_request: bool) -> str:
+def finish_and_next_item(attempt: Attempt, *, with_retry_request: bool, with_wait_cause: bool) -> str:
     """Return an item of `finish` that also starts the attempt's successor, if it has one."""
-    item = finish_item(attempt, with_retry_request=with_retry_request)
+    item = finish_item(attempt, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
     return item if attempt.successor is None else f'{item[:-1]},"next":{attempt.successor.lease_item}}}'
 
 

@@ -40,9 +40,11 @@ class Outgoing:
             frames.append(self._requests.batch("step", self.steps, lambda one: one.item(node_inquires=node_inquires)))
         return frames
 
-    def finish_frames(self, now: float, *, node_starts_next: bool, with_retry_request: bool) -> list[str]:
+    def finish_frames(
+        self, now: float, *, node_starts_next: bool, with_retry_request: bool, with_wait_cause: bool
+    ) -> list[str]:
         encode = finish_and_next_item if node_starts_next else finish_item
-        item_of = partial(encode, with_retry_request=with_retry_request)
+        item_of = partial(encode, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
         frames = []
         while self.finishes and self._requests.has_room:
             frames.append(self._requests.batch("finish", self.finishes, item_of, sent_at=now))

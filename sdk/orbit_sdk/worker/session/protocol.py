@@ -149,7 +149,10 @@ class WorkerProtocol:
         frames += outgoing.step_frames(node_inquires=connection.inquires)
         frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
         frames += outgoing.finish_frames(
-            now, node_starts_next=connection.starts_next, with_retry_request=connection.accepts_retry_requests
+            now,
+            node_starts_next=connection.starts_next,
+            with_retry_request=connection.accepts_retry_requests,
+            with_wait_cause=connection.accepts_wait_causes,
         )
         frames += outgoing.release_frames()
         frames += outgoing.start_frames()
@@ -324,6 +327,7 @@ class WorkerProtocol:
         self.connection.inquires = message.get("inquiries", False)
         self.connection.accepts_retry_requests = message.get("retry_requests", False)
         self.connection.accepts_loss_reports = message.get("loss_reports", False)
+        self.connection.accepts_wait_causes = message.get("wait_causes", False)
         self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
         if self.profile.reconcilers:
             self._warn_if_node_is_too_old([name for name, _ in self.profile.reconcilers])

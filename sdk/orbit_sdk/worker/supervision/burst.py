@@ -18,6 +18,7 @@ from orbit_sdk.worker.worker import Worker
 
 _log = logging.getLogger("orbit_sdk.worker")
 POLL_SECONDS = 0.25
+UPDATE_SECONDS = 2.0
 PATIENCE_SECONDS = 60.0  # for anything but tasks
 QUIET_ROUNDS = 2  # The second finds what the chores of the first have enqueued, or another relay has sent.
 _NAME_VARIABLE = "_ORBIT_BURST_WORKER"
@@ -28,7 +29,8 @@ class Burst:
     """Watches the work of `worker`, or of the supervised processes that share its name.
 
     `send` relays the outbox, and returns whether it sent or still expects to send anything. `chores` run when no task
-    is left, and do what the background jobs may not have got to. `finish` runs once, last. All raise OrbitError.
+    is left, and do what the background jobs may not have got to. `updates` are those that also run between
+    tasks. `finish` runs once, last. All raise OrbitError.
     """
 
     client: OrbitClient
@@ -37,7 +39,9 @@ class Burst:
     send: Callable[[bool], bool] = lambda has_tasks: False
     chores: Sequence[Callable[[], object]] = ()
     finish: Callable[[], None] = lambda: None
+    updates: Sequence[Callable[[], object]] = ()
     is_done: bool = field(default=False, init=False)
+    _update_at: float = field(default=0.0, init=False)
     _worked_at: float = field(default_factory=time.monotonic, init=False)
 
     def run(self, stopping: threading.Event, *, drain: Callable[[], None]) -> None:
@@ -62,8 +66,9 @@ class Burst:
             # Orbit is asked first: if it says that no task runs, the outbox has everything that tasks have enqueued.
             has_work = self._has_work()
             if self.send(has_work) or has_work:
+                self._update_if_due()
                 return False
-            self._do_chores()
+            self._do_chores(self.chores)
         if self._has_work():
             return False
         self.finish()
@@ -92,8 +97,13 @@ class Burst:
         except (NotFound, MethodNotAllowed):
             raise JobFailed("the Orbit server is too old for --burst; upgrade it") from None
 
-    def _do_chores(self) -> None:
-        for chore in self.chores:
+    def _update_if_due(self) -> None:
+        if time.monotonic() >= self._update_at:
+            self._do_chores(self.updates)
+            self._update_at = time.monotonic() + UPDATE_SECONDS
+
+    def _do_chores(self, chores: Sequence[Callable[[], object]]) -> None:
+        for chore in chores:
             try:
                 chore()
             except PermissionDenied as error:  # The background job with the same purpose has warned about it.

@@ -84,9 +84,11 @@ def _finish_running(
         tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
     ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
     if item.wait is not None and ending.event is EventType.WAITING:
-        waits.suspend(ledger, row, item.wait)
+        waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
     else:
         _apply_ending(ledger, row, ending, item)
+        if item.wait is not None and item.error is not None:  # A retry in another queue cancels this task.
+            ledger.count_retry(row)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 

@@ -16,6 +16,7 @@ from tasks_app.domain.tasks.rows import TaskRow, due_by_application_sql, lock
 from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
 from tasks_app.domain.tasks.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
 from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import waits
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import NOT_STARTED, EventType, TaskState
@@ -63,9 +64,12 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
         declarations = Declarations(tx, rows.values())
         first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
         waiting = stopping.with_key_of_stopping_task(tx, first_starts)
+        due_since = waits.held_back_since(tx, rows.values())
         changed = 0
         for row in rows.values():
-            if _apply_due_transition(ledger, row, declarations, must_wait=row.task_id in waiting):
+            if _apply_due_transition(
+                ledger, row, declarations, due_since.get(row.task_id), must_wait=row.task_id in waiting
+            ):
                 changed += 1
         ledger.flush()
         crash_points.point("sweep.before_commit")
@@ -76,7 +80,9 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
     return changed
 
 
-def _apply_due_transition(ledger: Ledger, row: TaskRow, declarations: Declarations, *, must_wait: bool) -> bool:
+def _apply_due_transition(
+    ledger: Ledger, row: TaskRow, declarations: Declarations, due_since: int | None, *, must_wait: bool
+) -> bool:
     """Applies what is due to one locked task; False if nothing is due any more."""
     now = ledger.tx.now_us
     if row.state in NOT_STARTED and row.is_past_deadline(now):
@@ -88,7 +94,7 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow, declarations: Declaratio
         elif must_wait:
             ledger.note(row, changes={"available_at": stopping.next_check_at(now, row.deadline_at)})
         else:
-            ledger.move(row, TaskState.READY)
+            ledger.move(row, TaskState.READY, changes=None if due_since is None else {"available_at": due_since})
     elif row.yield_has_ended(now):  # A READY task that was hidden for a while, to let higher priorities run.
         ledger.requeue_yielded(row)
     elif row.state is TaskState.RESERVED and not row.has_lease(now):

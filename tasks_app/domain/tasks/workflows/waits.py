@@ -5,6 +5,7 @@ wakes it. What may end the wait earlier is stored in `orbit_wait`.
 """
 
 import json
+from collections.abc import Iterable
 from typing import Any, Final
 
 from tasks_app import models
@@ -15,7 +16,7 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS, format_rfc3339
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.observability import telemetry
-from tasks_app.rules.attempt_items import Wait
+from tasks_app.rules.attempt_items import ErrorReport, Wait, error_json
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import AttemptState, EventType, Lane, Steps, TaskState
 
@@ -28,8 +29,11 @@ _LONGEST_INTERVAL_US: Final = 1000 * US_PER_MS
 _COLUMNS = ("task_id", "attempt", "until", "signals", "child_id")
 
 
-def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
-    """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once."""
+def suspend(ledger: Ledger, row: TaskRow, wait: Wait, error: ErrorReport | None, *, is_postponed: bool) -> None:
+    """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once.
+
+    A wait after an `error` is a retry that the task's own library counts, so the retry policy does not apply.
+    """
     tx = ledger.tx
     due_at = NEVER_AT if wait.until is None else max(wait.until, tx.now_us)
     child_id = last_unfinished_child(tx, row.task_id) if wait.children else None
@@ -46,16 +50,37 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
         # The last child may end while this commits, so the parent is checked again after the commit.
         ledger.hint(Hint(HintKind.CHILD_ENDED, namespace_id=row.namespace_id, task_id=row.task_id))
     signals = json.dumps(wait.signals, ensure_ascii=False)
-    values = (row.task_id, row.attempts, wait.until, signals, child_id)
+    # Between the end of its own wait and `available_at`, a task is due but held back.
+    until = None if wait.until is None else max(wait.until, tx.now_us)
+    values = (row.task_id, row.attempts, row.available_at if is_postponed else until, signals, child_id)
     ledger.also(*tx.dialect.insert_or_replace("orbit_wait", "task_id", _COLUMNS, [values]))
-    tx.after_commit(telemetry.WAITS.inc)
     # Reaching a wait shows that the task does not crash its workers. A task that polls for a month must survive their
     # restarts.
-    changes = {"available_at": due_at, "max_attempts": row.max_attempts + 1, "losses": 0}
-    if due_at > tx.now_us:
-        changes["lane"] = Lane.OPEN.value  # not BACK_OFF
+    changes: dict[str, Any] = {"available_at": due_at, "max_attempts": row.max_attempts + 1, "losses": 0}
     state = TaskState.SCHEDULED if due_at > tx.now_us else TaskState.READY
+    if error is not None:
+        changes |= {"error": error_json(error.code, error.message, error.details), "error_code": error.code}
+        data["error_code"] = error.code
+        ledger.move(row, state, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)
+        return
+    if state is TaskState.SCHEDULED:
+        changes["lane"] = Lane.OPEN.value  # not BACK_OFF
+    tx.after_commit(telemetry.WAITS.inc)
     ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
+
+
+def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
+    """Returns when the postponed or throttled ones were due, by ID. Their aging and queue wait count from then."""
+    resuming = {row.task_id: row for row in rows if row.state is TaskState.SCHEDULED and row.attempts}
+    if not resuming:
+        return {}
+    ids = list(resuming)
+    sql = f"SELECT task_id, attempt, until FROM orbit_wait WHERE task_id IN ({dialect.placeholders(ids)})"
+    return {
+        task_id: until
+        for task_id, attempt, until in tx.rows(sql, ids)
+        if until is not None and attempt == resuming[task_id].attempts and until < resuming[task_id].available_at
+    }
 
 
 def count(tx: Tx, task_id: str) -> int:
@@ -101,7 +126,7 @@ def wake(ledger: Ledger, row: TaskRow) -> None:
 
 def current(row: TaskRow) -> models.Wait | None:
     """The wait that a locked task is in, if any."""
-    if row.state is not TaskState.SCHEDULED:
+    if row.state is not TaskState.SCHEDULED or row.lane == Lane.BACK_OFF:
         return None
     return models.Wait.objects.filter(task_id=row.task_id, attempt=row.attempts).first()
 

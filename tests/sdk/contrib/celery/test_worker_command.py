@@ -182,6 +182,7 @@ def test_orderly_stops_are_no_crashes_of_a_late_task(site):
     (site.folder / "late").touch()
     task_id = site.web(f"OutboxEntry.objects.get(key__startswith={celery_id!r}).task_id")
     assert site.project.rows(f"SELECT state FROM orbit_attempt WHERE task_id = '{task_id}'") == [("WAITING",)] * 3
+    assert site.web(f"Delivery.objects.get(task_id={task_id!r}).state") == "WAITING"  # Its queue counts it.
 
 
 def test_a_cold_stop_leaves_a_plain_task_unknown_and_names_the_cause(site):

@@ -57,6 +57,7 @@ from django.core.cache import caches
 from django.db import connection
 from django.dispatch import Signal
 from jobs import app
+from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.models import OutboxEntry

@@ -32,7 +32,12 @@ from orbit_sdk.worker.outcomes import Fail, Suspended
 
 def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) -> object:
     with _waiting_out_errors(ctx):
-        delivery = _claim(task, ctx, payload)
+        try:
+            delivery = _claim(task, ctx, payload)
+        except Fail as failure:  # Without a delivery, the follower does not see this.
+            if not failure.retryable:
+                records.failed_without_result(task.name, ctx.task.task_id, failure.message)
+            raise
     if delivery.state not in UNFINISHED:  # An earlier attempt lost its worker after the commit.
         return _report(ctx, deliveries.ending_of(delivery))
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, payload))
@@ -44,11 +49,13 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
     task = request.task
     with _waiting_out_errors(ctx):
         ending = _discard_if_revoked(ctx, request, delivery) or _wait_if_early(ctx, request, delivery)
-    if ending is None:
-        _announce(request)
-        with origins.continuing(delivery) if task.name == CHORD_UNLOCK else nullcontext():  # It sends the body itself.
-            ending = Run(ctx, options, request, delivery).to_end()
-    return _report(ctx, ending)
+    if ending is not None:
+        return _report(ctx, ending)
+    _announce(request)
+    run = Run(ctx, options, request, delivery)
+    with origins.continuing(delivery) if task.name == CHORD_UNLOCK else nullcontext():  # It sends the body itself.
+        ending = run.to_end()
+    return _report(ctx, ending, run.retry_of)
 
 
 def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
@@ -91,12 +98,14 @@ def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> E
 def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> Ending | None:
     if not is_in_worker():
         return None
-    due_at = _unreported_wait(ctx, request, delivery) or rate_limits.take_start(request.task)
-    if due_at is None:
-        return None
-    ending = Ending(State.WAITING, due_at=due_at)
-    deliveries.end(delivery, ending)
-    return ending
+    if (due_at := _unreported_wait(ctx, request, delivery)) is not None:
+        ending = Ending(State.WAITING, due_at=due_at)
+        deliveries.end(delivery, ending)
+        return ending
+    if (turn := rate_limits.take_start(request.task)) is not None:
+        deliveries.end(delivery, Ending(State.WAITING))  # It is still due, so its queue's length includes it.
+        raise Suspended(_until(turn), is_postponed=True)
+    return None
 
 
 def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
@@ -121,31 +130,33 @@ def _announce(request: Request) -> None:
         signals.task_received.send(sender=Consumer(request.app, request.hostname), request=request)
 
 
-def _report(ctx: Context, ending: Ending) -> object:
+def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> object:
     if ending.state in (State.SUCCESS, State.IGNORED):
         return ending.outcome
     if ending.state in (State.REVOKED, State.MOVED):
-        _cancel(ctx, ending)
+        _cancel(ctx, ending, retry_of)
     if ending.due_at is None:
         raise Fail(**ending.outcome, retryable=ending.state is State.WAITING)
     if ending.retry is not None:
         ctx.log.info("%s", ending.outcome)
-    _wait_until(ending.due_at)
+    raise Suspended(_until(ending.due_at), retry_of=retry_of)
 
 
-def _cancel(ctx: Context, ending: Ending) -> NoReturn:
+def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
     """A worker cannot report CANCELED unasked, but a task that waits after a cancel request ends as that."""
     try:
         DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome)
     except PermissionDenied as error:
-        raise Fail(ending.state.value, f"{ending.outcome}, and the worker may not cancel tasks") from error
+        reason = f"{ending.outcome}, and the worker may not cancel tasks"
+        records.failed_without_result(ctx.task.handler, ctx.task.task_id, reason)
+        raise Fail(ending.state.value, reason) from error
     except OrbitError as error:
         raise postponed(ctx, f"the task cannot be canceled: {error}") from error
-    _wait_until(time.time())
+    raise Suspended(_until(time.time()), retry_of=retry_of)
 
 
-def _wait_until(moment: float) -> NoReturn:
-    raise Suspended({"until": format_instant(datetime.fromtimestamp(moment, UTC))})
+def _until(moment: float) -> dict[str, str]:
+    return {"until": format_instant(datetime.fromtimestamp(moment, UTC))}
 
 
 def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:

@@ -2,21 +2,26 @@
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import cached_property, partial
 
 from celery import Celery
+from django.db.models import Max
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.messages import VERSION
+from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, declared_queues
+from orbit_sdk.contrib.celery.worker import chord_polls
 from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
 from orbit_sdk.contrib.celery.worker.controller import Controller, ManagedController, set_up_logging
 from orbit_sdk.contrib.celery.worker.execution import reconciler_for, run_attempt
 from orbit_sdk.contrib.celery.worker.follower import Follower
 from orbit_sdk.contrib.celery.worker.loading import load_in_child, prepare_tasks
+from orbit_sdk.errors import NotFound
 from orbit_sdk.tasks.execution import register
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.announcing import ExtensibleWorker
@@ -92,5 +97,16 @@ class CeleryTasks:
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
         Follower(self._app, client).run(stopping)
 
+    def active_queue_ids(self, client: OrbitClient) -> set[str]:
+        begun = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
+        found = set()
+        for task_id in begun.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):
+            with suppress(NotFound):  # The task was pruned.
+                found.add(client.get_task(task_id).queue_id)
+        return found
+
     def catch_up(self, client: OrbitClient) -> None:
         Follower(self._app, client).catch_up()
+
+    def wait_for_polls(self, client: OrbitClient) -> None:
+        chord_polls.wait_for_next(client)

@@ -4,6 +4,7 @@ from celery import Celery
 from django.db import Error as DatabaseError
 from django.db import transaction
 
+from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import submission_options
@@ -27,11 +28,26 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
     is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
     may_repeat = is_safe or (options.atomic and options.retry is None)
     if not was_running or (loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None):
+        if was_running:
+            _requeue(ctx)
         return report_of_exception(postponed(ctx, message), asked_to_stop=False, with_traceback=False)
     is_plain = not (is_safe or options.atomic or options.reconcile)
     if loss is Loss.DIED and is_plain and fails_plain_tasks and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)
+
+
+def _requeue(ctx: Context) -> None:
+    """Count the task in its queue's length again, from which an autoscaler learns that it needs a worker."""
+    attempt = {"task_id": ctx.task.task_id, "fencing_token": int(ctx.fencing_token)}
+    running = Delivery(reference=reference_in(ctx.task.payload), state=State.RUNNING, **attempt)
+    try:
+        with own_statements():
+            deliveries.end(running, deliveries.Ending(State.WAITING, deliveries.REQUEUED))
+    except DatabaseError as error:
+        ctx.log.warning("cannot record that the task waits again: %s", error)
+    finally:
+        release_connections()
 
 
 def _was_running(ctx: Context) -> bool:

@@ -2,7 +2,6 @@
 
 import logging
 
-from celery.exceptions import TimeLimitExceeded
 from celery.worker.request import Request
 
 from orbit_sdk.contrib.celery import internals
@@ -22,7 +21,14 @@ def soft_limit_exceeded(seconds: float, name: str, celery_id: str) -> None:
     _request_log.warning("Soft time limit (%ss) exceeded for %s[%s]", seconds, name, celery_id)
 
 
+def hard_limit_exceeded(seconds: float, name: str, celery_id: str) -> None:
+    _request_log.error("Hard time limit (%ss) exceeded for %s[%s]", seconds, name, celery_id)
+
+
 def failed_outside_tracer(request: Request, error: Exception) -> None:
-    _request_log.error("Task handler raised error: %r", error, exc_info=error)
-    if isinstance(error, TimeLimitExceeded):
-        _request_log.error("Hard time limit (%ss) exceeded for %s[%s]", error.args[0], request.name, request.id)
+    data = {"id": request.id, "name": request.name}
+    _request_log.error("Task handler raised error: %r", error, exc_info=error, extra={"data": data})
+
+
+def failed_without_result(name: str, task_id: str, reason: str) -> None:
+    _request_log.error("Task %s (%s in Orbit) failed: %s", name, task_id, reason)

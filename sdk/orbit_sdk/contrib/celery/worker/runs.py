@@ -22,7 +22,7 @@ from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.states import RetryMode
-from orbit_sdk.tasks.database_waits import may_repeat_atomic
+from orbit_sdk.tasks.database_waits import may_repeat_atomic, wait_after_error
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.databases.guard import own_statements, waiting_for_database
 from orbit_sdk.worker.handling.atomic import run_atomic_task
@@ -72,6 +72,8 @@ class Run(Trace):
         except (TaskPredicate, Fail):
             raise
         except Exception as error:
+            if self._retries_failures:
+                wait_after_error(self._ctx, self._options, error)
             if self._retries_failures and self._has_attempts_left():
                 raise PolicyRetry("Retry by Orbit's policy", exc=error) from error
             raise

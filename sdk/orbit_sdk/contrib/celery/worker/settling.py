@@ -113,7 +113,9 @@ class Settlement:
         """If the lost attempt has committed its ending, no operator needs to find out what happened."""
         delivery, ending = self._delivery, deliveries.ending_of(self._delivery)
         if ending.state is State.RUNNING:
-            deliveries.abandon(delivery)
+            was_active = bool(delivery.worker)
+            if deliveries.abandon(delivery) and was_active:
+                _log.error("Task %s (%s in Orbit) was lost, and its outcome is unknown.", task.handler, task.task_id)
             return
         if not delivery.attempt:
             return
@@ -139,7 +141,7 @@ class Settlement:
         try:
             request = self._request(task.handler, task.payload)
         except Fail as failure:  # An operator has edited the payload.
-            _log.warning("Celery cannot be told that task %s is %s: %s", task.task_id, task.state, failure)
+            _log.error("Celery cannot be told that task %s is %s: %s", task.task_id, task.state, failure)
             deliveries.end(delivery, requests.failure_of(failure))
             return NextCheck.AFTER_RETENTION
         if task.state is TaskState.SUCCEEDED:

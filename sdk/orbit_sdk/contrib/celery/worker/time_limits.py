@@ -90,6 +90,7 @@ class _Overseer:
             message = f"the task exceeded its time limit of {self.hard_seconds:g} s"
             details = {"seconds": self.hard_seconds}
             self._terminate(pid, failure(HARD_LIMIT, message, details=details, retryable=self.retries_timeout))
+            records.hard_limit_exceeded(self.hard_seconds, ctx.task.handler, self.celery_id)
         if self.report is None and ctx.cancel_reason == "REQUESTED" and now >= self.look_up_at:
             self.look_up_at = now + LOOKUP_SECONDS
             self._follow_revocation(ctx, pid)

@@ -16,6 +16,7 @@ from typing import Any
 
 from celery import states
 from celery.exceptions import Reject, Retry, TaskError
+from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
 
 from orbit_sdk.contrib.celery import internals, sending
@@ -24,8 +25,9 @@ from orbit_sdk.contrib.celery.deliveries import REQUEUED, Ending
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.sending import Outgoing
-from orbit_sdk.contrib.celery.worker import requests, results
+from orbit_sdk.contrib.celery.worker import records, requests, results
 from orbit_sdk.contrib.celery.worker.commits import Commit
+from orbit_sdk.worker.outcomes import Fail
 
 _log = logging.getLogger("orbit_sdk.celery")
 _BACKEND_METHODS = {"mark_as_done": states.SUCCESS, "mark_as_failure": states.FAILURE, "mark_as_retry": states.RETRY}
@@ -53,6 +55,7 @@ class Trace(abc.ABC):
     def __init__(self, request: Request, delivery: Delivery) -> None:
         self._request = request
         self._delivery = delivery
+        self.retry_of: Fail | None = None  # the cause of a retry that the task has sent
         self._phase = _Phase.TRACER
         self._ending: Ending | None = None
         self._own: list[Outgoing] = []  # retries and replacements
@@ -171,6 +174,8 @@ class Trace(abc.ABC):
     def _end_with_retry(self, retry: Any, store: Callable[[], object]) -> None:
         """The same task of Orbit waits and runs again, so the retry cannot start before this attempt has ended."""
         sent = next((one for one in reversed(self._own) if one.message.id == str(self._request.id)), None)
+        if self._request.type != CHORD_UNLOCK or retry.exc is not None:  # Otherwise, it only waits for the members.
+            self.retry_of = _cause_of(retry)
         if isinstance(retry, PolicyRetry):
             self._end(replace(requests.failure_of(retry.exc), state=State.WAITING), store)
         elif sent is None and uses_orbit(self._request.app):
@@ -185,6 +190,7 @@ class Trace(abc.ABC):
     def _fail(self, error: Exception) -> None:
         self._end(requests.failure_of(error), partial(requests.store_failure, self._request, error))
         requests.announce_failure(self._request, error)
+        records.failed_outside_tracer(self._request, error)
 
     def _end(self, ending: Ending, store: Callable[[], object]) -> None:
         successors, chords = (self._successors, self._chords) if ending.state is State.SUCCESS else ([], [])
@@ -199,3 +205,14 @@ class Trace(abc.ABC):
         if not is_committed:
             raise _Abandoned
         self._phase = _Phase.COMMITTED
+
+
+def _cause_of(retry: Retry) -> Fail:
+    """The exception that the task has passed to `retry()`, or else the one that it was handling."""
+    cause = retry.exc if isinstance(retry.exc, BaseException) else retry
+    if retry.__context__ is not None and isinstance(cause, Retry | UnpickleableExceptionWrapper):
+        cause = retry.__context__
+    failure = requests.failure_of(cause).outcome
+    if cause.__traceback__ is None:  # It was never raised.
+        failure["details"] = requests.failure_of(retry).outcome["details"]
+    return Fail(**failure)

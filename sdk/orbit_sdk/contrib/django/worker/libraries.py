@@ -36,8 +36,14 @@ class TaskLibrary(Protocol):
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
         """Keep the library's own records up to date. This is a background job of each worker."""
 
+    def active_queue_ids(self, client: OrbitClient) -> set[str]:
+        """The queues of tasks that are running or postponed, which the list of READY tasks does not show."""
+
     def catch_up(self, client: OrbitClient) -> None:
-        """Do what `follow` has not done yet, before `--burst` exits."""
+        """Do what `follow` would have done. `--burst` calls this instead."""
+
+    def wait_for_polls(self, client: OrbitClient) -> None:
+        """Let the library's own polling tasks see what has ended, before `--burst` exits."""
 
 
 def libraries_of(alias: str) -> list[TaskLibrary]:

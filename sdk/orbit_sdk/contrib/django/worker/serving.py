@@ -88,17 +88,20 @@ class ProjectService:
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
         """What ends the command under `--burst`. It also sends the outbox and discovers tasks."""
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
+        updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
         chores: list[Callable[[], object]] = [
             UnservedTasks(self.client, worker, self._alias).check_all,
             mail.send_next,
             mail.send_failures,
             lambda: sum(RecordPruner(self.client).delete_batches()),
-            *(partial(library.catch_up, self.client) for library in self._tasks.libraries),
+            *updates,
+            *(partial(library.wait_for_polls, self.client) for library in self._tasks.libraries),
         ]
         if self._tasks.uses_on_settled:
             settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
             chores.append(partial(read_to_end, settled.run_once))
         burst = Burst(self.client, worker, health, chores=[partial(with_database, chore) for chore in chores])
+        burst.updates = [partial(with_database, update) for update in updates]
         if has_relay:
             relay = self._relay()
             burst.send = partial(with_database, BurstOutbox(relay, self._alias).send)

@@ -75,6 +75,10 @@ class UnservedTasks:
         self._check_next()
         while self._backlog is not None:
             self._check_next()
+        for library in self._libraries.values():  # Another process may have found these queues first.
+            for queue_id in library.active_queue_ids(self._client):
+                if queue_id not in self._worker.queue_ids and self._worker.may_serve(queue_id):
+                    self._worker.announce(queue_id)
 
     def _check_next(self) -> None:
         for summary in self._next_tasks():

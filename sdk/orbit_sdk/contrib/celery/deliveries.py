@@ -116,6 +116,11 @@ def purge(delivery: Delivery) -> bool:
     return _take(Step.PURGE, delivery, {"state": State.WAITING, "outcome": as_text({_PURGED_AT: time.time()})})
 
 
+def leave_queue(canceled: QuerySet[Delivery]) -> None:
+    """PURGE for tasks that Orbit has canceled. It records no time, because no attempt has to be prevented."""
+    (canceled & waiting()).update(outcome=as_text({_PURGED_AT: None}))
+
+
 def purged_at(delivery: Delivery) -> float | None:
     outcome = ending_of(delivery).outcome
     return outcome.get(_PURGED_AT) if isinstance(outcome, dict) else None

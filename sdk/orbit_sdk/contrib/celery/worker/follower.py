@@ -7,14 +7,16 @@ that Orbit refused and events that no worker read.
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 
 from celery import Celery
+from django.db.models import QuerySet
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
-from orbit_sdk.contrib.celery import revocations, statements
+from orbit_sdk.contrib.celery import deliveries, revocations, statements
 from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
@@ -37,6 +39,7 @@ URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two such rounds, so that a large backlog costs little
 BATCH_MIN = 20  # The outbox has no index of task IDs, so for fewer cancels it is cheaper to ask Orbit about each.
+BATCH_SECONDS = 300.0  # after which a batch that lost its process is settled one by one
 PRUNE_SECONDS = 3600.0
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
@@ -57,17 +60,25 @@ class Follower:
         self._client = client
         self._routine_at = 0.0
         self._prune_at = 0.0
+        self._batches: deque[tuple[list[int], float]] = deque()  # the outbox entries of canceled tasks, and their claim
 
     def run(self, stopping: threading.Event) -> None:
         def check() -> float:
             is_behind = self._settle_due(stopping)
+            is_behind |= bool(self._batches)
             events = self._read_events(wait_ms=None if is_behind else WAIT_MS)
+            if events < PAGE_LIMIT_MAX:  # Storing results is slow, so all canceled tasks leave their queues first.
+                self._settle_batch()
             return 0.0 if is_behind else pause_after(events)
 
         poll(stopping, check, "update Celery's results", release=release_pooled_connections)
 
     def catch_up(self) -> None:
-        while self._read_events(wait_ms=None) >= PAGE_LIMIT_MAX or self._settle_due(threading.Event()):
+        while (
+            self._read_events(wait_ms=None) >= PAGE_LIMIT_MAX
+            or self._settle_batch()
+            or self._settle_due(threading.Event())
+        ):
             pass
 
     def _read_events(self, *, wait_ms: int | None) -> int:
@@ -83,14 +94,16 @@ class Follower:
     def _note(self, events: Sequence[Event]) -> None:
         latest = {event.task_id: event for event in events}
         canceled = {task_id for task_id, event in latest.items() if event.type is EventType.CANCELED}
-        settled = self._settle_canceled(canceled) if len(canceled) >= BATCH_MIN else set()
+        if len(canceled) >= BATCH_MIN:
+            for task_id in self._add_batch(canceled):
+                del latest[task_id]
         known = list(Delivery.objects.filter(task_id__in=latest).values_list("reference", "task_id", "state"))
         agreed = {
             reference
             for reference, task_id, state in known
             if latest[task_id].state is TaskState.SUCCEEDED and state in (State.SUCCESS, State.IGNORED)
         }
-        doubtful = {reference for reference, _, _ in known} - agreed - settled
+        doubtful = {reference for reference, _, _ in known} - agreed
         for task_id in latest.keys() - {task_id for _, task_id, _ in known}:
             if (reference := self._reference_if_never_begun(latest[task_id])) is not None:
                 doubtful.add(reference)
@@ -99,12 +112,27 @@ class Follower:
         if doubtful:
             Delivery.objects.filter(reference__in=doubtful).update(is_urgent=True, check_at=0.0)
 
-    def _settle_canceled(self, task_ids: set[str]) -> set[str]:
-        """Read the tasks' messages from the outbox together. Return the references that need no further check."""
-        sent = OutboxEntry.objects.using(entries.database()).filter(task_id__in=task_ids)
-        by_reference = {reference_of(one.key): one for one in sent.values_list("key", "task_id", "request", named=True)}
+    def _add_batch(self, task_ids: set[str]) -> set[str]:
+        """Take canceled tasks out of their queues. Return the IDs of those that need no check of their own."""
+        sent = list(_outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True))
+        found = Delivery.objects.filter(pk__in=[reference_of(one.key) for one in sent], task_id__in=["", *task_ids])
+        waiting, claim = found.filter(state=State.WAITING, has_ended=False), time.time() + BATCH_SECONDS
+        waiting.update(is_urgent=True, check_at=claim)
+        deliveries.leave_queue(waiting)
+        self._batches.append(([one.pk for one in sent], claim))
+        covered = set((waiting | _settled(found)).values_list("pk", flat=True))
+        return {one.task_id for one in sent} - {one.task_id for one in sent if reference_of(one.key) not in covered}
+
+    def _settle_batch(self) -> bool:
+        """Store the results of a batch, with the messages that the outbox has. Return False if there is none."""
+        if not self._batches:
+            return False
+        entry_ids, claim = self._batches.popleft()
+        sent = _outbox().filter(pk__in=entry_ids).values_list("key", "task_id", "request", named=True)
+        by_reference = {reference_of(one.key): one for one in sent}
+        claimed = Delivery.objects.filter(pk__in=by_reference, check_at=claim)  # A later event replaces the claim.
         try:
-            for delivery in Delivery.objects.filter(pk__in=by_reference, state=State.WAITING, has_ended=False):
+            for delivery in claimed.filter(state=State.WAITING):
                 entry = by_reference[delivery.reference]
                 submission = decode(entry.request)
                 if reference_in(submission.get("payload")) is not None:  # It may have been erased.
@@ -112,10 +140,10 @@ class Follower:
         except (Exception, SystemExit):  # Backends can raise anything.
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
-        revoked = Delivery.objects.filter(task_id__in=task_ids, state=State.REVOKED)
-        revoked = revoked.exclude(message__contains=SECRECY)  # Their checks must notice an erasure.
-        revoked.filter(is_urgent=False).update(check_at=time.time() + _PAUSES[NextCheck.AFTER_RETENTION][0])
-        return set(revoked.values_list("pk", flat=True))
+        check_at = time.time() + _PAUSES[NextCheck.AFTER_RETENTION][0]
+        _settled(claimed).update(is_urgent=False, check_at=check_at)
+        claimed.update(check_at=0.0)
+        return True
 
     def _reference_if_never_begun(self, event: Event) -> str | None:
         """A delivery learns its task's ID from the first attempt."""
@@ -157,3 +185,12 @@ class Follower:
         pause = min(max(shortest, abs(time.time() - delivery.starts_at) / 2), longest)
         # An event that was read meanwhile has replaced the claim.
         row.filter(check_at=claim).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
+
+
+def _outbox() -> QuerySet[OutboxEntry]:
+    return OutboxEntry.objects.using(entries.database())
+
+
+def _settled(canceled: QuerySet[Delivery]) -> QuerySet[Delivery]:
+    """A delivery with secrets needs further checks, which must notice an erasure."""
+    return canceled.filter(state=State.REVOKED).exclude(message__contains=SECRECY)

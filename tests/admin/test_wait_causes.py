@@ -33,7 +33,7 @@ def test_only_a_wait_with_an_error_is_a_retry(tenant, admin_client, code, retrie
 
     task, (counters,) = Task.objects.get(pk=f.row(offer).task_id), tallies.drain().values()
     assert counters[tallies.COUNTED.index(EventType.RETRY_SCHEDULED)] == retries
-    assert metrics() == [before[0] + retries, before[1] + 1 - retries]
+    assert metrics() == [before[0] + retries, before[1] + 1]
     assert (task.state, task.error_code, len(suspended_ids([task]))) == ("SCHEDULED", code, 1 - retries)
     assert waiting_for([task])[task.task_id].startswith(phrase)
     page = admin_client.get(detail(task)).text

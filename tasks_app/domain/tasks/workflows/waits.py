@@ -56,6 +56,7 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait, error: ErrorReport | None,
     ledger.also(*tx.dialect.insert_or_replace("orbit_wait", "task_id", _COLUMNS, [values]))
     # Reaching a wait shows that the task does not crash its workers. A task that polls for a month must survive their
     # restarts.
+    tx.after_commit(telemetry.WAITS.inc)
     changes: dict[str, Any] = {"available_at": due_at, "max_attempts": row.max_attempts + 1, "losses": 0}
     state = TaskState.SCHEDULED if due_at > tx.now_us else TaskState.READY
     if error is not None:
@@ -65,7 +66,6 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait, error: ErrorReport | None,
         return
     if state is TaskState.SCHEDULED:
         changes["lane"] = Lane.OPEN.value  # not BACK_OFF
-    tx.after_commit(telemetry.WAITS.inc)
     ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
 
 

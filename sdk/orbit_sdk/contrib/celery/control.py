@@ -19,14 +19,14 @@ from orbit_sdk.contrib.celery.threads import outside_event_loop
 Replies = list[dict[str, Any]]
 
 _REVOKING = ("revoke", "terminate", "revoke_by_stamped_headers")
-_RESTART = "Restart `manage.py orbit` with another {}"
+_RESTART = "Restart the worker with another {}"
 _ADVICE = {
     "rate_limit": "Change the task's rate_limit, or run `orbit queue limits --start-rate`",
-    "time_limit": "Change the task's time_limit, and restart `manage.py orbit`",
-    "add_consumer": _RESTART.format("--queue, or without one to serve all queues"),
+    "time_limit": "Change the task's time_limit, and restart the worker",
+    "add_consumer": _RESTART.format("list of queues"),
     "cancel_consumer": "Run `orbit queue pause`",
     **dict.fromkeys(("pool_grow", "pool_shrink", "autoscale"), _RESTART.format("--concurrency")),
-    **dict.fromkeys(("shutdown", "pool_restart"), "Send SIGTERM to `manage.py orbit`"),
+    **dict.fromkeys(("shutdown", "pool_restart"), "Send SIGTERM to the worker"),
     "revoked": "Read AsyncResult(id).state, or search Orbit's admin site for the ID",
 }
 

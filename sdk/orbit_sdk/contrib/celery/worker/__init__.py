@@ -1,1 +1,1 @@
-"""Runs Celery tasks in `manage.py orbit`."""
+"""Runs Celery tasks in `celery worker` and `manage.py orbit`."""

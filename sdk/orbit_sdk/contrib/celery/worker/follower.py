@@ -53,7 +53,7 @@ _PAUSES = {
 
 
 class Follower:
-    """A background job of `manage.py orbit`. Several can run at once."""
+    """A background job of each worker. Several can run at once."""
 
     def __init__(self, app: Celery, client: OrbitClient) -> None:
         self._app = app

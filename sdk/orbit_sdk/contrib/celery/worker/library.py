@@ -1,4 +1,4 @@
-"""Adds the project's Celery tasks to `manage.py orbit`, each as a handler under its own name."""
+"""Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name."""
 
 import logging
 import threading

@@ -97,7 +97,8 @@ class TestPrefork:
     def test_a_task_is_logged_when_it_is_received_and_at_its_hard_limit(self, site, launched):
         site.web("held.apply_async(['overdue'], task_id='overdue', time_limit=0.1).id")
 
-        eventually(lambda: "ERROR/MainProcess] Hard time limit (0.1s) exceeded for" in launched.output(), SECONDS)
+        launched.wait_for_line("ERROR/MainProcess] Hard time limit (0.1s) exceeded for")
+        launched.wait_for_line("Task handler raised error: TimeLimitExceeded")
         assert launched.output().count("[overdue] received") == 1
         assert launched.output().count("ERROR/MainProcess] Task handler raised error: TimeLimitExceeded(0.1") == 1
 

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 DSN = "http://key@sentry.invalid/1"
 (INIT,) = re.findall(r"```python\n(import logging\n.*?)```", GUIDE, re.DOTALL)
 TASKS = """
-import asyncio, os, time
+import asyncio, os, time, sentry_sdk
 from contextlib import suppress
 from orbit_sdk import App, Config
 from orbit_sdk.contrib.django import task
@@ -35,7 +35,7 @@ def in_thread():
 
 @task(process=True)
 def start_a_process():
-    pass
+    sentry_sdk.capture_message("Sentry is slow at its first event, and a hanging child is soon killed.")
 
 @task(timeout=1, process=True)
 def in_process():

@@ -63,7 +63,8 @@ def entry_of(name):
     return OutboxEntry.objects.filter(key__startswith=f"{name}:").latest("pk")
 
 def task_of(name):
-    return client().get_task(entry_of(name).task_id) if entry_of(name).task_id else None
+    task_id = entry_of(name).task_id
+    return client().get_task(task_id) if task_id else None
 
 def tables_with(text):
     return [model.__name__ for model in apps.get_models() if text in str(list(model._default_manager.values()))]

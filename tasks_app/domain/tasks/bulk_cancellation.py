@@ -16,10 +16,11 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import reads, standing_cancels
-from tasks_app.domain.tasks.cancellation import CANCELABLE, cancel_locked
+from tasks_app.domain.tasks.cancellation import CANCELABLE, add_cancel
 from tasks_app.domain.tasks.inquiry_rows import is_being_canceled
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.rows import lock
+from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
@@ -176,14 +177,16 @@ def _cancel_in(
     principal: Principal, options: CancelOptions, task_ids: Sequence[str], skip_if_running: Collection[str], tx: Tx
 ) -> dict[str, Outcome]:
     outcomes = dict.fromkeys(task_ids, Outcome.SKIPPED)
+    ledger = Ledger(tx)
     for task_id, row in lock(tx, task_ids).items():
         is_own = row.namespace_id == principal.namespace_id and principal.in_scope(row.queue_id)
         is_running = row.state is TaskState.RUNNING
         if not is_own or (is_running and task_id in skip_if_running):
             continue
         if row.state in CANCELABLE or row.state is TaskState.CANCELED or is_being_canceled(row):
-            cancel_locked(tx, row, revision=row.revision, reason=options.reason, actor=options.actor)
+            add_cancel(ledger, row, revision=row.revision, reason=options.reason, actor=options.actor)
             outcomes[task_id] = Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
+    ledger.flush()
     return outcomes
 
 

@@ -25,23 +25,28 @@ def cancel(principal: Principal, task_id: str, *, revision: int, reason: str | N
 
 
 def cancel_locked(tx: Tx, row: TaskRow, *, revision: int, reason: str | None, actor: Actor) -> TaskRow:
+    ledger = Ledger(tx)
+    add_cancel(ledger, row, revision=revision, reason=reason, actor=actor)
+    ledger.flush()
+    return row
+
+
+def add_cancel(ledger: Ledger, row: TaskRow, *, revision: int, reason: str | None, actor: Actor) -> None:
+    """Cancels a locked task with the ledger's next flush."""
     if row.state is TaskState.CANCELED or (row.state is TaskState.RUNNING and row.cancel_requested_at is not None):
-        return row
+        return
     if row.state is TaskState.UNKNOWN:
         if is_being_canceled(row):
-            return row
+            return
         raise wrong_state(row, "cannot be canceled", "a task that is UNKNOWN cannot be canceled; reconcile it instead")
     if row.state in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.EXPIRED):
         raise wrong_state(row, "cannot be canceled", f"a task that is {row.state.value} cannot be canceled")
     require_revision(row, revision)
-    ledger = Ledger(tx)
     data = {"reason": reason} if reason else None
     if row.state is TaskState.RUNNING:
         ledger.notify_holder(row, HintKind.CANCEL_REQUESTED, "REQUESTED")
-        ledger.note(row, event=EventType.CANCEL_REQUESTED, data=data, changes={"cancel_requested_at": tx.now_us})
+        ledger.note(row, event=EventType.CANCEL_REQUESTED, data=data, changes={"cancel_requested_at": ledger.tx.now_us})
     else:
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
         ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
     ledger.write_audit(actor, "task.cancel", row, revision=revision, reason=reason)
-    ledger.flush()
-    return row

@@ -15,7 +15,7 @@ from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import reads
-from tasks_app.domain.tasks.cancellation import CANCELABLE, cancel, cancel_locked
+from tasks_app.domain.tasks.cancellation import CANCELABLE, add_cancel, cancel
 from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import waits
@@ -139,9 +139,11 @@ def cancel_descendants(
 
 
 def _cancel_in(tx: Tx, *, task_ids: Sequence[str], reason: str | None, actor: Actor) -> None:
+    ledger = Ledger(tx)
     for row in lock(tx, task_ids).values():
         if row.state in CANCELABLE:
-            cancel_locked(tx, row, revision=row.revision, reason=reason, actor=actor)
+            add_cancel(ledger, row, revision=row.revision, reason=reason, actor=actor)
+    ledger.flush()
 
 
 def unfinished_descendants(principal: Principal, task_id: str) -> list[tuple[str, str]]:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench.compare import project_measurement, report, rounds
+from bench.compare import project_measurement, report, rounds, snapshot_measurement
 from bench.compare.processes import cpu_seconds, find_child, own_cpu_seconds, running
 from bench.compare.programs.work import ACCOUNTS, RECORD
 from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances
@@ -224,6 +224,56 @@ def test_a_light_load_also_reports_idle_statements_and_the_commits_of_a_backlog(
     measured = [Result(1, "orbit-django", "light-postgres", {"idle_statements": [25], "drain_writing_commits": [1.35]})]
 
     assert "| Orbit Django | 25 | 1.35 |" in report.markdown(Results("abc1234", "2 cores", 1, measured=measured))
+
+
+@pytest.mark.smoke
+def test_several_copies_are_compared_with_one_copy_of_the_same_system():
+    measured = [
+        Result(1, system, "copies", {"one_idle_statements": [one], "several_idle_statements": [several]})
+        for system, one, several in [("orbit-django", 30, 75), ("dj_queue", 50, 200)]
+    ]
+
+    orbit, dj_queue = report.markdown(Results("abc1234", "2 cores", 1, measured=measured)).split("| dj_queue |")
+
+    assert "| Statements per second when idle | 30 | 75 (2.50×) |" in orbit
+    assert "| Statements per second when idle | 50 | 200 (4.00×) |" in dj_queue
+
+
+class SimulatedBacklogs:
+    """A project with its producer and its clock. It finishes 100 tasks per second, and has finished 50."""
+
+    def __init__(self):
+        self.tasks, self.now, self.producers = 50, 0.5, [self]
+
+    def call(self, action, task, count):
+        self.tasks += count
+
+    def enqueued(self):
+        return self.tasks
+
+    def await_results(self, worker, seconds):
+        self.now = self.tasks / 100
+
+    def monotonic(self):
+        return self.now
+
+
+@pytest.mark.parametrize(
+    ("size", "heading"), [(2500, "After 2,500 tasks"), (9000, "After 4,000 tasks (did not reach 9,000 in 40 s)")]
+)
+def test_a_snapshot_is_reported_with_the_count_that_was_reached_in_time(size, heading, monkeypatch):
+    project = SimulatedBacklogs()
+    monkeypatch.setattr(snapshot_measurement, "time", project)
+    measurement = snapshot_measurement.SnapshotMeasurement(
+        SimpleNamespace(deployment=lambda *_: project), SYSTEMS["dj_queue"], WORKLOADS["snapshot"], fill_seconds_max=30
+    )
+
+    figures = {f"early_{name}": samples for name, samples in measurement.fill(None, 50, size).items()}
+
+    figures |= {"none_paced_pages": [400], "early_paced_pages": [3200]}
+    text = report.markdown(Results("abc1234", "2 cores", 1, measured=[Result(1, "dj_queue", "snapshot", figures)]))
+    assert f"| dj_queue | No snapshot | {heading} |" in text
+    assert "| Pages per task at 5 tasks/s | 400 | 3,200 (8.00×) |  |" in text
 
 
 def test_a_run_knows_which_rounds_it_lacks():

@@ -15,10 +15,12 @@ from pathlib import Path
 
 from bench.compare import report, rounds
 from bench.compare.celery_measurement import CeleryMeasurement
+from bench.compare.copies_measurement import CopiesMeasurement
 from bench.compare.measurement import Measurement
 from bench.compare.project_measurement import ProjectMeasurement
 from bench.compare.results import Results
-from bench.compare.systems import PROGRAMS, SYSTEMS
+from bench.compare.snapshot_measurement import FILL_SECONDS_MAX, SIZES, SnapshotMeasurement
+from bench.compare.systems import PROGRAMS, SYSTEMS, System
 from bench.compare.testbed import Testbed, python_of
 from bench.compare.workloads import WORKLOADS, Workload
 from tests.support.project_environments import EnvironmentUnavailable
@@ -53,6 +55,8 @@ def parse_options() -> argparse.Namespace:
     )
     add("--rounds", type=int, default=3, help="default: 3")
     add("--scale", type=float, default=1.0, help="multiplies the length of each measurement (default: 1)")
+    add("--snapshot-tasks", type=int, nargs=2, default=SIZES, metavar="N", help="the sizes of `snapshot` %(default)s")
+    add("--fill-seconds", type=int, default=FILL_SECONDS_MAX, help="the time to reach each size (default: %(default)s)")
     add("--checkout", type=_absolute, default=ROOT, help="the checkout of Orbit to measure (default: this one)")
     add("--profile", choices=("gil", "wall"), help="record stacks with py-spy: of the thread with the GIL, or of all")
     add("--output", type=_absolute, default=ROOT / "var/compare/results", help="default: var/compare/results")
@@ -70,6 +74,10 @@ def parse_options() -> argparse.Namespace:
         parser.error("--publish needs all systems and workloads, and no --profile")
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
+    if not 0 < options.snapshot_tasks[0] < options.snapshot_tasks[1]:
+        parser.error("--snapshot-tasks must be two positive numbers, the smaller one first")
+    if options.fill_seconds < 1:
+        parser.error("--fill-seconds must be at least 1")
     if not 0.2 <= options.scale <= 100:
         parser.error("--scale must be from 0.2 to 100")
     if not (options.checkout / "sdk" / "orbit_sdk").is_dir():
@@ -102,8 +110,7 @@ def measure(options: argparse.Namespace) -> Results:
                 for system, workload in available:
                     if number not in results.missing_rounds(system.name, workload):
                         continue
-                    kind = _measurement_class(workload)
-                    rounds.take(kind(testbed, system, workload, options.scale, options.profile), number, results)
+                    rounds.take(_measurement(testbed, system, workload, options), number, results)
                     results.seconds = time.monotonic() - began
                     results.save(options.output / "results.json")
     return results
@@ -147,10 +154,15 @@ def publish(results: Results, chart: Path | None) -> None:
     print(f"Updated {PAGE} and {CHART}.")
 
 
-def _measurement_class(workload: Workload) -> type[Measurement]:
+def _measurement(testbed: Testbed, system: System, workload: Workload, options: argparse.Namespace) -> Measurement:
+    common = (testbed, system, workload, options.scale, options.profile)
+    if workload.kind == "snapshot":
+        return SnapshotMeasurement(*common, tuple(options.snapshot_tasks), options.fill_seconds)
+    if workload.kind == "copies":
+        return CopiesMeasurement(*common)
     if workload.kind == "celery":
-        return CeleryMeasurement
-    return ProjectMeasurement if workload.engine else Measurement
+        return CeleryMeasurement(*common)
+    return ProjectMeasurement(*common) if workload.engine else Measurement(*common)
 
 
 def _absolute(path: str) -> Path:

@@ -11,7 +11,7 @@ from bench.compare.databases import Database
 from bench.compare.processes import Program, running
 from bench.compare.programs.work import ACCOUNTS
 from bench.compare.records import count_starts, read_due_times
-from bench.compare.systems import CELERY_APP, PROGRAMS, Setup
+from bench.compare.systems import CELERY_APP, ORBIT_COUNTER_TABLES, PROGRAMS, Setup
 from bench.compare.warming import start_children
 
 PRODUCERS = 2
@@ -57,7 +57,7 @@ class Deployment:
         """Remove all tasks, and set all balances to zero."""
         self._empty_tables()
         if self.setup.is_orbit:
-            for table in ("orbit_queue", "orbit_application"):
+            for table in ORBIT_COUNTER_TABLES:
                 self.database.query(f"UPDATE {self.database.orbit_schema}.{table} SET unfinished = 0, running = 0")
 
     @contextmanager

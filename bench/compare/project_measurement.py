@@ -31,7 +31,14 @@ class ProjectMeasurement(Measurement):
         """Raises MeasurementFailed."""
         self.testbed.stop_node()
         self._project.reset()
+        return self._measure()
+
+    def _measure(self) -> Figures:
         return {"sustained": self._sustained, "light": self._light, "cost": self._cost}[self.workload.kind]()
+
+    @property
+    def _task(self) -> str:
+        return self.system.task
 
     @property
     def _project(self) -> Deployment:
@@ -39,7 +46,7 @@ class ProjectMeasurement(Measurement):
 
     def _sustained(self) -> Figures:
         project, figures = self._project, Figures()
-        with project.worker(self.system.task) as worker:
+        with project.worker(self._task) as worker:
             with self._charging(figures, worker):
                 self._saturate(RAMP_SECONDS)
                 figures |= self.saturated_rates()
@@ -63,7 +70,7 @@ class ProjectMeasurement(Measurement):
         """Each load runs twice, because counting statements costs CPU time."""
         project, figures = self._project, Figures()
         rest = partial(time.sleep, IDLE_SECONDS * self.scale)
-        with project.worker(self.system.task) as worker:
+        with project.worker(self._task) as worker:
             time.sleep(BACK_OFF_SECONDS)
             idle_cpu, idle_database = self._cpu_usage(worker, rest), project.database.usage_during(rest)
             for rate in LIGHT_RATES:
@@ -110,14 +117,14 @@ class ProjectMeasurement(Measurement):
         project, began = self._project, time.monotonic() + 0.1
         schedule = [began + index / rate for index in range(max(2, round(rate * seconds * self.scale)))]
         for index, producer in enumerate(project.producers):
-            producer.send("pace", self.system.task, schedule[index::PRODUCERS])
+            producer.send("pace", self._task, schedule[index::PRODUCERS])
         for producer in project.producers:
             producer.receive("pace")
         time.sleep(AFTERMATH_SECONDS)
         self._finish(worker)
 
     def _drain(self, worker: Program, tasks: int) -> None:
-        self._project.producers[0].call("enqueue_backlog", self.system.task, tasks)
+        self._project.producers[0].call("enqueue_backlog", self._task, tasks)
         self._finish(worker)
         time.sleep(AFTERMATH_SECONDS)
 
@@ -165,7 +172,7 @@ class ProjectMeasurement(Measurement):
         """Keep the worker busy. The block ends when the time has passed."""
         until = time.monotonic() + seconds
         for producer in self._project.producers:
-            producer.send("saturate", self.system.task, until, tasks_max)
+            producer.send("saturate", self._task, until, tasks_max)
         yield
         for producer in self._project.producers:
             producer.receive("saturate")

@@ -7,7 +7,7 @@ from typing import Any
 
 from bench.compare.results import Results
 from bench.compare.systems import ENGINES, SYSTEMS
-from bench.compare.workloads import LIGHT_RATES, PACED_RATE, WORKLOADS
+from bench.compare.workloads import COPIES, COPIES_RATE, LIGHT_RATES, PACED_RATE, SNAPSHOT_RATE, WORKLOADS
 
 BASELINE = "dj_queue"
 PUBLISHED_PART = re.compile(r"(?<=<!-- make compare: begin -->\n).*?(?=<!-- make compare: end -->)", re.DOTALL)
@@ -58,6 +58,25 @@ COSTS = (  # title, figure, decimals
     ("Memory when idle (PSS), MiB", "idle_memory_mib", 0),
     ("Connections when idle", "idle_connections", 0),
     ("Connections when busy", "busy_connections", 0),
+)
+COPIES_COSTS = (  # title, figure, decimals
+    (f"CPU per task at {COPIES_RATE} tasks/s, ms", "paced_total_cpu_ms", 1),
+    ("CPU per task in a backlog, ms", "backlog_total_cpu_ms", 2),
+    (f"Statements per task at {COPIES_RATE} tasks/s", "paced_statements", 1),
+    (f"Wait at {COPIES_RATE} tasks/s (p50), ms", "paced_wait_p50_ms", 0),
+    ("Statements per second when idle", "idle_statements", 0),
+    ("CPU per second when idle, ms", "idle_total_cpu_ms", 0),
+    ("Memory when idle (PSS), MiB", "idle_memory_mib", 0),
+    ("Connections when idle", "idle_connections", 0),
+    ("Connections after a backlog", "backlog_connections", 0),
+)
+SNAPSHOT_COSTS = (  # title, figure, decimals
+    (f"Pages per task at {SNAPSHOT_RATE} tasks/s", "paced_pages", 0),
+    ("Of those, in Orbit's two counter tables, %", "paced_counter_percent", 0),
+    (f"Database CPU per task at {SNAPSHOT_RATE} tasks/s, ms", "paced_database_cpu_ms", 1),
+    ("Pages per task in a backlog", "backlog_pages", 0),
+    ("Database CPU per task in a backlog, ms", "backlog_database_cpu_ms", 2),
+    ("Database CPU per second when idle, ms", "idle_database_cpu_ms", 0),
 )
 CELERY_LOADS = {"burst": "in a burst", "paced": f"at {PACED_RATE} tasks/s"}
 CELERY_PHASES = {
@@ -160,6 +179,22 @@ def markdown(results: Results) -> str:
     parts += _section(
         "Cost of a task", f"These figures are from one round. Ratios are to {BASELINE}.", [cost_table(results)]
     )
+    copies = {"one": "One copy", "several": f"{COPIES} copies"}
+    parts += _section(
+        "Several copies",
+        "These figures are from one round of empty tasks on PostgreSQL. Costs per task are above idle. "
+        "Ratios are to one copy.",
+        [stage_table(results, system, "copies", copies, COPIES_COSTS) for system in SYSTEMS],
+    )
+    parts += _section(
+        "An old snapshot",
+        "These figures are from one round of empty tasks on PostgreSQL. Costs per task include idle use. "
+        "Ratios are to no snapshot.",
+        [
+            stage_table(results, system, "snapshot", _snapshot_stages(results, system), SNAPSHOT_COSTS)
+            for system in SYSTEMS
+        ],
+    )
     parts += _section(
         "Draining and enqueueing",
         "Draining rates count stored results, except for Celery on Redis, which stores none. "
@@ -207,6 +242,20 @@ def cost_table(results: Results) -> str:
         cells = [_cell(results, Column(title, workload, figure, decimals), system) for _, system, workload in columns]
         rows.append([title.format(backlog=backlog, tenfold=10 * backlog), *cells])
     return _joined(rows)
+
+
+def stage_table(
+    results: Results, system: str, workload: str, stages: dict[str, str], costs: Sequence[tuple[str, str, int]]
+) -> str:
+    """Return a table with a row for each figure, a column for each stage, and ratios to the first stage."""
+    rows = []
+    for title, figure, decimals in costs:
+        first, *later = (results.median(system, workload, f"{stage}_{figure}") for stage in stages)
+        if first is not None:
+            baseline = None if figure.endswith("_percent") else first
+            rows.append([title, _figure(first, decimals), *(_figure(value, decimals, baseline) for value in later)])
+    heading = [[SYSTEMS[system].title, *stages.values()], ["---"] + ["---:"] * len(stages)]
+    return _joined(heading + rows) if rows else ""
 
 
 def celery_table(results: Results) -> str:
@@ -263,6 +312,18 @@ def published(page: str, results: Results) -> str:
     return updated
 
 
+def _snapshot_stages(results: Results, system: str) -> dict[str, str]:
+    stages = {"none": "No snapshot"}
+    for stage in ("early", "late"):
+        tasks, wanted, seconds = (
+            results.median(system, "snapshot", f"{stage}_{figure}") or 0
+            for figure in ("tasks", "wanted_tasks", "fill_seconds")
+        )
+        shortfall = f" (did not reach {wanted:,.0f} in {seconds:.0f} s)" if tasks < wanted else ""
+        stages[stage] = f"After {tasks:,.0f} tasks{shortfall}"
+    return stages
+
+
 def _celery_systems(results: Results) -> list[str]:
     return [system for system in SYSTEMS if results.samples(system, "celery-worker", "memory_mib")]
 
@@ -282,12 +343,15 @@ def _joined(rows: Sequence[Sequence[str]]) -> str:
 
 def _cell(results: Results, column: Column, system: str) -> str:
     medians = _medians(results, column)
-    if system not in medians:
+    baseline = _baseline(column, medians)
+    return _figure(medians.get(system), column.decimals, None if system == baseline else medians.get(baseline))
+
+
+def _figure(value: float | None, decimals: int, baseline: float | None = None) -> str:
+    if value is None:
         return ""
-    text, baseline = f"{medians[system]:,.{column.decimals}f}", _baseline(column, medians)
-    if system == baseline or not medians.get(baseline):
-        return text
-    return f"{text} ({medians[system] / medians[baseline]:.2f}×)"
+    text = f"{value:,.{decimals}f}"
+    return f"{text} ({value / baseline:.2f}×)" if baseline else text
 
 
 def _baseline(column: Column, medians: dict[str, float]) -> str:

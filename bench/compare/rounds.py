@@ -66,5 +66,6 @@ def take(measurement: Measurement, round_number: int, results: Results) -> None:
         return
     results.measured.append(Result(round_number, system, workload, figures))
     results.delay_ms = measurement.testbed.delay_ms or results.delay_ms
-    medians = ", ".join(f"{name} {statistics.median(samples):.2f}" for name, samples in figures.items())
+    totals = {name: samples for name, samples in figures.items() if "." not in name}  # without their breakdowns
+    medians = ", ".join(f"{name} {statistics.median(samples):.2f}" for name, samples in totals.items())
     print(f"{label}: {medians} ({time.monotonic() - began:.1f} s)", flush=True)

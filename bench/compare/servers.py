@@ -78,7 +78,7 @@ def postgres() -> Iterator[Server]:
         with (data / "postgresql.conf").open("a") as configuration:
             configuration.write(
                 f"listen_addresses = '127.0.0.1'\nport = {server.port}\nunix_socket_directories = ''\n"
-                "fsync = on\nsynchronous_commit = on\nshared_buffers = 512MB\n"
+                "fsync = on\nsynchronous_commit = on\nshared_buffers = 512MB\nmax_connections = 300\n"
                 "wal_keep_size = 1GB\n"  # Commits are counted in the log, so a checkpoint must not remove it.
                 "shared_preload_libraries = 'pg_stat_statements'\npg_stat_statements.track = none\n"
             )

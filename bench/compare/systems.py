@@ -7,6 +7,7 @@ PROGRAMS = "bench.compare.programs"
 ORBIT_APP = "orbit_sdk.contrib.django"
 CELERY_APP = "orbit_sdk.contrib.celery"
 ORBIT_TASK_TABLES = ("orbit_task", "orbit_event", "orbit_attempt", "orbit_idempotency_record", "orbit_audit_entry")
+ORBIT_COUNTER_TABLES = ("orbit_queue", "orbit_application")
 ORBIT_SUCCEEDED = "{orbit}.orbit_task WHERE state = 'SUCCEEDED'"
 ENGINES = {"mariadb": "MariaDB", "postgres": "PostgreSQL"}
 

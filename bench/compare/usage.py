@@ -16,6 +16,10 @@ class Usage:
         idle_rates = idle.per_second()
         return {name: [(amount - idle_rates[name] * self.seconds) / tasks] for name, amount in self.amounts.items()}
 
+    def divided_by(self, units: float) -> dict[str, list[float]]:
+        """Return figures per task or per second that include idle use."""
+        return {name: [amount / units] for name, amount in self.amounts.items()}
+
     def per_second(self) -> dict[str, float]:
         return {name: amount / self.seconds for name, amount in self.amounts.items()}
 

@@ -7,12 +7,15 @@ from bench.compare.systems import CELERY_APP, ENGINES, SYSTEMS, System
 
 LIGHT_RATES = (3, 30)  # tasks per second
 PACED_RATE = 30  # tasks per second, in `celery-worker`
+COPIES = 4
+COPIES_RATE, SNAPSHOT_RATE = 10, 5  # tasks per second
+COST_KINDS = ("light", "cost", "copies", "snapshot")
 
 
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal["backlog", "latency", "bulk", "single", "sustained", "light", "cost", "celery"]
+    kind: Literal["backlog", "latency", "bulk", "single", "sustained", "light", "cost", "celery", "copies", "snapshot"]
     tasks: int  # for "latency", the smallest number of samples; for "light", its backlog; "sustained" ignores it
     task_ms: int = 0
     slots: int = 10
@@ -21,8 +24,8 @@ class Workload:
     engine: str | None = None  # With an engine, each system runs in one Django project, as its `setup` says.
 
     def rounds_of(self, rounds: int) -> int:
-        """`light` and `cost` take over a minute per system, and measure no rate that a slow minute would distort."""
-        return 1 if self.kind in ("light", "cost") else rounds
+        """The COST_KINDS take over a minute per system, and measure no rate that a slow minute would distort."""
+        return 1 if self.kind in COST_KINDS else rounds
 
     def server_of(self, system: System) -> str:
         return self.engine or system.server
@@ -40,7 +43,7 @@ class Workload:
     def applies_to(self, system: System) -> bool:
         if self.kind == "celery":
             return system.name in ("orbit-celery", "celery")
-        if self.kind in ("light", "cost"):
+        if self.kind in COST_KINDS:
             return system.name in ("orbit-django", "dj_queue")
         if self.kind == "sustained":
             return system.setup is not None and self.engine in system.setup.engines
@@ -72,6 +75,8 @@ _ALL = (
     *(Workload(f"sustained-{engine}", "sustained", 0, engine=engine) for engine in ENGINES),
     *(Workload(f"light-{engine}", "light", 1000, engine=engine) for engine in ENGINES),
     *(Workload(f"cost-{engine}", "cost", 1000, engine=engine) for engine in ENGINES),
+    Workload("copies", "copies", 2000, engine="postgres"),
+    Workload("snapshot", "snapshot", 2000, engine="postgres"),
     Workload("celery-worker", "celery", 300, task_ms=20, engine="postgres"),
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

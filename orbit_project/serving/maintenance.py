@@ -8,9 +8,11 @@ import threading
 import time
 from collections.abc import Callable
 
+from django.conf import settings
 from django.db import connections
 
 from orbit_project.serving import idle_poll
+from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.domain.alerts.sending import Alerts
 from tasks_app.domain.operators import bulk_runner
@@ -58,6 +60,11 @@ def counting(load: Load = UNLOADED) -> Loop:
     Stop it after everything that changes tasks, because it stores the remaining counts when it stops.
     """
     return Loop("throughput", throughput.STORE_SECONDS, throughput.store, load=load, runs_at_stop=True)
+
+
+def bookmarking(load: Load = UNLOADED) -> Loop:
+    """The loop that refreshes this process's bookmarks."""
+    return Loop("bookmarks", settings.ORBIT.scan_cycle_ms / 1000, bookmarks.refresh, load=load)
 
 
 def catch_up(seconds: float) -> None:

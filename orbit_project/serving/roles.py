@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from django.conf import settings
+from django.db import connections
 
 from lifecycle_app.consumers import storage_node_socket
 from lifecycle_app.domain.ownership import Owner
@@ -13,13 +14,16 @@ from lifecycle_app.node_part import LifecyclePart
 from orbit_project.serving import server_limits
 from orbit_project.serving.admission.throttle import Throttle
 from orbit_project.serving.front.long_poll_changes import changed
-from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, loops
+from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, bookmarking, counting, loops
 from orbit_project.serving.node import Node, Part
 from orbit_project.serving.outboxes import relay as outbox_relay
 from orbit_project.serving.processes import metrics
 from orbit_project.serving.sockets.daphne_server import AsgiApplication
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from tasks_app import limits
+from tasks_app.databases.backend import backend_of
+from tasks_app.databases.transactions import DATABASE
+from tasks_app.domain.tasks.claims import fronts
 from tasks_app.domain.tenants.credentials import application_of
 from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop, stop_all
@@ -88,10 +92,13 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     metrics_loops = [counting(load), *([metrics.storing(load)] if settings.METRICS_ARE_SHARED else [])]
     # Parts stop in reverse order, so the last stored counts include the work of all other parts.
     parts: list[Part] = [LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
+    if backend_of(connections[DATABASE]).dialect.needs_bookmarks:
+        parts.append(LoopsPart("bookmarks", [bookmarking(load)]))
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket
     if hub is not None:
         consumers[WORKERS_PATH] = WorkerConsumer.as_asgi(hub=hub)
+        relay.subscribe(fronts.note_hint)
         parts.append(hub)
     if "maintenance" in roles:
         parts.append(LoopsPart("maintenance", [*loops(load), *outbox_relay.loops(load)]))

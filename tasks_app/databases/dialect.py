@@ -16,6 +16,8 @@ SUBSTITUTE_INDEXES: Final = {"task_in_state": "task_to_claim"}
 class Dialect(ABC):
     """The SQL of one engine. A transaction has it as `tx.dialect`."""
 
+    needs_bookmarks = False  # whether `bookmarks.py` applies
+
     @property
     @abstractmethod
     def now_us_sql(self) -> str | None:

@@ -15,6 +15,7 @@ class PostgreSQLDialect(Dialect):
     now_us_sql = "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000000 AS bigint)"
     has_single_writer = False
     has_loose_index_scan = False
+    needs_bookmarks = True
     ordered_join = "JOIN"
     digest_type = "bytea"
 

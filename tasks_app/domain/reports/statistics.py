@@ -13,6 +13,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
 from tasks_app.domain.reports.starvation import starving_priorities
+from tasks_app.domain.tasks.wake_index import after_bookmark
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal
@@ -142,7 +143,7 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
         f" FROM orbit_task{to_wake}"
         " WHERE application_id = (SELECT application_id FROM orbit_queue WHERE queue_id = %s) AND wake_at <= %s"
         f" AND {tx.dialect.filter_only('queue_id')} = %s AND state = 'SCHEDULED' AND available_at <= %s"
-        " GROUP BY tier, available_at - dispatch_at) due GROUP BY tier, advantage",
+        f"{after_bookmark()} GROUP BY tier, available_at - dispatch_at) due GROUP BY tier, advantage",
         [queue_id, queue_id, now_us, queue_id, now_us],
     )
     step_us = AGED_STEP_SECONDS * US_PER_SECOND

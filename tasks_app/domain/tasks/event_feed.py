@@ -7,9 +7,12 @@ is still read, however long its transaction was open (docs/internals/decisions/e
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
+from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.bookmarks import bookmarks, start_time
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.rows import require_own
@@ -120,15 +123,27 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
 
 def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
     """Returns the oldest events without a position. In another order, a task's later revision could come first."""
+    start_us = start_time(("event_unsequenced", namespace_id), partial(_first_unsequenced_time, namespace_id))
+    return [event_id for (event_id,) in tx.rows(_unsequenced_sql(tx, "event_id", start_us, limit), [namespace_id])]
+
+
+def _first_unsequenced_time(namespace_id: str, tx: Tx, start_us: int) -> int | None:
+    row = tx.row(_unsequenced_sql(tx, "created_at", start_us, 1), [namespace_id])
+    return None if row is None else int(row[0])
+
+
+def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> str:
     index = tx.dialect.force_unique_index("event_position_unique")
+    start = "" if start_us is None else f" AND event_id >= '{ids.id_floor(start_us)}'"
     order = tx.dialect.oldest_first("event_id")
-    sql = f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL{order} LIMIT {limit}"
-    return [event_id for (event_id,) in tx.rows(sql, [namespace_id])]
+    where = f"namespace_id = %s AND position IS NULL{start}"
+    return f"SELECT {column} FROM orbit_event{index} WHERE {where}{order} LIMIT {limit}"
 
 
 def _unsequenced(tx: Tx, namespace_id: str, limit: int) -> set[_Unsequenced]:
     """A batch of events without a position, plus all later ones of the same tasks, so that the order of one task's
     events does not depend on where the batch ends."""
+    may_skip_events = bookmarks.has_old_snapshot  # A task's earlier event can then be below the bookmark.
     event_ids = _unsequenced_ids(tx, namespace_id, limit)
     if not event_ids:
         return set()
@@ -138,7 +153,8 @@ def _unsequenced(tx: Tx, namespace_id: str, limit: int) -> set[_Unsequenced]:
     rows = tx.rows(f"{select}{by_id} WHERE position IS NULL AND {of_batch}", event_ids)
     task_ids = sorted({task_id for _, _, task_id, _ in rows})
     of_tasks = f"task_id IN ({dialect.placeholders(task_ids)}) AND event_id >= %s"
-    rows += tx.rows(f"{select}{by_task} WHERE position IS NULL AND {of_tasks}", [*task_ids, min(event_ids)])
+    first_id = "" if may_skip_events else min(event_ids)
+    rows += tx.rows(f"{select}{by_task} WHERE position IS NULL AND {of_tasks}", [*task_ids, first_id])
     return {_Unsequenced(*row) for row in rows}
 
 

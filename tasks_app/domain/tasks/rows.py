@@ -167,26 +167,6 @@ def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[
     return tuple(sorted(map(from_columns, rows), key=attrgetter("attempt_id")))
 
 
-def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
-    """Returns (application_id, oldest `wake_at`) for applications with due tasks, using one index seek for each."""
-    return [(application_id, int(at)) for application_id, at in tx.rows(due_by_application_sql(tx, "%s"), [now_us])]
-
-
-def due_by_application_sql(tx: Tx, until: str) -> str:
-    """The query of `due_by_application`, with the columns `application_id` and `at`. `until` is an SQL constant."""
-    index = tx.dialect.force_index("task_to_wake")
-    if tx.dialect.has_loose_index_scan:  # a subquery for each application would read all of its tasks
-        return (
-            f"SELECT application_id, MIN(wake_at) AS at FROM orbit_task{index} WHERE wake_at <= {until}"
-            " GROUP BY application_id"
-        )
-    return (
-        "SELECT application_id, at FROM (SELECT a.application_id, (SELECT MIN(t.wake_at) FROM orbit_task t"
-        f"{index} WHERE t.application_id = a.application_id AND t.wake_at <= {until}) AS at FROM orbit_application a)"
-        " AS due WHERE at IS NOT NULL"
-    )
-
-
 def lock_own(tx: Tx, principal: Principal, task_id: str) -> TaskRow:
     """Locks a task of the principal's namespace. Raises NotFound; PermissionDenied if its queue is out of scope."""
     row = lock(tx, [task_id]).get(task_id)

@@ -17,6 +17,7 @@ from django.db.models import F, QuerySet, Sum, Window
 from django.db.models.functions import RowNumber
 
 from tasks_app import models
+from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.reports import attention, snapshots, statistics
 from tasks_app.domain.reports.attention import AttentionSummary, QueueLoad, Tier
@@ -298,6 +299,8 @@ def _applications() -> tuple[ApplicationLoad, ...]:
 
 def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
     """Compares the next few queues. A drift is kept until its queue is compared again."""
+    if bookmarks.has_old_snapshot:  # An exact count would step over every task that has ended since.
+        return before.drifts, before.drift_after
     queues = Queue.objects.filter(queue_id__gt=before.drift_after, unfinished__lte=DRIFT_ROWS).order_by("queue_id")
     queue_ids = list(queues.values_list("queue_id", flat=True)[:DRIFT_QUEUES])
     drifts = [drift for drift in before.drifts if drift.queue_id not in queue_ids]

@@ -12,11 +12,11 @@ from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import capacity as claim_capacity
-from tasks_app.domain.tasks.claims import key_candidates, ready_index
+from tasks_app.domain.tasks.claims import fronts, key_candidates, ready_index
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_urgent
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.states import Lane, TaskState
+from tasks_app.states import Lane
 
 _READ_AHEAD_TASKS = 32
 
@@ -29,8 +29,11 @@ def read_with_capacity(ledger: Ledger, request: ClaimRequest, grants: Grants) ->
     """
     tx = ledger.tx
     ranges = ready_index.ranges_of(request.claimant, request.queue_ids)
-    if ready_index.has_few_seeks(ranges):
-        seeks = ready_index.all_seeks(ranges)
+    seeks = ready_index.direct_seeks(tx, ranges)
+    if seeks == []:
+        capacity, _ = _capacity_and_rows(ledger, request, grants)
+        return capacity, []
+    if seeks is not None:
         rows_query = ready_index.rows_query(tx, seeks, request.limit, request.max_urgent, tried=0)
         capacity, (index_rows,) = _capacity_and_rows(ledger, request, grants, rows_query)
         seeks = [seek for seek in seeks if seek.handler_ref not in capacity.paused_handlers]
@@ -68,9 +71,8 @@ def read(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Colle
     )
     if not any(ranges.values()):
         return []
-    if ready_index.has_few_seeks(ranges):
-        seeks = ready_index.all_seeks(ranges)
-    else:
+    seeks = ready_index.direct_seeks(tx, ranges)
+    if seeks is None:
         bounds = tx.queries(*ready_index.bounds_queries(tx, ranges))
         seeks = ready_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
     return _read_seeks(ledger, seeks, capacity, tried)
@@ -139,7 +141,9 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
 
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
-    """Whether any of the queues has a ready task. It ignores limits, because a claim must report those."""
+    """Whether any of the queues may have a ready task. It ignores limits, because a claim must report those."""
+    if (known := fronts.current()) is not None:
+        return any(map(known.may_have_tasks, queue_ids))
     with reading() as tx:
         first_task = (
             f"SELECT 1 FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
@@ -150,20 +154,22 @@ def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
 
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
-    """Returns the queues that are neither paused nor full and have a task that some worker could claim."""
-    wanted = sorted(queue_ids)
+    """Returns the queues that are neither paused nor full and may have a task that some worker could claim."""
+    known = fronts.current()
+    wanted = sorted(queue_ids if known is None else filter(known.may_have_tasks, queue_ids))
     if not wanted:
         return []
     with reading() as tx:
         index = tx.dialect.force_index("task_to_claim")
         # A scalar subquery: as an EXISTS it may be turned into a join that reads the whole queue.
         has_work = " OR ".join(
-            f"(SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = %s AND lane = %s LIMIT 1) = 1"
-            for _ in (Lane.OPEN, Lane.KEYED)
+            f"(SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = 'READY' AND lane = {lane.value}"
+            " LIMIT 1) = 1"
+            for lane in (Lane.OPEN, Lane.KEYED)
         )
-        rows = tx.rows(
+        sql = (
             "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
-            f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND {HAS_FREE_PERMIT_SQL} AND ({has_work})",
-            [*wanted, TaskState.READY.value, Lane.OPEN.value, TaskState.READY.value, Lane.KEYED.value],
+            f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND {HAS_FREE_PERMIT_SQL}"
         )
+        rows = tx.rows(f"{sql} AND ({has_work})" if known is None else sql, wanted)
     return [queue_id for (queue_id,) in rows]

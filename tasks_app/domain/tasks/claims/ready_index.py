@@ -9,10 +9,12 @@ group, `tier` sorts first. It is below 0 for urgent tasks (see `Candidate`).
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Sequence
+from itertools import product
 from typing import Any, NamedTuple
 
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.claims import fronts
 from tasks_app.domain.tasks.claims.values import Candidate
 from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Lane
@@ -42,12 +44,15 @@ def without(ranges: Ranges, handler_refs: Collection[int]) -> Ranges:
     return {queue_lane: [ref for ref in refs if ref not in handler_refs] for queue_lane, refs in ranges.items()}
 
 
-def has_few_seeks(ranges: Ranges) -> bool:
-    """Whether reading `all_seeks` is cheaper than first finding the `seeks_with_work`."""
-    return 0 < sum(map(len, ranges.values())) <= _DIRECT_SEEKS_MAX
+def direct_seeks(tx: Tx, ranges: Ranges) -> list[Seek] | None:
+    """Returns the seeks to read, or None if it is cheaper to find the `seeks_with_work` first."""
+    if (known := fronts.current()) is not None:
+        known.place_announced(tx, {queue_id for queue_id, _ in ranges})
+        return [seek for seek in _all_seeks(ranges) if known.of(*seek)]
+    return _all_seeks(ranges) if sum(map(len, ranges.values())) <= _DIRECT_SEEKS_MAX else None
 
 
-def all_seeks(ranges: Ranges) -> list[Seek]:
+def _all_seeks(ranges: Ranges) -> list[Seek]:
     """Returns a seek for every handler in every range."""
     return [Seek(queue_id, lane, ref) for (queue_id, lane), handler_refs in ranges.items() for ref in handler_refs]
 
@@ -64,16 +69,24 @@ def rows_query(
     select = (
         f"SELECT tier, dispatch_at, available_at, task_id, queue_id, handler_ref FROM orbit_task{index}"
         f" WHERE queue_id = %s AND state = 'READY'{' AND fairness_key IS NULL' if keyless else ''}"
-        " AND lane = %s AND handler_ref = %s{urgency}"
+        " AND lane = %s AND handler_ref = %s{start}{urgency}"
         f" ORDER BY {key_order}tier, dispatch_at, available_at, task_id LIMIT %s"
     )
     selects: list[str] = []
     params: list[Any] = []
     for seek in seeks:
-        for urgency, limit in urgency_limits(wanted, urgent_left):
-            selects.append(select.format(urgency=urgency))
+        for start, (urgency, limit) in product(_starts(seek), urgency_limits(wanted, urgent_left)):
+            selects.append(select.format(start=start, urgency=urgency))
             params += [*seek, limit + tried]
     return tx.dialect.union_all(selects) if len(selects) > 1 else selects[0], params
+
+
+def _starts(seek: Seek) -> list[str]:
+    """Returns a condition for each part of the seek's group that must be read."""
+    known = fronts.current()
+    if known is None:
+        return [""]
+    return [f" AND tier = {tier} AND dispatch_at >= {at}" for tier, at in known.of(*seek).items()] or [" AND FALSE"]
 
 
 def candidates_of(rows: Sequence[tuple[Any, ...]], paused_handlers: Collection[int] = ()) -> list[Candidate]:

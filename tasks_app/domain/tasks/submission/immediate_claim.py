@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.attempts.starting import Grants
-from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.claims import claims, fronts
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
@@ -57,6 +57,8 @@ class ImmediateClaim:
             return set()
         try:
             ledger.flush(is_last=False)
+            for task in new_tasks:  # Their hints follow the commit.
+                fronts.note_ready(task.queue_id, task.task_id)
             with telemetry.CLAIM_SECONDS.time():
                 outcome = self._unconfirmed = _claim_and_flush(ledger, self._turn.request)
         except Exception:

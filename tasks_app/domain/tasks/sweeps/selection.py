@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.domain.tasks.rows import due_by_application
+from tasks_app.domain.tasks.wake_index import after_bookmark, due_by_application
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application
 from tasks_app.runtime.failure_backoff import FailureBackoff
@@ -130,7 +130,7 @@ def _read_due(tx: Tx, limits: Mapping[str, int]) -> list[DueTask]:
     """Reads the oldest due tasks of each application, up to its limit, in one query and without locks."""
     select_one = (
         f"SELECT application_id, task_id FROM orbit_task{tx.dialect.force_index('task_to_wake')}"
-        " WHERE application_id = %s AND wake_at <= %s ORDER BY wake_at LIMIT %s"
+        f" WHERE application_id = %s AND wake_at <= %s{after_bookmark()} ORDER BY wake_at LIMIT %s"
     )
     params = [value for application_id, limit in limits.items() for value in (application_id, tx.now_us, limit)]
     rows = tx.rows(tx.dialect.union_all([select_one] * len(limits)), params)

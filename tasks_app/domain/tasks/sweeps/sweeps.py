@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks import restored, stopping
+from tasks_app.domain.tasks import restored, stopping, wake_index
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
 from tasks_app.domain.tasks.inquiry_rows import Declarations
-from tasks_app.domain.tasks.rows import TaskRow, due_by_application_sql, lock
+from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
 from tasks_app.domain.tasks.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
 from tasks_app.domain.tasks.transitions import Ledger
@@ -20,8 +20,6 @@ from tasks_app.domain.tasks.workflows import waits
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import NOT_STARTED, EventType, TaskState
-
-_END_OF_TIME_US = 2**62
 
 _selector = BatchSelector()  # remembers which tenant is next, and which tasks to skip for now
 
@@ -50,7 +48,7 @@ def next_sweep_sql(tx: Tx) -> str:
     """A query for the time from which sweeps are needed, which is shortly before the first task is due."""
     if _selector.expected:  # This node must wake its workers, even if another node has swept the tasks.
         return "SELECT 0"
-    return f"SELECT MIN(at) - {LOOKAHEAD_US} FROM ({due_by_application_sql(tx, str(_END_OF_TIME_US))}) AS earliest"
+    return f"SELECT ({wake_index.next_due_sql(tx, LOOKAHEAD_US)}) - {LOOKAHEAD_US}"
 
 
 def _sweep_batch(due: Sequence[DueTask]) -> int:

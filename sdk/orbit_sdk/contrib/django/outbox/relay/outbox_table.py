@@ -5,25 +5,34 @@ they need index hints: with stale statistics, MySQL takes a large table for a sm
 no hints, and its statistics usually say that no entry is pending, so some conditions are hidden from its planner.
 """
 
+import logging
+import math
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
-from django.db import connections
+from django.db import ProgrammingError, connections
 from django.db.models.deletion import Collector
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.shared.bookmarks import Bookmarks
 from orbit_sdk.shared.outbox.cancels import behind_cancels_statement
 from orbit_sdk.shared.outbox.erasures import DUE_ERASURES
 from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.pruning import SentEntry, sent_query
 from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
 
+_log = logging.getLogger("orbit_sdk.outbox")
+BOOKMARK_SECONDS = 1.0  # between two refreshes
+_USUAL_COMMIT_SECONDS = 2.0
+
 _ENTRIES = "orbit_outbox_outboxentry"
 # Either can be the better one: most pending entries may be postponed, or belong to another destination.
 _DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
 _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
+_PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM orbit_outbox_outboxcommand c WHERE {_PENDING_AND_DUE}"
 # Signals for an entry that Orbit refused wait until it is sent again.
 # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
@@ -79,10 +88,25 @@ class OutboxTable(Table[DueEntry]):
     def __init__(self, using: str, destination: str) -> None:
         self._using = using
         self._destination = destination
+        self.bookmarks = Bookmarks(self.execute)
+        self._refresh_at = 0.0
+
+    def refresh_bookmark(self) -> None:
+        """A relay that keeps running calls this before each round."""
+        if time.monotonic() < self._refresh_at or connections[self._using].vendor != "postgresql":
+            return
+        try:
+            self.bookmarks.refresh()
+            self._refresh_at = time.monotonic() + BOOKMARK_SECONDS
+        except ProgrammingError as error:  # An administrator can revoke access to the list of sessions.
+            _log.warning("Old snapshots will slow the outbox, because they cannot be detected: %s", error)
+            self._refresh_at = math.inf
 
     def find_work(self, limit: int) -> Work:
         """The oldest due entries, in any order. This one statement is all that polling an idle outbox costs."""
         source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
+        if start := self._after_bookmark():  # Only the index by age can seek it.
+            source = f"{_ENTRIES} WHERE {_PENDING_BY_AGE}{start} AND next_attempt_at <= %s"
         return self._work(f"{source} ORDER BY {', '.join(BY_AGE)} LIMIT {limit:d}")
 
     def find_backlog(self, order: Order, limit: int) -> Work:
@@ -92,7 +116,7 @@ class OutboxTable(Table[DueEntry]):
         if vendor == "sqlite" and order == BY_PRIORITY:
             table = self._by_index("orbit_outbox_urgent")  # Without statistics, SQLite would sort the whole backlog.
         elif vendor == "postgresql" and order == BY_AGE:  # The indexes with the destination have other orders.
-            pending = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
+            pending = _PENDING_BY_AGE + self._after_bookmark()
         ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
         keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
         return self._work(
@@ -270,8 +294,21 @@ class OutboxTable(Table[DueEntry]):
         """The condition for a destination's pending entries. If PostgreSQL expected few, it would sort them all."""
         if connections[self._using].vendor == "postgresql":
             # The last test admits the partial indexes.
-            return "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
+            pending = "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
+            return pending + self._after_bookmark()
         return "state = 'PENDING' AND destination = %s"
+
+    def _after_bookmark(self) -> str:
+        """A further condition that skips dead rows. PostgreSQL would take a plain range for small, and sort it."""
+        start = self.bookmarks.place("pending", self._find_bookmark)
+        return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
+
+    def _find_bookmark(self, previous: str | None) -> str:
+        """Read the whole range, because the project's transactions can take any time to commit."""
+        first = f"SELECT next_attempt_at FROM {_ENTRIES} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
+        latest = self.timestamp(seconds=-_USUAL_COMMIT_SECONDS)
+        ((start,),) = self._rows(f"SELECT LEAST(({first}), %s)::text", [self._destination, latest])
+        return str(start)
 
     def _in_state(self, state: str) -> str:
         """A test of the state. If PostgreSQL expected no such entries, it would read them all to find a few."""

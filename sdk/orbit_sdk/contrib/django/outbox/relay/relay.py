@@ -153,6 +153,7 @@ class Relay:
                 pacer.begin_round()
                 try:
                     with own_statements():
+                        self._table.refresh_bookmark()
                         done = self.run_once()
                         is_cut_off = self._outage.is_detected and not done.sent
                         if not is_cut_off:

@@ -1,0 +1,77 @@
+"""Lets ordered reads skip the dead rows that an old snapshot keeps (docs/internals/decisions/old-snapshots.md).
+
+A bookmark is the place in an index range where its live rows began when they were last looked for. There are bookmarks
+only on PostgreSQL, and only while a snapshot is old.
+"""
+
+import time
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+Place = TypeVar("Place")
+
+CHECK_SECONDS: Final = 10.0  # between two searches for an old snapshot
+UNUSED_SECONDS: Final = 60.0  # after which a bookmark is dropped
+_CHECKS_UNTIL_OLD: Final = 2
+_TRANSACTIONS_MIN: Final = 100  # Fewer leave too few dead rows to matter.
+
+# The next transaction ID, and the age of the oldest one that anything in this database needs. This statement's own
+# snapshot covers the writers in all databases. A standby's session has no database.
+_HORIZON: Final = """
+    SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, GREATEST(
+        (SELECT MAX(age(backend_xmin)) FROM pg_stat_activity WHERE (datname IS NULL OR datname = current_database())
+            AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)),
+        (SELECT MAX(age(xmin)) FROM pg_replication_slots), 0)
+"""
+
+
+@dataclass(slots=True)
+class _Bookmark(Generic[Place]):
+    find: Callable[[Place | None], Place]
+    place: Place | None = None
+    used_at: float = 0.0
+
+
+class Bookmarks:
+    """The bookmarks in one database. Any thread may use them, and one thread must keep calling `refresh`."""
+
+    def __init__(self, query: Callable[[str], Sequence[Sequence[Any]]]) -> None:
+        self.has_old_snapshot = False
+        self._query = query
+        self._bookmarks: dict[Hashable, _Bookmark[Any]] = {}
+        self._next_ids: deque[int] = deque(maxlen=_CHECKS_UNTIL_OLD + 1)  # as of the last checks
+        self._check_at = 0.0
+
+    def place(self, name: Hashable, find: Callable[[Place | None], Place]) -> Place | None:
+        """Where a read of the range `name` may start, or None if it must start at the beginning. Sends no statement.
+
+        Each `refresh` calls `find` with the previous place, which also reveals the rows that were committed below it.
+        """
+        if not self.has_old_snapshot:
+            return None
+        bookmark: _Bookmark[Place] = self._bookmarks.setdefault(name, _Bookmark(find))
+        bookmark.used_at = time.monotonic()
+        return bookmark.place
+
+    def refresh(self) -> None:
+        """Find every place again. After an error there is none, because an outdated one could hide rows."""
+        try:
+            if time.monotonic() >= self._check_at:
+                self.check_snapshots()
+            for name, bookmark in self._bookmarks.copy().items():
+                if self.has_old_snapshot and time.monotonic() < bookmark.used_at + UNUSED_SECONDS:
+                    bookmark.place = bookmark.find(bookmark.place)
+                else:
+                    del self._bookmarks[name]
+        except Exception:
+            self._bookmarks.clear()
+            raise
+
+    def check_snapshots(self) -> None:
+        self._check_at = time.monotonic() + CHECK_SECONDS
+        ((next_id, age),) = self._query(_HORIZON)
+        self._next_ids.append(next_id)
+        has_lasted = len(self._next_ids) > _CHECKS_UNTIL_OLD and next_id - age <= self._next_ids[0]
+        self.has_old_snapshot = has_lasted and age >= _TRANSACTIONS_MIN

@@ -1,0 +1,114 @@
+"""Keeps the bookmark of the claim index: where the READY tasks of each queue, lane, handler and tier begin.
+
+A task can become READY at any place. One that a hint announces moves its front before the next claim, and a scan in
+each cycle finds the others.
+"""
+
+import threading
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+from tasks_app.databases import dialect
+from tasks_app.databases.bookmarks import bookmarks
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.states import Lane
+
+_Starts = dict[str, dict[tuple[int, int], dict[int, int]]]  # queue -> (lane, handler) -> tier -> `dispatch_at`
+_COLUMNS = "queue_id, lane, handler_ref, tier, dispatch_at"
+
+
+def current() -> "Fronts | None":
+    """None unless a snapshot is old."""
+    return bookmarks.place("task_to_claim", _scanned)
+
+
+def note_hint(hint: Hint) -> None:
+    if hint.kind is HintKind.WORK_ADDED and hint.task_id:
+        note_ready(hint.queue_id, hint.task_id)
+
+
+def note_ready(queue_id: str, task_id: str) -> None:
+    if (fronts := current()) is not None:
+        fronts.announce(queue_id, task_id)
+
+
+class Fronts:
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._starts: _Starts = {}
+        self._announced: defaultdict[str, set[str]] = defaultdict(set)  # by queue, the tasks whose place is not known
+        self._placed: list[Sequence[Any]] = []  # the rows of announced tasks that a running scan may not see
+
+    def may_have_tasks(self, queue_id: str) -> bool:
+        return queue_id in self._starts or bool(self._announced.get(queue_id))
+
+    def of(self, queue_id: str, lane: int, handler_ref: int) -> dict[int, int]:
+        """Returns the first `dispatch_at` of each tier that may have tasks."""
+        return self._starts.get(queue_id, {}).get((lane, handler_ref), {}).copy()
+
+    def announce(self, queue_id: str, task_id: str) -> None:
+        with self._lock:
+            self._announced[queue_id].add(task_id)
+
+    def place_announced(self, tx: Tx, queue_ids: Collection[str]) -> None:
+        with self._lock:
+            task_ids = [task_id for queue_id in queue_ids for task_id in self._announced.pop(queue_id, ())]
+        if not task_ids:
+            return
+        # The state does not matter: a claim that has taken the task may still be rolled back.
+        rows = tx.rows(
+            f"SELECT {_COLUMNS} FROM orbit_task WHERE task_id IN ({dialect.placeholders(task_ids)})", task_ids
+        )
+        with self._lock:
+            self._placed += rows
+            _include(self._starts, rows)
+
+    def scan(self) -> None:
+        """Finds all fronts again, and wakes the workers of the queues in which a task was hidden."""
+        with self._lock:
+            self._placed = []
+            covered = {queue_id: set(task_ids) for queue_id, task_ids in self._announced.items()}
+        with reading() as tx:
+            rows = tx.rows(_first_rows_sql(tx))
+        with self._lock:
+            with_hidden_tasks = _include(self._starts, rows)
+            starts: _Starts = {}
+            _include(starts, [*rows, *self._placed])
+            self._starts = starts
+            for queue_id, task_ids in covered.items():
+                self._announced[queue_id] -= task_ids
+        publish(*(Hint(HintKind.WORK_ADDED, queue_id=queue_id) for queue_id in with_hidden_tasks))
+
+
+def _scanned(previous: Fronts | None) -> Fronts:
+    fronts = previous or Fronts()
+    fronts.scan()
+    return fronts
+
+
+def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
+    """Moves the fronts back to these rows where necessary. Returns the queues in which it was."""
+    moved = set()
+    for queue_id, lane, handler_ref, tier, dispatch_at in rows:
+        claimable_lane = Lane.KEYED.value if lane == Lane.HELD else lane  # No hint names the task that gets a key.
+        tiers = starts.setdefault(queue_id, {}).setdefault((claimable_lane, handler_ref), {})
+        if tier not in tiers or dispatch_at < tiers[tier]:
+            tiers[tier] = dispatch_at
+            moved.add(queue_id)
+    return moved
+
+
+def _first_rows_sql(tx: Tx) -> str:
+    """Selects the first row of each group. It passes a dead row at most once, and skips the empty queues."""
+    next_group = (
+        f"SELECT {_COLUMNS} FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
+        " WHERE queue_id = f.queue_id AND state = 'READY'{} ORDER BY lane, handler_ref, tier, dispatch_at LIMIT 1"
+    )
+    after = " AND (lane, handler_ref, tier) > (f.lane, f.handler_ref, f.tier)"
+    return (
+        "SELECT * FROM (WITH RECURSIVE fronts AS ("
+        f"SELECT t.* FROM orbit_queue f, LATERAL ({next_group.format('')}) t WHERE f.unfinished > f.running"
+        f" UNION ALL SELECT t.* FROM fronts f, LATERAL ({next_group.format(after)}) t) SELECT * FROM fronts) found"
+    )

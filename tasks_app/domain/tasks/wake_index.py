@@ -1,0 +1,44 @@
+"""Reads the index of `wake_at`, which lists each application's tasks by when their next transition is due."""
+
+from tasks_app.databases.bookmarks import start_time
+from tasks_app.databases.transactions import Tx
+
+_END_OF_TIME_US = 2**62
+
+
+def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
+    """Returns (application_id, oldest `wake_at`) for applications with due tasks, using one index seek for each."""
+    rows = tx.rows(_earliest_sql(tx, f"wake_at <= %s{after_bookmark()}"), [now_us])
+    return [(application_id, int(at)) for application_id, at in rows if at is not None]
+
+
+def next_due_sql(tx: Tx, within_us: int) -> str:
+    """A query for the first `wake_at`. It may give NULL if that is more than `within_us` away."""
+    start = after_bookmark()
+    # Ended tasks leave their leases and deadlines behind, so there are dead rows in the future too.
+    until = f"(SELECT {tx.now_sql} + {within_us})" if start else str(_END_OF_TIME_US)
+    return f"SELECT MIN(at) FROM ({_earliest_sql(tx, f'wake_at <= {until}{start}')}) AS earliest"
+
+
+def after_bookmark() -> str:
+    """A further condition that skips the dead rows of an old snapshot, if there is one."""
+    start_us = start_time("task_to_wake", _first_due)
+    return "" if start_us is None else f" AND wake_at >= {start_us}"
+
+
+def _first_due(tx: Tx, start_us: int) -> int | None:
+    rows = tx.rows(_earliest_sql(tx, "wake_at BETWEEN %s AND %s"), [start_us, tx.now_us])
+    return min((at for _, at in rows if at is not None), default=None)
+
+
+def _earliest_sql(tx: Tx, condition: str) -> str:
+    """Selects `application_id` and `at`, which can be NULL. A filter would make PostgreSQL read twice."""
+    index = tx.dialect.force_index("task_to_wake")
+    if tx.dialect.has_loose_index_scan:  # a subquery for each application would read all of its tasks
+        tasks = f"orbit_task{index} WHERE {condition}"
+        return f"SELECT application_id, MIN(wake_at) AS at FROM {tasks} GROUP BY application_id"
+    return (
+        f"SELECT a.application_id, (SELECT wake_at FROM orbit_task t{index}"
+        f" WHERE t.application_id = a.application_id AND {condition} ORDER BY wake_at LIMIT 1) AS at"
+        " FROM orbit_application a"
+    )

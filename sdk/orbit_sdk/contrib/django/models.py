@@ -149,6 +149,22 @@ class FeedPosition(models.Model):
     objects: models.Manager[FeedPosition] = models.Manager()
 
 
+class JobLease(models.Model):
+    """Which process does a job that the copies of `manage.py orbit` share (see `leases`)."""
+
+    job: Text = models.CharField(max_length=150, primary_key=True)
+    holder: Text = models.CharField(max_length=300, help_text="HOSTNAME:PID:TOKEN; empty after a release")
+    is_busy: models.Field[bool, bool] = models.BooleanField(
+        default=False, help_text="whether the holder has a stream of work"
+    )
+    renewed_at: Timestamp = models.DateTimeField(help_text="by the database's clock")
+    wanted_at: models.Field[datetime | None, datetime | None] = models.DateTimeField(
+        null=True, help_text="when a standby last announced itself"
+    )
+
+    objects: models.Manager[JobLease] = models.Manager()
+
+
 class CompletionRecord(models.Model):
     """The result of an atomic task or step, committed together with its writes."""
 

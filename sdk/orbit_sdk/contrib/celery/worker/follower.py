@@ -9,7 +9,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from celery import Celery
 from django.db.models import QuerySet
@@ -20,10 +20,11 @@ from orbit_sdk.contrib.celery import deliveries, revocations, statements
 from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
+from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.pooling import release_connections, release_pooled_connections
-from orbit_sdk.contrib.django.worker.polling import poll
+from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound
@@ -53,11 +54,12 @@ _PAUSES = {
 
 
 class Follower:
-    """A background job of each worker. Several can run at once."""
+    """A background job of each worker. One at a time has the lease, but several can run at once."""
 
     def __init__(self, app: Celery, client: OrbitClient) -> None:
         self._app = app
         self._client = client
+        self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
         self._routine_at = 0.0
         self._prune_at = 0.0
         self._batches: deque[tuple[list[int], float]] = deque()  # the outbox entries of canceled tasks, and their claim
@@ -71,7 +73,13 @@ class Follower:
                 self._settle_batch()
             return 0.0 if is_behind else pause_after(events)
 
-        poll(stopping, check, "update Celery's results", release=release_pooled_connections)
+        def check_in_turn() -> float:
+            pause = in_turn(self._lease, check)
+            # No other process knows the batches that this one has claimed.
+            return 0.0 if self._lease.is_standby and self._settle_batch() else pause
+
+        with closing(self._lease):
+            poll(stopping, check_in_turn, "update Celery's results", release=release_pooled_connections)
 
     def catch_up(self) -> None:
         while (
@@ -177,6 +185,7 @@ class Follower:
         except (Exception, SystemExit):  # Hooks and backends can raise anything, and other tasks must not wait.
             _log.exception("Celery's result of task %s cannot be updated yet.", delivery.task_id or reference)
             release_connections()
+            self._lease.record_failure()  # Another copy may be able to reach the result backend.
             return
         if next_check is NextCheck.NEVER:
             row.filter(task_id=delivery.task_id).delete()

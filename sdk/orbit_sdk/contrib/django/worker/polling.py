@@ -7,12 +7,14 @@ from collections.abc import Callable
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
 
+from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.errors import OrbitError, PermissionDenied
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
 FAILURE_SECONDS = 5.0
+STANDBY_SECONDS = 1.0
 DENIED_SECONDS = 300.0
 
 
@@ -48,3 +50,17 @@ def poll(
             pause, last_failure = FAILURE_SECONDS, type(error)
         finally:
             release()
+
+
+def in_turn(lease: Lease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:
+    """Call `check` unless another process holds `lease`. Return the seconds to wait, as a check for `poll` does."""
+    lease.refresh(at_once=lease.is_standby)
+    if lease.is_standby:
+        return min(standby_seconds, lease.seconds_until_due)
+    try:
+        pause = check()
+    except Exception as error:
+        lease.record_failure(error)
+        raise
+    lease.record_success()
+    return pause

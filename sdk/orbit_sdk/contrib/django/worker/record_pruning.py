@@ -6,7 +6,9 @@ Orbit has no older task of its queue and handler. Every backup within the retent
 
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.models import QuerySet
@@ -16,12 +18,14 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.atomic.databases import has_records
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
-from orbit_sdk.contrib.django.worker.polling import poll
+from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import NotFound, PermissionDenied
 
 CHECK_SECONDS = 600.0
+LEASE_SECONDS = 1.5 * CHECK_SECONDS
 BATCH_SIZE = 500
 AGE_MIN = timedelta(days=90)  # After a restore, Orbit lacks the latest tasks until they are submitted again.
 CLOCK_MARGIN = timedelta(days=1)
@@ -40,8 +44,14 @@ class RecordPruner:
                     break
             return CHECK_SECONDS
 
-        if not stopping.wait(CHECK_SECONDS):
-            poll(stopping, check, "delete old completion records")
+        if stopping.wait(CHECK_SECONDS):
+            return
+        with closing(Lease(self._job, term_seconds=LEASE_SECONDS)) as lease:
+            check_in_turn = partial(in_turn, lease, check, standby_seconds=CHECK_SECONDS)
+            poll(stopping, check_in_turn, "delete old completion records")
+
+    def _job(self) -> str:
+        return job_name("pruning", self._client.credentials, _written_databases())
 
     def delete_batches(self) -> Iterator[int]:
         """Delete the obsolete records in every database, and yield the size of each batch."""

@@ -9,6 +9,8 @@ from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server import connection
@@ -70,11 +72,12 @@ class ProjectService:
         has_relay: bool,
         is_burst: bool = False,
         is_saturated: Callable[[], bool] = lambda: False,
+        is_draining: Callable[[], bool] = lambda: False,
     ) -> list[Job]:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
-            partial(settled.run, is_needed=lambda: self._tasks.uses_on_settled),
+            partial(settled.run, followed=self._tasks.names_with_on_settled),
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
             AdminMail(self.client, self._tasks.backend.options, self._alias).run,
             DatabaseWatch(is_routine=has_relay).run,
@@ -82,7 +85,10 @@ class ProjectService:
             project_schedules(self._tasks, self.client).run,
         ]
         if has_relay and not is_burst:
-            jobs.append(partial(self._relay().run, report=health.record_round, is_saturated=is_saturated))
+            relay = self._relay()
+            job = f"relay:{destination_of(self._alias)}"
+            lease = Lease(lambda: job, is_draining=is_draining)
+            jobs.append(partial(relay.run, report=health.record_round, is_saturated=is_saturated, _lease=lease))
         return jobs
 
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:

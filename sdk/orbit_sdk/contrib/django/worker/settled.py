@@ -9,7 +9,8 @@ several processes read the feed. The tasks of the project's Apps are followed in
 import logging
 import threading
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import closing
 from dataclasses import replace
 from typing import Any, cast
 
@@ -24,11 +25,12 @@ from orbit_sdk.contrib.django.defining.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
+from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
-from orbit_sdk.contrib.django.worker.polling import poll
+from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, project_task
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.typed_marks import payload_of, wrapped_arguments
@@ -59,15 +61,21 @@ class SettledTasks:
         self._alias = backend
         self._destination = destination_of(backend)
 
-    def run(self, stopping: threading.Event, is_needed: Callable[[], bool] = lambda: True) -> None:
-        """Read events while `is_needed()`, until `stopping` is set. After an error, the read is retried."""
+    def run(self, stopping: threading.Event, followed: Callable[[], Collection[str]] | None = None) -> None:
+        """Read events until `stopping` is set. After an error, the read is retried.
+
+        `followed` names the tasks that have `on_settled`. While there are none, nothing is read.
+        """
+        kind = f"on_settled:{self._destination}"
+        lease = Lease(lambda: job_name(kind, self._client.credentials, followed() if followed else ()))
 
         def read() -> float:
-            if not is_needed():
+            if followed is not None and not followed():
                 return IDLE_SECONDS
-            return pause_after(self.run_once(wait_ms=WAIT_MS))
+            return in_turn(lease, lambda: pause_after(self.run_once(wait_ms=WAIT_MS)))
 
-        poll(stopping, read, "enqueue on_settled tasks", release=release_pooled_connections)
+        with closing(lease):
+            poll(stopping, read, "enqueue on_settled tasks", release=release_pooled_connections)
 
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""

@@ -60,11 +60,14 @@ class ProjectTasks:
 
     @property
     def uses_on_settled(self) -> bool:
-        """Whether a task has `on_settled`, including tasks that were imported after the start."""
-        known = OrbitBackend.known_tasks.copy().items()
-        options = [options_of(task, self.backend) for (alias, _), task in known if alias == self.backend.alias]
-        options += [task.options for app in self.apps for task in app.tasks.values()]
-        return any(one.on_settled is not None for one in options)
+        return bool(self.names_with_on_settled())
+
+    def names_with_on_settled(self) -> set[str]:
+        """The tasks that have `on_settled`, including those that were imported after the start."""
+        known, own = OrbitBackend.known_tasks.copy().items(), self.backend.alias
+        options = [(name, options_of(task, self.backend)) for (alias, name), task in known if alias == own]
+        options += [(task.name, task.options) for app in self.apps for task in app.tasks.values()]
+        return {name for name, one in options if one.on_settled is not None}
 
     def register(self, handlers: Handlers) -> None:
         """Add every task to `handlers`. Raises ConfigError."""

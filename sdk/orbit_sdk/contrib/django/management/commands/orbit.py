@@ -219,7 +219,11 @@ class Command(BaseCommand):
             has_relay = not options["no_relay"] and service.may_relay()
             burst = service.burst(worker, health, has_relay=has_relay) if options["burst"] else None
             jobs = service.background_jobs(
-                health, has_relay=has_relay, is_burst=options["burst"], is_saturated=worker.is_saturated
+                health,
+                has_relay=has_relay,
+                is_burst=options["burst"],
+                is_saturated=worker.is_saturated,
+                is_draining=lambda: worker.is_draining,
             )
             release_connections()
             with health.watching(worker=True, relay=has_relay and burst is None):

@@ -20,10 +20,14 @@ class Pacer:
     ) -> None:
         self._wake_ups = wake_ups
         self._stopping = stopping
-        self._interval = interval
+        self.interval = interval
         self._is_saturated = is_saturated
         self._began_at = 0.0
         self._was_woken = True  # whether a wake-up announced the current round
+
+    @property
+    def was_woken(self) -> bool:
+        return self._was_woken
 
     def begin_round(self) -> None:
         self._began_at = time.monotonic()
@@ -32,18 +36,18 @@ class Pacer:
     def wait_for_work(self) -> None:
         """Pause after a round that achieved nothing."""
         was_woken_in_vain = self._was_woken
-        self._was_woken = self._wake_ups.wait(self._interval, self._stopping)
+        self._was_woken = self._wake_ups.wait(self.interval, self._stopping)
         if was_woken_in_vain:
             self._stopping.wait(self._left_of(GATHER_SECONDS))
 
     def wait_after_work(self, *, may_have_more: bool) -> None:
         """Pause after a round that sent something. If no wake-up announced that, none will announce what follows."""
         expects_wake_up = self._was_woken and not may_have_more
-        self._was_woken = expects_wake_up and self._wake_ups.wait(self._interval, self._stopping)
+        self._was_woken = expects_wake_up and self._wake_ups.wait(self.interval, self._stopping)
         self._stopping.wait(self._left_of(GATHER_SECONDS))
         while not may_have_more and (left := self._left_of(SATURATED_GATHER_SECONDS)) and self._is_saturated():
             if self._stopping.wait(min(left, GATHER_SECONDS)):
                 return
 
     def _left_of(self, seconds: float) -> float:
-        return max(0.0, self._began_at + min(seconds, self._interval) - time.monotonic())
+        return max(0.0, self._began_at + min(seconds, self.interval) - time.monotonic())

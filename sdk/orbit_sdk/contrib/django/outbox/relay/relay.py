@@ -29,12 +29,14 @@ from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.client.repeating import jittered
 from orbit_sdk.contrib.django.defining.submissions import find_same_call
 from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, retry_all
 from orbit_sdk.contrib.django.outbox.relay.command_relay import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, CommandRelay
 from orbit_sdk.contrib.django.outbox.relay.outages import ATTEMPTS_BEFORE_PROBE, Outage
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import BY_AGE, BY_PRIORITY, Changes, DueEntry, OutboxTable, Work
 from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
+from orbit_sdk.contrib.django.outbox.relay.turns import Turns
 from orbit_sdk.contrib.django.outbox.wakeups import WakeUps
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.encoding.wire import Answer, post
@@ -63,6 +65,7 @@ FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit reject
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
 WARNING_SECONDS = 60.0  # between two warnings about postponed entries
+STANDBY_CHECK_SECONDS = 10.0  # between two calls of `before_round` by a standby that finds no work
 PRUNE_SECONDS = 600.0
 PRUNE_ENTRIES = 500
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
@@ -128,6 +131,8 @@ class Relay:
         self._has_backlog = False
         self._prune_at = 0.0
         self._warn_at = 0.0
+        self._check_at = 0.0
+        self._turns: Turns | None = None
 
     def run(
         self,
@@ -137,6 +142,7 @@ class Relay:
         kept: timedelta | None = None,
         report: Callable[[RoundResult | OrbitError], None] = lambda outcome: None,
         is_saturated: Callable[[], bool] = lambda: False,
+        _lease: Lease | None = None,
     ) -> None:
         """Send what is due until `stopping` is set, and delete sent entries that are older than `kept`.
 
@@ -147,32 +153,46 @@ class Relay:
         While `is_saturated()` says that no slot is free, a stream of entries is gathered into larger batches.
         """
         guard_connections()
-        with closing(WakeUps(self._entries.db, self._destination)) as wake_ups:
-            pacer = Pacer(wake_ups, stopping, interval, is_saturated)
+        wake_ups = WakeUps(self._entries.db, self._destination)
+        with closing(Turns(_lease, wake_ups)) as turns:
+            self._turns = turns
+            # Another copy may have a free slot.
+            pacer = Pacer(wake_ups, stopping, interval, lambda: not turns.is_shared and is_saturated())
             while not stopping.is_set():
                 pacer.begin_round()
+                turns.was_woken = pacer.was_woken
+                was_excluded = turns.is_excluded
                 try:
                     with own_statements():
-                        self._table.refresh_bookmark()
+                        if turns.may_poll:
+                            self._table.refresh_bookmark()
                         done = self.run_once()
                         is_cut_off = self._outage.is_detected and not done.sent
-                        if not is_cut_off:
+                        if is_cut_off:
+                            turns.record_failure()
+                        else:
                             report(done)
-                        has_more_to_prune = self._prune_if_due(kept)
+                            turns.end_round(has_sent=done.sent > 0)
+                        has_more_to_prune = not turns.is_standby and self._prune_if_due(kept)
                 except (OrbitError, DatabaseError) as error:
                     # The entries stay PENDING, and are sent once that is fixed.
                     _log.error("the outbox cannot be sent: %s", error)
                     if isinstance(error, OrbitError):
                         report(error)
+                    turns.record_failure(error)
                     close_old_connections()
-                    wake_ups.close()
                     stopping.wait(FAILURE_SECONDS)
                     continue
                 release_pooled_connections()
                 if is_cut_off:
-                    wake_ups.close()
                     stopping.wait(OUTAGE_SECONDS)
                     continue
+                if turns.is_excluded:
+                    turns.stand_by(interval, stopping)
+                    continue
+                if was_excluded:  # The stream has ended, or its relay has.
+                    continue
+                pacer.interval = min(interval, turns.poll_seconds_max)
                 made_progress = done.seen > done.later
                 if has_more_to_prune or done.has_more_to_erase or (made_progress and done.seen >= self._batch):
                     continue
@@ -223,9 +243,10 @@ class Relay:
 
     def run_once(self) -> RoundResult:
         """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
-        self._before_round()
         self._outage.begin_round()
-        work = self._find_work()
+        work = self._work_in_turn()
+        if work is None:
+            return RoundResult()
         entries = self._batch_of(work)
         done = RoundResult(seen=len(entries))
         choice = self._bursts.choose(not_behind_cancels(self._table, entries))
@@ -241,6 +262,26 @@ class Relay:
         if work.has_erasures and not self._outage.is_detected:
             done.has_more_to_erase = self._erase_due()
         return done
+
+    def _work_in_turn(self) -> Work | None:
+        """None if the work is another relay's. A standby that no commit wakes puts off `before_round` while idle."""
+        turns = self._turns
+        checks_first = turns is None or not turns.only_polls or time.monotonic() >= self._check_at
+        if checks_first:
+            self._check()
+        if turns is not None and not turns.may_poll:
+            return None
+        work = self._find_work()
+        if turns is None or not (work.entries or work.has_commands or work.has_erasures):
+            return work
+        if not checks_first:
+            self._check()
+        return work if turns.may_send(len(work.entries) or 1) else None
+
+    def _check(self) -> None:
+        self._check_at = 0.0  # A check that raises is repeated in the next round.
+        self._before_round()
+        self._check_at = time.monotonic() + STANDBY_CHECK_SECONDS
 
     def _erase_due(self) -> bool:
         try:

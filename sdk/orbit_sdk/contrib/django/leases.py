@@ -1,0 +1,195 @@
+"""Chooses the process that does a job which all copies share (docs/internals/decisions/shared-jobs.md).
+
+A lease only saves work: a job runs unless another process is known to hold it. The job's own thread renews the lease,
+with single statements outside transactions, so a frozen job loses it and holds no lock.
+"""
+
+import hashlib
+import logging
+import math
+import os
+import secrets
+import socket
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from django.db import Error as DatabaseError
+from django.db import IntegrityError, ProgrammingError, router
+from django.db.models.functions import Now
+
+from orbit_sdk.contrib.django.models import JobLease, OutboxEntry
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.worker.databases.guard import own_statements
+
+_log = logging.getLogger("orbit_sdk.tasks")
+TERM_SECONDS = 4.0
+RENEW_TERMS = 0.4
+ANNOUNCE_TERMS = 5  # between two announcements that there is a standby
+WANTED_TERMS = 7  # for how long an announcement counts
+CLOCK_SKEW_SECONDS = 1.0  # A renewal that is further in the future came from another clock, as after a restore.
+NO_TABLE_SECONDS = 30.0  # between attempts, because the database logs each of them
+RECREATE_SECONDS = 600.0  # If a row vanishes, a dump may be loading, and a new row would collide with the dump's.
+FORGET_AFTER = timedelta(days=30)
+
+
+class _Row(NamedTuple):
+    """The ages are in seconds."""
+
+    holder: str = ""
+    is_busy: bool = False
+    age: float = math.inf
+    wanted_age: float = math.inf
+
+
+class Lease:
+    """One thread's part in the job that `job()` names. Close it after use. No method raises a database error."""
+
+    def __init__(
+        self,
+        job: Callable[[], str],
+        *,
+        term_seconds: float = TERM_SECONDS,
+        is_draining: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._name_job = job
+        self._job = ""
+        self._term = term_seconds
+        self._is_draining = is_draining
+        self._rows = JobLease.objects.using(router.db_for_write(OutboxEntry))
+        self._machine = f"{socket.gethostname()}:"
+        self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"
+        self._row = _Row()
+        self._due_at = self._retry_at = self._create_at = self._failed_at = -math.inf
+        self._has_failed = False
+        self._has_warned = False
+
+    @property
+    def is_held(self) -> bool:
+        return self._row.holder == self._name
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether another process holds the lease."""
+        return self._row.holder not in ("", self._name) and self._row.age < self._term
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether several processes want the job."""
+        return self.is_standby or self._row.wanted_age < WANTED_TERMS * self._term
+
+    @property
+    def is_busy(self) -> bool:
+        return self._row.is_busy and (self.is_held or self.is_standby)
+
+    @property
+    def is_on_this_machine(self) -> bool:
+        return self._row.holder.startswith(self._machine)
+
+    @property
+    def seconds_until_due(self) -> float:
+        return max(0.0, self._due_at - time.monotonic())
+
+    def refresh(self, *, at_once: bool = False, is_busy: bool = False) -> None:
+        """Read the lease, and take or renew it, if that is due. A busy process takes it from one that is not."""
+        now = time.monotonic()
+        if now < self._retry_at or (now < self._due_at and not at_once):
+            return
+        try:
+            self._read()
+            if not self._write(is_busy):
+                self._read()
+        except DatabaseError as error:
+            self._do_without(error)
+            return
+        self._has_warned = False
+        if self.is_standby:
+            self._due_at = now + self._term - self._row.age
+        else:
+            age = self._row.age if self.is_held and self.is_shared else 0.0
+            self._due_at = now + RENEW_TERMS * self._term - age
+
+    def record_failure(self, error: Exception | None = None) -> None:
+        """Leave the lease to others for some seconds, and until the job has succeeded here."""
+        self._has_failed, self._failed_at = True, time.monotonic()
+        if isinstance(error, DatabaseError):  # A release would probably fail too, and only after a long wait.
+            self._row, self._due_at = _Row(), -math.inf
+        self.close()
+
+    def record_success(self) -> None:
+        self._has_failed = False
+
+    def close(self) -> None:
+        if not self.is_held:
+            return
+        try:
+            with own_statements():
+                self._pass_to("")
+        except DatabaseError as error:
+            self._do_without(error)
+        release_pooled_connections()
+
+    def _read(self) -> None:
+        if (job := self._name_job()) != self._job:
+            self._job, self._create_at = job, -math.inf
+        found = self._rows.filter(job=job).values_list("holder", "is_busy", "renewed_at", "wanted_at", Now())
+        row = found.first()
+        if row is None and time.monotonic() >= self._create_at:
+            if unused := list(self._rows.filter(renewed_at__lt=Now() - FORGET_AFTER).values_list("job", flat=True)):
+                self._rows.filter(job__in=unused).delete()
+            with suppress(IntegrityError):  # Another process was first. `get_or_create` would open a transaction.
+                self._rows.create(job=job, renewed_at=Now())
+            row = found.first()
+        if row is None:
+            self._row = _Row()
+            return
+        self._create_at = time.monotonic() + RECREATE_SECONDS
+        holder, is_busy, renewed_at, wanted_at, now = row
+        self._row = _Row(holder, is_busy, _age(renewed_at, now), _age(wanted_at, now))
+
+    def _write(self, is_busy: bool) -> bool:
+        """Return False if another process has changed the lease first."""
+        row = self._row
+        if self._has_failed or time.monotonic() - self._failed_at < TERM_SECONDS or self._is_draining():
+            if self.is_held:
+                return self._pass_to("")
+        elif self.is_held:
+            is_due = row.age >= RENEW_TERMS * self._term or (is_busy and not row.is_busy)
+            if is_due and self.is_shared:  # A process that is alone writes nothing.
+                return self._pass_to(self._name, is_busy)
+        elif not self.is_standby or (is_busy and not row.is_busy):
+            return self._pass_to(self._name, is_busy)
+        if self.is_standby and row.wanted_age >= ANNOUNCE_TERMS * self._term:
+            self._rows.filter(job=self._job).update(wanted_at=Now())
+        return True
+
+    def _pass_to(self, holder: str, is_busy: bool = False) -> bool:
+        row = self._row
+        unchanged = self._rows.filter(job=self._job, holder=row.holder, is_busy=row.is_busy)
+        displaces = row.holder not in ("", self._name)  # The former holder may be alive, and is then a standby.
+        announcement = {"wanted_at": Now()} if displaces else {}
+        has_won = bool(unchanged.update(holder=holder, is_busy=is_busy, renewed_at=Now(), **announcement))
+        self._row = _Row(holder, is_busy, 0.0, 0.0 if displaces else row.wanted_age) if has_won else _Row()
+        return has_won
+
+    def _do_without(self, error: Exception) -> None:
+        if not self._has_warned:
+            _log.warning("Other copies may repeat the job %s, because its lease is unavailable: %s", self._job, error)
+        self._row, self._has_warned = _Row(), True
+        pause = NO_TABLE_SECONDS if isinstance(error, ProgrammingError) else RENEW_TERMS * self._term
+        self._retry_at = time.monotonic() + pause
+
+
+def job_name(kind: str, credentials: Credentials, abilities: Iterable[str]) -> str:
+    """Processes share a job only if they see the same tasks, and their code can do the same with them."""
+    parts = [credentials.credential_id or credentials.token, *sorted(abilities)]
+    digest = hashlib.sha256("\n".join(parts).encode()).hexdigest()
+    return f"{kind}:{digest[:12]}"
+
+
+def _age(moment: datetime | None, now: datetime) -> float:
+    seconds = math.inf if moment is None else (now - moment).total_seconds()
+    return math.inf if seconds < -CLOCK_SKEW_SECONDS else seconds

@@ -1,0 +1,93 @@
+"""Several copies of `manage.py orbit` do each shared job once. ORBIT_TEST_COPIES sets their number."""
+
+import os
+from collections import Counter
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.sdk.celery_project import celery_project
+from tests.support.sdk.node_project import SECONDS
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(600)]
+COPIES = int(os.environ.get("ORBIT_TEST_COPIES", "3"))
+ENTRIES = 96  # Full batches, because any relay may send a lone entry.
+TASKS = """
+import os
+from celery import shared_task, signals
+from django.db import transaction
+from orbit_sdk import OrbitClient
+from orbit_sdk.contrib.celery.models import Delivery
+from orbit_sdk.contrib.django import leases
+from orbit_sdk.contrib.django.models import JobLease
+from orbit_sdk.contrib.django.outbox.relay import turns
+
+# A stall of the test machine must not end a lease.
+leases.Lease.__init__.__kwdefaults__["term_seconds"] = turns.STREAM_SECONDS = 3600
+submit_tasks, events = OrbitClient.submit_tasks, OrbitClient.events
+
+def note(name, values):
+    with open(name, "a") as file:
+        file.write("".join(f"{value}\\n" for value in values))
+
+def noting_entries(self, items):
+    result = submit_tasks(self, items)
+    note("sent", [item.receipt.task_id for item in result.items if item.receipt])
+    return result
+
+def noting_endings(self, **options):
+    page = events(self, **options)
+    note("ended", [event.task_id for event in page.items if event.type.name == "SUCCEEDED"])
+    return page
+
+OrbitClient.submit_tasks, OrbitClient.events = noting_entries, noting_endings
+
+@shared_task(ignore_result=True)
+def work(number):
+    note("ran", [number])
+
+@transaction.atomic
+def send(count):
+    for number in range(count):
+        work.delay(number)
+
+def holders():
+    return {row.job.split(":")[0]: int(row.holder.split(":")[1]) for row in JobLease.objects.exclude(holder="")}
+"""
+# As after a rolling deploy, the first copy knows from its start that it is not alone.
+ANNOUNCE = "JobLease.objects.create(job='relay:', renewed_at=leases.Now(), wanted_at=leases.Now()).job"
+
+
+def test_each_entry_and_each_ending_is_handled_once_also_after_the_holders_stop(tmp_path):
+    def require_handled_once():
+        assert web(f"send({ENTRIES})") is None
+        eventually(lambda: web("Delivery.objects.count()") == 0, SECONDS)
+        for file in (tmp_path / name for name in ("sent", "ran", "ended")):
+            eventually(lambda file=file: file.exists() and len(set(file.read_text().split())) == ENTRIES, SECONDS)
+            assert Counter(Counter(file.read_text().split()).values()) == {1: ENTRIES}, file.name
+            file.unlink()
+
+    with ExitStack() as stack:
+        project = celery_project(tmp_path, stack, tasks=TASKS)
+        web = project.web()
+        assert web(ANNOUNCE) == "relay:"
+        copies = [project.start(f"copy{number}", "orbit", "--concurrency", "1") for number in range(COPIES)]
+        for copy in copies:
+            copy.wait_until_ready()
+        require_handled_once()
+
+        holders = web("holders()")
+        assert holders.keys() == {"relay", "celery"}
+        for copy in copies:
+            if copy.process.pid in holders.values():
+                copy.process.terminate()
+                assert copy.process.wait(SECONDS) == 0
+        eventually(lambda: len(web("holders()").items() - holders.items()) == 2, SECONDS)
+        require_handled_once()
+
+        for copy in copies:
+            copy.process.terminate()
+        for copy in copies:
+            assert copy.process.wait(SECONDS) == 0
+        assert web("holders()") == {}

@@ -6,6 +6,8 @@ events were read, which delays work by at most one scan cycle.
 This process's own commits have already published their hints, so their events are skipped. They are matched by task and
 state. The task alone is not enough: a task accepted here often finishes on another node a moment later, and a local
 worker may be waiting for its permit.
+
+An event announces work only if its task is still ready. The node that accepts a task has usually claimed it already.
 """
 
 import time
@@ -14,7 +16,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from tasks_app import ids
-from tasks_app.databases.transactions import reading
+from tasks_app.databases.transactions import Tx, reading
 from tasks_app.instants import US_PER_MS
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
@@ -27,6 +29,14 @@ OWN_SECONDS = 2.0
 
 _FREES_PERMITS = frozenset(TaskState) - LEASED
 
+# Subqueries by primary key alone, so that no plan can read a range of tasks. CASE skips those that are not needed.
+_OF_TASK = "FROM orbit_task t WHERE t.task_id = e.task_id"
+_DETAILS = (
+    "(SELECT n.application_id FROM orbit_namespace n WHERE n.namespace_id = e.namespace_id)",
+    f"CASE WHEN e.state = 'READY' THEN (SELECT CASE WHEN t.state = 'READY' THEN t.handler_ref END {_OF_TASK}) END",
+    f"CASE WHEN e.state <> 'RUNNING' AND e.type <> 'ACCEPTED' THEN (SELECT t.resource_ref {_OF_TASK}) END",
+)
+
 
 class TailEvent(NamedTuple):
     event_id: str
@@ -35,15 +45,19 @@ class TailEvent(NamedTuple):
     task_id: str
     type: str
     state: str
-    application_id: str
+    # The details are read only while other nodes write events, so that an idle or single node does not pay for them.
+    application_id: str = ""
+    ready_handler_ref: int | None = None  # None unless the event left the task ready, and it still is
+    resource_ref: int | None = None  # None unless the event may have freed a permit of the task's resource key
 
 
 class EventTail:
-    """The newest events of all namespaces. Only `read` runs in a thread, the rest in the event loop."""
+    """The newest events of all namespaces. Call `read` in a thread, and the rest in the event loop."""
 
     def __init__(self, load: Load = UNLOADED) -> None:
         self._load = load
         self._after: str | None = None
+        self._needs_details = False
         self._seen: OrderedDict[str, None] = OrderedDict()
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
@@ -66,20 +80,17 @@ class EventTail:
             if self._after is None:
                 self._after = ids.id_floor(tx.now_us)
                 return []
-            rows = tx.rows(
-                "SELECT event_id, namespace_id, queue_id, task_id, type, state,"
-                " (SELECT n.application_id FROM orbit_namespace n WHERE n.namespace_id = e.namespace_id)"
-                f" FROM orbit_event e WHERE event_id > %s ORDER BY event_id DESC LIMIT {ROWS_MAX}",
-                [min(self._after, floor)],
-            )
-        events = [TailEvent(*row) for row in reversed(rows)]
+            after, has_details = min(self._after, floor), self._needs_details
+            events = _newest(tx, after, with_details=has_details)
+            self._needs_details = not all(map(self._is_own, events))
+            if self._needs_details and not has_details:
+                events = _newest(tx, after, with_details=True)
         if events:
             self._after = max(self._after, events[-1].event_id)
         return events
 
     def to_hints(self, events: Iterable[TailEvent]) -> list[Hint]:
         """Returns the hints for those events, once per event."""
-        now = time.monotonic()
         found: list[Hint] = []
         for event in events:
             if event.event_id in self._seen:
@@ -87,21 +98,40 @@ class EventTail:
             self._seen[event.event_id] = None
             if len(self._seen) > ROWS_MAX * 4:
                 self._seen.popitem(last=False)
-            is_own = now - self._own.get((event.task_id, event.state), float("-inf")) < OWN_SECONDS
             # Cancellations and revocations are published even for local commits. A connection ignores duplicates.
             if event.type == EventType.CANCEL_REQUESTED:
                 found.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
             if event.state in (TaskState.CANCELED, TaskState.EXPIRED):
                 found.append(_hint(HintKind.ATTEMPT_REVOKED, event, detail=event.state))
-            if is_own:
+            if self._is_own(event):
                 continue
             found.append(_hint(HintKind.TASK_CHANGED, event))
-            if event.state == TaskState.READY:
+            if event.ready_handler_ref is not None:
                 found.append(_hint(HintKind.WORK_ADDED, event))
             if event.state in _FREES_PERMITS and event.type != EventType.ACCEPTED:
                 found.append(_hint(HintKind.PERMIT_FREED, event))
         return found
 
+    def _is_own(self, event: TailEvent) -> bool:
+        return time.monotonic() - self._own.get((event.task_id, event.state), float("-inf")) < OWN_SECONDS
+
+
+def _newest(tx: Tx, after: str, *, with_details: bool) -> list[TailEvent]:
+    columns = ", ".join(["event_id, namespace_id, queue_id, task_id, type, state", *(_DETAILS if with_details else ())])
+    rows = tx.rows(
+        f"SELECT {columns} FROM orbit_event e WHERE event_id > %s ORDER BY event_id DESC LIMIT {ROWS_MAX}", [after]
+    )
+    return [TailEvent(*row) for row in reversed(rows)]
+
 
 def _hint(kind: HintKind, event: TailEvent, *, detail: str = "") -> Hint:
-    return Hint(kind, event.application_id, event.namespace_id, event.queue_id, event.task_id, detail=detail)
+    return Hint(
+        kind,
+        event.application_id,
+        event.namespace_id,
+        event.queue_id,
+        event.task_id,
+        handler_ref=event.ready_handler_ref or 0,
+        detail=detail,
+        resource_key=event.resource_ref is not None,
+    )

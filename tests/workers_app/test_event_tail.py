@@ -34,6 +34,32 @@ def test_acceptance_that_is_not_due_is_no_work(tail: EventTail, tenant: Tenant) 
     assert news(tail) == [(HintKind.TASK_CHANGED, task_id)]
 
 
+@pytest.mark.smoke
+@pytest.mark.parametrize("take", [factories.claim_one, factories.run_one])
+def test_a_task_that_was_claimed_since_its_event_is_no_work(tail: EventTail, tenant: Tenant, take) -> None:
+    factories.submit(tenant)
+    take(tenant)
+    assert {kind for kind, _ in news(tail)} == {HintKind.TASK_CHANGED}
+
+
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_a_retry_is_work_for_its_handler_until_it_is_claimed(tail: EventTail, tenant: Tenant, is_claimed) -> None:
+    offer = factories.running(tenant, retry=factories.SAFE_AT_ONCE)
+    news(tail)
+    factories.lose(offer)
+    if is_claimed:
+        factories.claim_one(tenant)
+    work = [hint for hint in tail.to_hints(tail.read(database_now_us())) if hint.kind is HintKind.WORK_ADDED]
+    assert [hint.handler_ref for hint in work] == ([] if is_claimed else [offer.task.handler_ref])
+
+
+@pytest.mark.parametrize("key", [{}, {"resource_key": "printer"}])
+def test_an_end_frees_a_resource_key_only_if_the_task_has_one(tail: EventTail, tenant: Tenant, key) -> None:
+    factories.finish(factories.running(tenant, **key))
+    freed = [hint for hint in tail.to_hints(tail.read(database_now_us())) if hint.kind is HintKind.PERMIT_FREED]
+    assert [hint.resource_key for hint in freed] == [bool(key)]
+
+
 def test_each_event_is_reported_once_however_often_it_is_read(tail: EventTail, tenant: Tenant) -> None:
     factories.submit(tenant)
     assert news(tail)

@@ -6,9 +6,10 @@ attempts are recorded in the task rows until they are released, finish or expire
 """
 
 import json
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django.db.models import F
 
@@ -21,7 +22,7 @@ from tasks_app.domain.tasks.inquiries.asking import due_subjects
 from tasks_app.domain.tasks.rows import TaskRow, held_by_session
 from tasks_app.domain.tasks.submission.registry import handler_refs
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.domain.tenants.credentials import Principal, reload_principal
+from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query, reload_principal
 from tasks_app.errors import NotFound, Unauthenticated
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.limits import SESSION_RESUME_SECONDS
@@ -130,9 +131,15 @@ def watch(
 ) -> WatchReport:
     """Checks all connections of a node at once, which `held_queues` are paused and, optionally, the inquiries."""
     session_ids = [one.claimant.session_id for one in connected]
+    by_credential: defaultdict[str, list[str]] = defaultdict(list)
+    for one in connected:
+        by_credential[one.credential_id].append(one.claimant.session_id)
+    consumers: dict[str, Principal | None] = {}
+    rows: list[_WatchedRow] = []
     with reading() as tx:
-        consumers = {one: _consumer(tx, one) for one in {one.credential_id for one in connected}}
-        rows = _read_watched(tx, session_ids)
+        for credential_id, its_sessions in by_credential.items():
+            consumers[credential_id], its_rows = _read_watched(tx, credential_id, its_sessions)
+            rows += its_rows
         now_us = tx.now_us
         has_due = any(row.next_inquiry_at is not None and row.next_inquiry_at <= now_us for row in rows)
         due = due_subjects(tx) if inquiries and has_due else frozenset()
@@ -164,14 +171,19 @@ class _WatchedRow(NamedTuple):
     next_inquiry_at: int | None  # of any queue; reading it here saves an idle node a statement
 
 
-def _read_watched(tx: Tx, session_ids: Sequence[str]) -> list[_WatchedRow]:
+def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tuple[Principal | None, list[_WatchedRow]]:
+    """Reads a credential, as `_consumer` returns it, and its sessions in one statement."""
+    credential, params = principal_query(tx, credential_id)
     rows = tx.rows(
-        "SELECT session_id, connection_id, drain_requested_at,"
-        " (SELECT MIN(due_at) FROM orbit_inquiry WHERE due_at IS NOT NULL)"
-        f" FROM orbit_worker_session WHERE session_id IN ({placeholders(session_ids)})",
-        session_ids,
+        "SELECT s.session_id, s.connection_id, s.drain_requested_at,"
+        " (SELECT MIN(due_at) FROM orbit_inquiry WHERE due_at IS NOT NULL), p.*"
+        f" FROM orbit_worker_session s LEFT JOIN ({credential}) p ON TRUE"
+        f" WHERE s.session_id IN ({placeholders(session_ids)})",
+        [*params, *session_ids],
     )
-    return [_WatchedRow._make(row) for row in rows]
+    split = len(_WatchedRow._fields)
+    principal_rows = [row[split:] for row in rows if row[split] is not None]
+    return _consumer(tx, principal_rows), [_WatchedRow._make(row[:split]) for row in rows]
 
 
 def _revive(one: Connected) -> None:
@@ -190,10 +202,10 @@ def _mark_seen(session_ids: Sequence[str], now_us: int) -> None:
     run_transaction(run)
 
 
-def _consumer(tx: Tx, credential_id: str) -> Principal | None:
+def _consumer(tx: Tx, principal_rows: Sequence[tuple[Any, ...]]) -> Principal | None:
     """Returns the credential's principal if it may still connect and consume."""
     try:
-        principal = reload_principal(tx, credential_id)
+        principal = principal_of(tx, principal_rows)
     except Unauthenticated:
         return None
     return principal if principal.may(Action.WORKERS_CONNECT) and principal.may(Action.WORKERS_CONSUME) else None

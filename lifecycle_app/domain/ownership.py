@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from django.conf import settings
+from django.db.models.expressions import RawSQL
 
 from lifecycle_app.limits import RETIRE_AFTER_SECONDS
 from tasks_app import ids
@@ -50,9 +51,12 @@ def beat(
     """
 
     def run(tx: Tx) -> bool:
-        columns = {"state": state, "roles": roles, "version": VERSION, "heartbeat_at": tx.now_us}
-        columns["connections"] = connections
+        columns = {"state": state, "roles": roles, "version": VERSION, "connections": connections}
         rows = Node.objects.filter(node_id=owner.node_id)
+        now = RawSQL(tx.now_sql, ())  # noqa: S611 - the dialect's clock
+        if rows.filter(incarnation=owner.incarnation).update(heartbeat_at=now, **columns):
+            return True
+        columns["heartbeat_at"] = tx.now_us
         node = rows.select_for_update().first()
         if node is None or node.incarnation != owner.incarnation:
             if node is not None and not take_name:

@@ -4,6 +4,7 @@ import pytest
 
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.plans.firing import fire_due
+from tasks_app.domain.tasks.event_feed import has_new_events
 from tasks_app.domain.tasks.sweeps.key_rechecks import recheck_resource_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.models import Task
@@ -23,6 +24,12 @@ def test_polling_the_events_of_other_nodes_takes_one_statement(tenant):
     tail.read(now_us)
     with statements() as sent:
         assert tail.read(now_us) == []
+    assert len(sent) <= 1, sent
+
+
+def test_polling_the_feed_takes_one_statement(tenant):
+    with statements() as sent:
+        assert not has_new_events(tenant.namespace_id, after=0)
     assert len(sent) <= 1, sent
 
 

@@ -147,17 +147,26 @@ def test_watch_finds_credentials_that_were_revoked_expired_or_narrowed(tenant: T
     assert watch(connected(opened, tenant)).unauthorised == {"c" * 32}
 
 
+def test_watch_judges_each_connection_by_its_own_credential(tenant: Tenant, strict_tenant: Tenant) -> None:
+    valid = connected(open_session(tenant), tenant)
+    revoked = connected(open_session(strict_tenant, connection_id="d" * 32), strict_tenant, connection_id="d" * 32)
+    revoke = "UPDATE orbit_credential SET revoked_at = 1 WHERE credential_id = %s"
+    run_transaction(lambda tx: tx.execute(revoke, [strict_tenant.credential_id]))
+    report = watch(valid, revoked)
+    assert (report.unauthorised, report.taken_over) == ({"d" * 32}, set())
+
+
 def test_watch_finds_paused_queues_among_those_held(tenant: Tenant) -> None:
     opened, _not_held = open_session(tenant), tenant.queue()
     run_transaction(lambda tx: tx.execute("UPDATE orbit_queue SET paused = TRUE"))
     assert watch(connected(opened, tenant), queues=(tenant.queue_id,)).paused_queues == {tenant.queue_id}
 
 
-def test_watch_takes_two_reads_while_nothing_happens(tenant: Tenant) -> None:
+def test_watch_takes_one_read_while_nothing_happens(tenant: Tenant) -> None:
     one = connected(open_session(tenant), tenant)
     with statements() as sent:
         sessions.watch([one], held_queues=(), mark_seen=False, inquiries=True)
-    assert len(sent) <= 2, sent
+    assert len(sent) <= 1, sent
 
 
 def test_watch_marks_sessions_as_seen_when_asked(tenant: Tenant) -> None:

@@ -82,7 +82,10 @@ def head_position(namespace_id: str) -> int:
 def has_new_events(namespace_id: str, *, after: int) -> bool:
     """Whether a reader that has seen the feed up to `after` would find more. Takes no lock."""
     with reading() as tx:
-        return head_position(namespace_id) > after or bool(_unsequenced_ids(tx, namespace_id, 1))
+        head = "SELECT position FROM orbit_event_head WHERE namespace_id = %s"
+        unsequenced = _unsequenced_sql(tx, "event_id", _unsequenced_start(namespace_id), 1)
+        ((position, unsequenced_id),) = tx.rows(f"SELECT ({head}), ({unsequenced})", [namespace_id, namespace_id])
+    return (position or 0) > after or unsequenced_id is not None
 
 
 def sequence(namespace_id: str) -> int:
@@ -123,8 +126,12 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
 
 def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
     """Returns the oldest events without a position. In another order, a task's later revision could come first."""
-    start_us = start_time(("event_unsequenced", namespace_id), partial(_first_unsequenced_time, namespace_id))
+    start_us = _unsequenced_start(namespace_id)
     return [event_id for (event_id,) in tx.rows(_unsequenced_sql(tx, "event_id", start_us, limit), [namespace_id])]
+
+
+def _unsequenced_start(namespace_id: str) -> int | None:
+    return start_time(("event_unsequenced", namespace_id), partial(_first_unsequenced_time, namespace_id))
 
 
 def _first_unsequenced_time(namespace_id: str, tx: Tx, start_us: int) -> int | None:

@@ -213,6 +213,10 @@ class WorkersHub:
 
     def _on_local_hint(self, hint: Hint) -> None:
         self._tail.record_local(hint)
+        if hint.kind is HintKind.CAME_DUE:
+            # Another node may have swept a lease since the last tick. Its task must not return to the same worker.
+            for session in self._sessions():
+                session.tick(self.clock.now_us())
         self._handle_hint(hint)
 
     def _handle_hint(self, hint: Hint) -> None:

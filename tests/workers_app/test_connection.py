@@ -18,8 +18,10 @@ from tasks_app.states import Policy, TaskState
 from tests.support import wire
 from tests.workers_app.protocol.frames import hello
 from workers_app.connections.connection import WorkerConnection
+from workers_app.connections.offers import LEFTOVERS_ONLY_US
 from workers_app.database_clock import DatabaseClock
 from workers_app.protocol.client_messages import Capability
+from workers_app.protocol.server_messages import RevokeReason
 from workers_app.sessions import OpenedSession
 
 SESSION, HANDLER = "5" * 32, Capability("echo", "v1")
@@ -83,7 +85,10 @@ async def accepted(commit_queues: Queues, transport: Transport) -> WorkerConnect
         policy=Policy.AGED, namespace_id="n", application_id="a", credential_id="c", queue_scope=None
     )
     dispatcher = SimpleNamespace(
-        register=lambda *who: None, unregister=lambda connection_id: None, want=lambda *wanted, **more: None
+        register=lambda *who: None,
+        unregister=lambda connection_id: None,
+        want=lambda *wanted, **more: None,
+        set_silent=lambda connection_id, is_silent: None,
     )
     node = SimpleNamespace(
         node_id="here", commit_queues=commit_queues, dispatcher=dispatcher, clock=DatabaseClock(), load=Load(),
@@ -229,6 +234,30 @@ async def test_a_message_from_before_a_lost_lease_does_not_show_that_the_worker_
     assert session.offers.is_worker_silent
     await connection.received('{"type": "heartbeat", "seq": 2}')
     assert not session.offers.is_worker_silent
+
+
+@pytest.mark.parametrize("state", [TaskState.RESERVED, TaskState.RUNNING])
+async def test_a_worker_without_heartbeats_gets_its_turns_back_a_while_after_a_lost_lease(connection, state):
+    told, session = [], connection.session
+    connection._node.dispatcher.set_silent = lambda connection_id, is_silent: told.append(is_silent)
+    connection._node.clock.now_us = lambda: LEASE_END
+    session.offers.deliver([offer("1", state=state)])
+    await settled()
+    session.tick(LEASE_END)
+    session.tick(LEASE_END + LEFTOVERS_ONLY_US - 1)
+    await settled()
+    assert told == [True]
+    session.tick(LEASE_END + LEFTOVERS_ONLY_US)
+    assert told == [True, False]
+
+
+@pytest.mark.parametrize(("now_us", "is_silent"), [(LEASE_END - 1, False), (LEASE_END, True)])
+async def test_a_canceled_attempt_counts_as_lost_only_after_its_lease(connection, now_us, is_silent):
+    connection._node.clock.now_us = lambda: now_us
+    connection.session.offers.deliver([offer("1", state=TaskState.RUNNING)])
+    await settled()
+    connection.session.on_attempt_revoked("1" * 32, RevokeReason.CANCELED)
+    assert connection.session.offers.is_worker_silent is is_silent
 
 
 async def test_attempt_messages_get_the_load_of_the_node(connection: WorkerConnection) -> None:

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.candidates import queues_with_work
-from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest, EmptyReason, Offer, in_order
+from tasks_app.domain.tasks.claims.values import Allocate, ClaimOutcome, ClaimRequest, EmptyReason, Offer, in_order
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.observability import tracing
 from tasks_app.rules.attempt_items import Claimant, Starter
@@ -25,6 +25,7 @@ from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import Policy
 from workers_app import telemetry
 from workers_app.background import Background
+from workers_app.claiming.leftovers import Leftovers
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
 from workers_app.claiming.tier_shares import Allocation, Credits
 
@@ -82,6 +83,7 @@ class Dispatcher:
         self._claim = claim
         self._with_work = with_work
         self._connections: dict[str, tuple[Claiming, Claimant]] = {}
+        self._silent: dict[str, Leftovers] = {}  # by connection
         self._credits: Credits = {}
         self._claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
@@ -103,6 +105,7 @@ class Dispatcher:
         if connection_id in self._connections:
             self._scheduler.unregister(connection_id)
             _, claimant = self._connections.pop(connection_id)
+            self._silent.pop(connection_id, None)
             self._exhausted_queues.difference_update(claimant.queue_ids)
             self._dispatch_soon()
 
@@ -115,6 +118,19 @@ class Dispatcher:
             self._scheduler.set_reserve(connection_id, connection.reserve)
             self._scheduler.request(connection_id, capacity, time.monotonic(), urgent_capacity=urgent_capacity)
             self._dispatch_soon()
+
+    def set_silent(self, connection_id: str, *, is_silent: bool) -> None:
+        """Limits the connection to the tasks that others leave waiting (`leftovers.py`), or lifts that limit."""
+        if connection_id not in self._connections or is_silent == (connection_id in self._silent):
+            return
+        self._scheduler.set_silent(connection_id, is_silent=is_silent)
+        if is_silent:
+            self._silent[connection_id] = Leftovers(self._scheduler.limits.cycle_seconds)
+            self._dispatch_soon()
+        else:
+            del self._silent[connection_id]
+            _, claimant = self._connections[connection_id]
+            self.work_found(claimant.queue_ids)  # It has missed the hints.
 
     # -- Hints
 
@@ -215,19 +231,21 @@ class Dispatcher:
         connection, claimant = self._connections[str(turn.connection_id)]
         is_strict = claimant.policy is Policy.STRICT
         allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else in_order
+        leftovers = self._silent.get(connection.connection_id)
         request = ClaimRequest(
             claimant,
             turn.queue_ids,
             turn.limit,
             turn.urgent_limit,
-            allocate,
+            allocate if leftovers is None else leftovers.restrict(allocate, turn.queue_ids, time.monotonic()),
             starter=connection.starts_at_once,
             starts_ahead=connection.reserve > 0,
             free_slots=turn.free_slots,
-            slow_keys=connection.slow_keys,
+            # A claim that leaves both a slow key's task and a free slot would be repeated at once.
+            slow_keys=connection.slow_keys if leftovers is None else frozenset(),
             is_speculative=turn.counted,
         )
-        self._claims.spawn(self._run(turn, request, connection, claim(request)), "claim")
+        self._claims.spawn(self._run(turn, allocate, connection, claim(request)), "claim")
         # The throttle delays the next claim, not this one: a delayed claim would occupy one of the node's claim slots.
         self._scheduler.pause(claimant.application_id, paused=True)
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
@@ -238,7 +256,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     async def _run(
-        self, turn: ClaimTurn, request: ClaimRequest, connection: Claiming, claim: Awaitable[ClaimOutcome | None]
+        self, turn: ClaimTurn, allocate: Allocate, connection: Claiming, claim: Awaitable[ClaimOutcome | None]
     ) -> None:
         outcome: ClaimOutcome | None = None
         began_ns = time.time_ns()
@@ -251,8 +269,8 @@ class Dispatcher:
                 self._scheduler.finished(turn, None, time.monotonic())
             else:
                 self._claimed(turn, connection, outcome, began_ns)
-                if isinstance(request.allocate, Allocation):
-                    request.allocate.keep()
+                if isinstance(allocate, Allocation):
+                    allocate.keep()
             self._dispatch_soon()
 
     def _claimed(self, turn: ClaimTurn, connection: Claiming, outcome: ClaimOutcome, began_ns: int) -> None:
@@ -275,7 +293,7 @@ class Dispatcher:
         """Remembers which limits may have cut the claim short, so that a freed permit triggers a claim at once."""
         is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
         # An empty claim across several queues may hide that one of them is at its limit.
-        across = turn.claimant.policy is Policy.STRICT and not outcome.offers
+        across = turn.claimant.policy is Policy.STRICT and not outcome.offers and not outcome.is_unlimited
         if is_short or across or outcome.reason in _QUEUE_REASONS:
             self._limited_queues.update(turn.queue_ids)
         if is_short or outcome.reason is EmptyReason.APPLICATION_LIMIT:

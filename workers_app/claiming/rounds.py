@@ -35,6 +35,7 @@ class WaitlistKey(NamedTuple):
     handler_refs: frozenset[int]
     resource_keys: bool
     takes_urgent: bool
+    is_silent: bool
 
 
 class Pacing(StrEnum):

@@ -17,7 +17,8 @@ cannot poll them all in one cycle. `skipped_queues` returns the rest, so that on
 **Empty results.** A waitlist whose claim returned nothing is suspended until the scan cycle ends, a hint clears the
 result, or the result is evicted from the LRU cache. There is one waitlist for each combination of namespace, queue (or
 queue set), capability set and support for resource keys. Sessions with no free slot for an urgent task have a separate
-waitlist, because their empty result says nothing about urgent tasks.
+waitlist, because their empty result says nothing about urgent tasks. So do silent workers (`leftovers.py`). No hint
+reaches their waitlists, so they poll once per cycle.
 
 A call costs a few dictionary operations for each queue of the connection concerned, and a scan of the waiting
 applications. All connections are scanned only at the start of a cycle and when no request slot is free.
@@ -121,6 +122,18 @@ class ClaimScheduler:
         connection.application.connections -= 1
         self._turns.drop_if_unused(connection.application)
         self._queue_unqueued()
+
+    def set_silent(self, connection_id: Hashable, *, is_silent: bool) -> None:
+        """Moves the connection to the waitlists of silent workers, or back."""
+        connection = self._connections[connection_id]
+        before = connection.waitlist_sets
+        connection.waitlist_sets = self._waitlist_sets(connection.application, connection.claimant, is_silent=is_silent)
+        if connection.state in (RequestState.WAITING, RequestState.PACED):
+            self._leave(connection)
+            self._enter(connection)
+        for waitlists in before:
+            for waitlist in waitlists:
+                self._drop_member(waitlist)
 
     def set_reserve(self, connection_id: Hashable, reserve: int) -> None:
         """Records how much of the capacity that the connection requests is beyond its worker's slots."""
@@ -451,34 +464,31 @@ class ClaimScheduler:
 
     # -- Waitlists
 
-    def _waitlist_sets(self, application: Application, claimant: Claimant) -> tuple[tuple[Waitlist, ...], ...]:
+    def _waitlist_sets(
+        self, application: Application, claimant: Claimant, *, is_silent: bool = False
+    ) -> tuple[tuple[Waitlist, ...], ...]:
         """Returns the waitlists for a connection with a free urgent slot, then those for a connection without one.
 
         In a STRICT namespace a claim covers all queues of the session, so they share one waitlist. In an AGED namespace
         each queue has its own waitlist, and no slots are reserved for normal tasks.
         """
         handler_refs = frozenset(claimant.handler_refs)  # Shared, because there may be thousands.
+
+        def join(queue_ids: tuple[str, ...], takes_urgent: bool) -> Waitlist:
+            namespace_id, resource_keys = claimant.namespace_id, claimant.resource_keys
+            key = WaitlistKey(namespace_id, queue_ids, handler_refs, resource_keys, takes_urgent, is_silent)
+            return self._waitlist(application, key)
+
         if claimant.policy == Policy.STRICT:
             queue_set = tuple(sorted(claimant.queue_ids))
-            return tuple(
-                (self._waitlist(application, claimant, handler_refs, queue_set, takes_urgent),)
-                for takes_urgent in (True, False)
-            )
+            return tuple((join(queue_set, takes_urgent),) for takes_urgent in (True, False))
         queues = dict.fromkeys(claimant.queue_ids)
-        return (tuple(self._waitlist(application, claimant, handler_refs, (queue_id,), True) for queue_id in queues),)
+        return (tuple(join((queue_id,), True) for queue_id in queues),)
 
-    def _waitlist(
-        self,
-        application: Application,
-        claimant: Claimant,
-        handler_refs: frozenset[int],
-        queue_ids: tuple[str, ...],
-        takes_urgent: bool,
-    ) -> Waitlist:
-        key = WaitlistKey(claimant.namespace_id, queue_ids, handler_refs, claimant.resource_keys, takes_urgent)
+    def _waitlist(self, application: Application, key: WaitlistKey) -> Waitlist:
         waitlist = self._waitlists.get(key)
         if waitlist is None:
-            queue = self._turns.queue(application, (claimant.namespace_id, queue_ids))
+            queue = self._turns.queue(application, (key.namespace_id, key.queue_ids))
             queue.waitlists += 1
             waitlist = self._waitlists[key] = Waitlist(key, queue, self.limits.pacing)
             for scope in _scopes_of(waitlist):
@@ -515,6 +525,8 @@ class ClaimScheduler:
 
 
 def _scopes_of(waitlist: Waitlist) -> Iterable[_Scope]:
+    if waitlist.key.is_silent:
+        return
     yield from (("queue", queue_id) for queue_id in waitlist.key.queue_ids)
     yield "namespace", waitlist.key.namespace_id
     yield "application", waitlist.queue.application.name

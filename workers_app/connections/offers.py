@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.instants import US_PER_SECOND
 from tasks_app.rules.attempt_items import Starter
 from tasks_app.states import Policy
 from workers_app import telemetry
@@ -26,6 +27,9 @@ from workers_app.protocol import server_messages
 from workers_app.protocol.client_messages import Hello
 from workers_app.protocol.server_messages import RevokeReason
 from workers_app.sessions import OpenedSession
+
+# By default, a frozen worker is disconnected sooner. One that still answers pings may just be waiting for an offer.
+LEFTOVERS_ONLY_US = 60 * US_PER_SECOND
 
 
 class Offers:
@@ -44,7 +48,7 @@ class Offers:
         self.connection_id = attempts.connection_id
         self.claimant = handshake.claimant(attempts.principal, hello, opened)
         self.capacity = Capacity(total=hello.capacity, normal_reserved_slots=hello.normal_reserved_slots)
-        self.is_worker_silent = False  # It has lost a lease, and has sent no message since.
+        self._lease_lost_at: int | None = None  # None if the worker has sent a message since.
         self._attempts = attempts
         self._held = attempts.held
         self._dispatcher = dispatcher
@@ -112,6 +116,27 @@ class Offers:
         It may not for a silent worker. Its machine may be down, and each offer would use up an attempt.
         """
         return self._attempts.starter if self._starts_on_offer and not self.is_worker_silent else None
+
+    # -- Silence
+
+    @property
+    def is_worker_silent(self) -> bool:
+        """Whether the worker has lost a lease or a reservation, and has sent no message since."""
+        return self._lease_lost_at is not None
+
+    def lease_lost(self, now_us: int) -> None:
+        self._lease_lost_at = now_us
+        self._dispatcher.set_silent(self.connection_id, is_silent=True)
+
+    def worker_answered(self) -> None:
+        if self.is_worker_silent:
+            self._lease_lost_at = None
+            self._dispatcher.set_silent(self.connection_id, is_silent=False)
+
+    def tick(self, now_us: int) -> None:
+        """Gives a silent worker its usual turns again after a while, because heartbeats are optional."""
+        if self._lease_lost_at is not None and now_us - self._lease_lost_at >= LEFTOVERS_ONLY_US:
+            self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     # -- Offers
 

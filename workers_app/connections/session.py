@@ -93,7 +93,7 @@ class Session:
 
     def message_received(self) -> None:
         """Records that the worker is alive. The message may wait a long time for `answer`."""
-        self.offers.is_worker_silent = False
+        self.offers.worker_answered()
 
     async def answer(self, message: client_messages.SequencedMessage) -> None:
         """Sends the answer to a message, or an `error` if it fails."""
@@ -187,6 +187,7 @@ class Session:
 
     def tick(self, now_us: int) -> None:
         """Handles the leases, deadlines and timeouts that have expired by the database's clock."""
+        self.offers.tick(now_us)
         for attempt_id, reason in self.held.due(now_us):
             if isinstance(reason, RevokeReason):
                 self.on_attempt_revoked(attempt_id, reason)
@@ -196,9 +197,11 @@ class Session:
     def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
         """Handles an attempt whose reservation was revoked or whose lease expired."""
         attempt = self.held.drop(attempt_id)
-        if attempt is not None and attempt.is_running:
-            self.offers.is_worker_silent = True
-        elif attempt is not None and attempt.is_delivered:
+        now_us = self._node.clock.now_us()
+        # An event gives the task's new state as the reason, whether its worker or a sweep ended the attempt.
+        if attempt is not None and (reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us):
+            self.offers.lease_lost(now_us)
+        if attempt is not None and attempt.is_delivered and not attempt.is_running:
             self._background.spawn(self.offers.send_revoke(attempt_id, reason))
         self._held_changed()
 

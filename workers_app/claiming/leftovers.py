@@ -1,0 +1,39 @@
+"""Limits a silent worker to the tasks that other workers leave waiting. No I/O.
+
+A worker is silent if it has lost a lease or a reservation, and has sent no message since. It is probably frozen, so a
+task that is offered to it waits until the reservation expires. But it may be the only worker, and the protocol does not
+require it to send anything before its next offer.
+
+Every node claims for its free slots at least once per scan cycle. If a task stays claimable for a whole cycle, no other
+worker is free for it, on any node. The nodes therefore need not tell each other which workers are silent.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from tasks_app.domain.tasks.claims.values import Allocate, Candidate
+
+
+class Leftovers:
+    """Remembers the tasks that one connection's claims have passed over. Its claims run one at a time."""
+
+    def __init__(self, cycle_seconds: float) -> None:
+        self._cycle_seconds = cycle_seconds
+        self._first_seen: dict[tuple[str, ...], dict[str, float]] = {}  # by the claim's queues, then by task
+
+    def restrict(self, allocate: Allocate, queue_ids: tuple[str, ...], now: float) -> Allocate:
+        """Returns the allocation for one claim: nothing, unless one of its candidates has waited for a cycle.
+
+        `allocate` then chooses among all candidates, so that priorities and fairness apply as usual.
+        """
+        earlier = self._first_seen.pop(queue_ids, {})
+
+        def choose(
+            candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
+        ) -> list[Candidate]:
+            first_seen = {one.task_id: earlier.get(one.task_id, now) for one in candidates}
+            if any(now - seen_at >= self._cycle_seconds for seen_at in first_seen.values()):
+                return allocate(candidates, limit, weights, urgent_limit)
+            self._first_seen[queue_ids] = first_seen
+            return []
+
+        return choose

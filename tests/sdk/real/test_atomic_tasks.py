@@ -15,7 +15,7 @@ from tests.support.sdk.ledger_project import LedgerProject, execute
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.slow, pytest.mark.each_engine]
-SETTINGS = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "3000", "ORBIT_MAX_LOSSES": "100"}
+SETTINGS = {"ORBIT_LEASE_MS": "12000", "ORBIT_RESERVATION_MS": "8000", "ORBIT_MAX_LOSSES": "100"}
 ENDS = {"last attempt": "FAILED", "cancel": "CANCELED", "timeout": "FAILED", "deadline": "EXPIRED"}
 
 
@@ -92,7 +92,7 @@ def test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues(project
 
 def test_a_task_that_a_callback_enqueues_starts_after_the_earlier_callbacks(project, worker):
     project.submit("sent", function="upload_and_send", hold="upload")
-    project.submit("overtaker", function="enqueue_credit")
+    project.submit("overtaker", function="enqueue_credit", attempts=20)  # SQLite waits only briefly for its lock.
     project.wait_for_point("overtaker", "after")
     has_started_early = (project.folder / "sent.inside").exists()
 

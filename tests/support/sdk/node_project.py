@@ -94,10 +94,14 @@ class Copy:
 
 
 def nodes_of(parent: int) -> list[int]:
+    return [pid for pid in children_of(parent) if "orbit_embedded" in command_of(pid)]
+
+
+def children_of(parent: int) -> list[int]:
     found = []
     for children in Path(f"/proc/{parent}/task").glob("*/children"):
         with suppress(FileNotFoundError, ProcessLookupError):
-            found += [int(pid) for pid in children.read_text().split() if "orbit_embedded" in command_of(int(pid))]
+            found += [int(pid) for pid in children.read_text().split()]
     return found
 
 

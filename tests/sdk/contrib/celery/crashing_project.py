@@ -20,14 +20,16 @@ from jobs import app
 from orbit_sdk import Done, RetryPolicy, Unknown
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.project import orbit_backend
-from orbit_sdk.contrib.celery.worker import runs
+from orbit_sdk.contrib.celery.worker import follower, runs
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.worker.databases import guard
+from tests.support.waiting import eventually
 
 runs.COMMIT_PAUSES = (0.0, 0.1)
+follower.ROUTINE_SECONDS = 1
 
 def reach(name, point, self=None):
     """Count this visit, and run the statement that the test has planned for it."""
@@ -132,7 +134,8 @@ def task_of(name):
     return task
 
 def cancel(name):
-    DirectControl(client(), task_of(name).task_id).cancel(None)
+    task = eventually(lambda: task_of(name))  # A task can start before the relay has recorded its ID.
+    DirectControl(client(), task.task_id).cancel(None)
 
 def replay(name, **options):
     client().replay_task(os.urandom(8).hex(), task_of(name).task_id, **options)

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from orbit_sdk.worker.running.processes import IDLE_SECONDS
-from tests.support.sdk.celery_project import celery_project
+from tests.support.sdk.celery_project import PATIENT_WORKER, celery_project
 from tests.support.sdk.node_project import SECONDS
 from tests.support.waiting import eventually
 
@@ -82,7 +82,8 @@ CHILDREN, TIMES = 2, 10
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     with ExitStack() as stack:
-        yield celery_project(tmp_path_factory.mktemp("connections"), stack, tasks=TASKS, settings=SETTINGS)
+        folder = tmp_path_factory.mktemp("connections")
+        yield celery_project(folder, stack, tasks=TASKS + PATIENT_WORKER, settings=SETTINGS)
 
 
 @pytest.fixture(scope="module")

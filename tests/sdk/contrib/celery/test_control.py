@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.sdk import celery_senders
-from tests.support.sdk.celery_project import celery_project
+from tests.support.sdk.celery_project import PATIENT_WORKER, celery_project
 from tests.support.sdk.node_project import SECONDS
 from tests.support.waiting import eventually
 
@@ -78,7 +78,7 @@ def cancel_many(count):
 def project(tmp_path_factory):
     with ExitStack() as stack:
         folder = tmp_path_factory.mktemp("control")
-        yield celery_project(folder, stack, tasks=celery_senders.TASKS + TASKS, settings=SETTINGS)
+        yield celery_project(folder, stack, tasks=celery_senders.TASKS + TASKS + PATIENT_WORKER, settings=SETTINGS)
 
 
 @pytest.fixture(scope="module")

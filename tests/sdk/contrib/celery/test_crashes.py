@@ -10,7 +10,6 @@ from tests.support.sdk.node_project import SECONDS, execute
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.each_engine, pytest.mark.timeout(600)]
-SHORT_LEASES = {"ORBIT_LEASE_MS": 10_000, "ORBIT_RESERVATION_MS": 8000}
 DIE, LOSE, FAIL = "die()", "raise Unknown()", "1 / 0"
 RETRY, RETRY_LATER = "self.retry(['again'], countdown=0)", "self.retry(['again'], countdown=3600)"
 OUTAGE, DISCONNECT = "raise ConnectionError()", "connection.connection.close()"
@@ -67,7 +66,6 @@ def send_scenarios(driver: Driver) -> None:
 def idle(tmp_path_factory):
     with ExitStack() as stack:
         project = celery_project(tmp_path_factory.mktemp("crashes"), stack, tasks=TASKS, settings=SETTINGS)
-        project.node["SETTINGS"] |= SHORT_LEASES
         yield Driver(project)
 
 

@@ -28,7 +28,10 @@ from django.db import transaction
 from django.test import RequestFactory
 from jobs import app
 from orbit_sdk.contrib.celery.project import orbit_backend
-from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.celery.worker import follower
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+
+follower.ROUTINE_SECONDS = 1
 
 class Extras(logging.Handler):
     def emit(self, record):
@@ -131,11 +134,13 @@ def test_a_failure_is_masked_and_can_be_replayed_until_it_is_dismissed(driver):
     driver("transaction.atomic(lambda: secret.apply_async(['s3cret-2'], task_id='unsent').revoke())()")
     assert driver.result("failed", "FAILURE") == "ValueError('***')"
     driver.wait_in_orbit("later", "SCHEDULED")
-    scheduled = str(driver("app.control.inspect().scheduled()"))
+    scheduled = str(eventually(lambda: driver("app.control.inspect().scheduled()")))  # None until a worker is listed
     assert "later" in scheduled and "s3cret" not in scheduled
     driver("app.control.revoke('later')")
     for name, state in {"later": "REVOKED", "unsent": "REVOKED", "slow": "FAILURE"}.items():
         driver.result(name, state)
+        driver.wait_in_orbit(name, "CANCELED" if state == "REVOKED" else "FAILED")
+    driver.wait("OutboxCommand.objects.filter(state='PENDING').count()", 0)  # No cancel may come after the replays.
     for name in ("failed", "cached"):
         driver.wait_in_orbit(name, "FAILED")
         assert "s3cret" not in driver(f"repr(task_of({name!r}))")
@@ -148,8 +153,9 @@ def test_a_failure_is_masked_and_can_be_replayed_until_it_is_dismissed(driver):
     for task_id in (replay, *(driver(f"task_of({name!r}).task_id") for name in ("cached", "slow"))):
         driver(f"client().dismiss_task({task_id!r}, client().get_task({task_id!r}).revision, 'seen')")
 
+    lines = ("slow failed with ***", "stored: {", "extra: {")
+    eventually(lambda: all(text in driver.log() for text in lines), describe=driver.log)
     wait_until_erased(driver, "s3cret-2")
-    assert all(text in driver.log() for text in ("slow failed with ***", "stored: {", "extra: {"))
 
 
 @pytest.mark.parametrize(

@@ -129,16 +129,22 @@ class TestPrefork:
         assert "WorkerLostError" in launched.wait_for("errback")["error"]
 
     @pytest.mark.parametrize("task", ["held", "held_late"])
-    def test_an_attempt_does_not_start_before_its_child(self, site, task):
-        (site.folder / "children-are-slow").touch()
-        ids = site.web(f"[{task}.delay('jobs').id for _ in range(3)]")
-        states = f"{{getattr(task_of(one), 'state', '') for one in {ids}}} - {{'SUCCEEDED', 'READY'}}"
-        eventually(lambda: site.web(f"list({states})") == ["RESERVED"], describe=lambda: site.web(states))
-        eventually(lambda: site.web("app.control.inspect().active()['one@here']") == [])
+    def test_an_attempt_does_not_start_before_its_child(self, site, launched, task):
+        earlier = len(launched.notes("slow_child"))
+        first, second = site.web(f"[{task}.delay({task!r}).id for _ in range(2)]")
+        launched.wait_for(task, 2)
+        third = site.web(f"{task}.delay({task!r}).id")
+        site.web(f"task_id_of({third!r})")
 
-        assert "RUNNING" not in site.web(states)
+        (site.folder / "children-are-slow").touch()
+        (site.folder / task).touch()
+        launched.wait_for("slow_child", earlier + 2)
+        eventually(lambda: site.web(f"task_of({third!r}).state") == "RESERVED", describe=launched.output)
+
+        assert site.web("app.control.inspect().active()['one@here']") == []
+        assert site.web(f"task_of({third!r}).state") in ("RESERVED", "READY")  # The reservation may have expired.
         (site.folder / "children-are-slow").unlink()
-        assert [site.result(one) for one in ids] == ["jobs"] * 3
+        assert [site.result(one) for one in (first, second, third)] == [task] * 3
 
     @pytest.mark.parametrize("fault", ["children-fail", "forks-fail"])
     def test_tasks_wait_while_no_child_starts(self, site, launched, fault):
@@ -152,6 +158,8 @@ class TestPrefork:
         assert [site.result(one) for one in ids] == [1, 1, 1]
 
     def test_sigterm_to_a_child_and_its_parent_waits_for_running_tasks_without_a_limit(self, site, launched):
+        # Celery has the results of earlier tasks before the worker has finished with them.
+        eventually(lambda: not site.project.rows("SELECT 1 FROM orbit_task WHERE state = 'RUNNING'"), SECONDS)
         celery_id = site.web("held.delay('warm').id")
         child = launched.wait_for("warm")["pid"]
 
@@ -175,13 +183,13 @@ def test_orderly_stops_are_no_crashes_of_a_late_task(site):
     for command, number, how in stops:
         with site.working(*command, REMAP_SIGTERM="SIGQUIT", MORE_SETTINGS="CELERY_TASK_TIME_LIMIT = 900") as worker:
             worker.wait_for("late")
+            task_id = site.web(f"task_id_of({celery_id!r})")
             worker.process.send_signal(number)
             assert worker.process.wait(SECONDS) == 1, worker.output()
             assert worker.notes("worker_shutting_down")[0]["how"] == how
 
     assert "900 s, but a shutdown stops tasks after 0 s" in worker.output()
     (site.folder / "late").touch()
-    task_id = site.web(f"OutboxEntry.objects.get(key__startswith={celery_id!r}).task_id")
     assert site.project.rows(f"SELECT state FROM orbit_attempt WHERE task_id = '{task_id}'") == [("WAITING",)] * 3
     assert site.web(f"Delivery.objects.get(task_id={task_id!r}).state") == "WAITING"  # Its queue counts it.
 
@@ -190,7 +198,7 @@ def test_a_cold_stop_leaves_a_plain_task_unknown_and_names_the_cause(site):
     with site.working(*CELERY, "-c1") as worker:
         celery_id = site.web("held.delay('cold').id")
         worker.wait_for("cold")
-        task_id = eventually(lambda: site.web(f"OutboxEntry.objects.get(key__startswith={celery_id!r}).task_id"))
+        task_id = site.web(f"task_id_of({celery_id!r})")
 
         worker.process.send_signal(signal.SIGQUIT)
 
@@ -248,10 +256,11 @@ def test_other_pools_run_tasks_in_the_workers_process(site, pool, is_main_thread
 
 
 def test_spawned_children_follow_the_flags_and_sighup_restarts(site):
-    flags = ("-c1", "--pool-start-method=spawn", "-n", "two@here", "-I", "jobs.included", "--soft-time-limit=2")
+    flags = ("-c1", "--pool-start-method=spawn", "-n", "two@here", "-I", "jobs.included", "--soft-time-limit=0.1")
     with site.working(*CELERY, *flags) as worker:
-        assert site.in_task("receivers(), self.request.hostname") == [["received"], "two@here"]
-        assert site.get("app.send_task('included')") == "included"
+        described = site.get("evaluate.apply_async(['receivers(), self.request.hostname'], soft_time_limit=600)")
+        assert described == [["received"], "two@here"]
+        assert site.get("app.send_task('included', soft_time_limit=600)") == "included"
         assert "SoftTimeLimitExceeded" in site.in_task("time.sleep(100)")["raised"]
         assert len(worker.notes("worker_init")) == 1
 

@@ -5,8 +5,8 @@ import os
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.sdk.celery_project import celery_project
-from tests.support.sdk.node_project import SECONDS, Copy, command_of
+from tests.support.sdk.celery_project import PATIENT_WORKER, celery_project
+from tests.support.sdk.node_project import SECONDS, Copy, children_of, command_of
 from tests.support.waiting import eventually
 
 SETTINGS = """
@@ -61,6 +61,7 @@ from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.models import OutboxEntry
+from tests.support.waiting import eventually
 
 saved, scratch, kept = Signal(), tempfile.TemporaryDirectory(dir="."), []
 
@@ -100,6 +101,8 @@ def prepare_child(**_):
     atexit.register(note, "own_exit_handler")
     if Path("children-fail").exists():
         os._exit(3)
+    if Path("children-are-slow").exists():
+        note("slow_child")
     while Path("children-are-slow").exists():
         time.sleep(0.05)
 
@@ -166,10 +169,14 @@ def value_of(result):
     result.wait(200)
     return result.return_value
 
+def task_id_of(celery_id):
+    # A task can end before the relay has recorded its ID.
+    return eventually(lambda: OutboxEntry.objects.get(key__startswith=celery_id).task_id)
+
 def task_of(celery_id):
-    task_id = OutboxEntry.objects.get(key__startswith=celery_id).task_id
-    return task_id and orbit_backend().client.get_task(task_id)
+    return orbit_backend().client.get_task(task_id_of(celery_id))
 """
+TASKS += PATIENT_WORKER
 CELERY, MANAGE = ("-m", "celery", "-A", "jobs", "worker"), ("manage.py", "orbit")
 
 
@@ -222,8 +229,10 @@ class Site:
             worker.wait_for("worker_ready")
             yield worker
         finally:
+            children = children_of(worker.process.pid)
             worker.process.kill()
             worker.process.wait()
+            have_ended(*children)  # The next worker needs the node's port, and must get all tasks.
 
     def get(self, call):
         return self.web(f"{call}.get(timeout=200, interval=0.05)")

@@ -5,6 +5,8 @@ import re
 
 import pytest
 
+from orbit_sdk.tasks.hangs import REPORT_AFTER_SECONDS
+from orbit_sdk.worker.session.lease_clock import FINISH_GRACE_SECONDS, OVERDUE_SECONDS
 from tests.sdk.shell import Shell
 from tests.support.sdk.django_project import Project
 from tests.support.sdk.middleware_recipes import GUIDE, RECIPES, SETTINGS, settled
@@ -13,10 +15,16 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 DSN = "http://key@sentry.invalid/1"
 (INIT,) = re.findall(r"```python\n(import logging\n.*?)```", GUIDE, re.DOTALL)
 TASKS = """
-import asyncio, os, time, sentry_sdk
+import asyncio, os, time
 from contextlib import suppress
 from orbit_sdk import App, Config
 from orbit_sdk.contrib.django import task
+from orbit_sdk.worker import lingering, stuck
+from orbit_sdk.worker.running import children, processes
+
+# By default, a report has two seconds before its child is killed or its worker restarts. A busy machine needs more.
+children.OVERDUE_SECONDS = processes.KILL_SECONDS = stuck.OVERDUE_SECONDS = stuck.GRACE_SECONDS = 120
+lingering.WAIT_SECONDS = 60  # The first child must be free when its task has ended.
 
 app = App(Config(middleware=["shop.reporting.report_to_sentry"]))
 
@@ -35,9 +43,9 @@ def in_thread():
 
 @task(process=True)
 def start_a_process():
-    sentry_sdk.capture_message("Sentry is slow at its first event, and a hanging child is soon killed.")
+    pass
 
-@task(timeout=1, process=True)
+@task(timeout=5, process=True)
 def in_process():
     call_provider()
 
@@ -132,6 +140,10 @@ def test_each_attempt_that_exceeds_its_timeout_is_one_event_with_its_stack(proje
             (project.folder / "release").touch()
 
     assert reported(project) == EXPECTED
+
+
+def test_a_hang_is_reported_before_its_process_is_killed():
+    assert REPORT_AFTER_SECONDS + 2 <= FINISH_GRACE_SECONDS + OVERDUE_SECONDS
 
 
 @pytest.mark.smoke

@@ -53,15 +53,20 @@ def project(tmp_path_factory):
         yield celery_project(tmp_path_factory.mktemp("beat"), stack, tasks=TASKS, settings=SETTINGS)
 
 
+@pytest.fixture(scope="module")
+def web(project):
+    return project.web()
+
+
 @pytest.fixture
-def beat(project, tmp_path):
+def beat(project, web, tmp_path):
     with ExitStack() as stack:
-        yield Beat(project, tmp_path.name, stack)
+        yield Beat(project, web, tmp_path.name, stack)
 
 
 class Beat:
-    def __init__(self, project, name, stack):
-        self.project, self.name, self.stack = project, name, stack
+    def __init__(self, project, web, name, stack):
+        self.project, self.web, self.name, self.stack = project, web, name, stack
         self.proxy = stack.enter_context(proxy_to())
 
     def file(self, kind):
@@ -89,8 +94,7 @@ class Beat:
     def runs_after_outage(self):
         self.proxy.refuse(False)
         eventually(self.file("sent").exists, SECONDS)
-        query = f"from jobs.tasks import Delivery; print(Delivery.objects.filter(queue={self.name!r}).count())"
-        return int(self.project.manage("shell", "-c", query).split()[-1])
+        return self.web(f"Delivery.objects.filter(queue={self.name!r}).count()")
 
 
 @pytest.mark.parametrize("command", ["beat -S django", "worker -B -P solo"])

@@ -17,7 +17,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from django.db import Error as DatabaseError
-from django.db import IntegrityError, ProgrammingError, router
+from django.db import IntegrityError, ProgrammingError, connections, router
 from django.db.models.functions import Now
 
 from orbit_sdk.contrib.django.models import JobLease, OutboxEntry
@@ -64,6 +64,8 @@ class Lease:
         self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"
         self._row = _Row()
         self._due_at = self._retry_at = self._create_at = self._failed_at = -math.inf
+        if connections.settings[self._rows.db]["ENGINE"] == "django.db.backends.dummy":
+            self._retry_at = math.inf  # A worker without a relay needs no database.
         self._has_failed = False
         self._has_warned = False
 

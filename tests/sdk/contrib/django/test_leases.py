@@ -102,6 +102,13 @@ def test_a_job_runs_without_the_table(transactional_db, caplog):
     assert caplog.text.count("its lease is unavailable") == 1
 
 
+def test_a_job_runs_in_a_project_without_a_database(monkeypatch, django_assert_num_queries):
+    monkeypatch.setitem(connections.settings["default"], "ENGINE", "django.db.backends.dummy")
+
+    with django_assert_num_queries(0):
+        assert in_turn(joined(), lambda: 42) == 42
+
+
 def test_other_credentials_or_tasks_make_another_job():
     def name(token, *tasks):
         return job_name("celery", Credentials("http://127.0.0.1", token), tasks)

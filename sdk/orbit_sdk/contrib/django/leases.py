@@ -40,7 +40,6 @@ class _Row(NamedTuple):
     """The ages are in seconds."""
 
     holder: str = ""
-    is_busy: bool = False
     age: float = math.inf
     wanted_age: float = math.inf
 
@@ -84,10 +83,6 @@ class Lease:
         return self.is_standby or self._row.wanted_age < WANTED_TERMS * self._term
 
     @property
-    def is_busy(self) -> bool:
-        return self._row.is_busy and (self.is_held or self.is_standby)
-
-    @property
     def is_on_this_machine(self) -> bool:
         return self._row.holder.startswith(self._machine)
 
@@ -95,14 +90,14 @@ class Lease:
     def seconds_until_due(self) -> float:
         return max(0.0, self._due_at - time.monotonic())
 
-    def refresh(self, *, at_once: bool = False, is_busy: bool = False) -> None:
-        """Read the lease, and take or renew it, if that is due. A busy process takes it from one that is not."""
+    def refresh(self, *, at_once: bool = False) -> None:
+        """Read the lease, and take or renew it, if that is due."""
         now = time.monotonic()
         if now < self._retry_at or (now < self._due_at and not at_once):
             return
         try:
             self._read()
-            if not self._write(is_busy):
+            if not self._write():
                 self._read()
         except DatabaseError as error:
             self._do_without(error)
@@ -137,7 +132,7 @@ class Lease:
     def _read(self) -> None:
         if (job := self._name_job()) != self._job:
             self._job, self._create_at = job, -math.inf
-        found = self._rows.filter(job=job).values_list("holder", "is_busy", "renewed_at", "wanted_at", Now())
+        found = self._rows.filter(job=job).values_list("holder", "renewed_at", "wanted_at", Now())
         row = found.first()
         if row is None and time.monotonic() >= self._create_at:
             if unused := list(self._rows.filter(renewed_at__lt=Now() - FORGET_AFTER).values_list("job", flat=True)):
@@ -149,32 +144,32 @@ class Lease:
             self._row = _Row()
             return
         self._create_at = time.monotonic() + RECREATE_SECONDS
-        holder, is_busy, renewed_at, wanted_at, now = row
-        self._row = _Row(holder, is_busy, _age(renewed_at, now), _age(wanted_at, now))
+        holder, renewed_at, wanted_at, now = row
+        self._row = _Row(holder, _age(renewed_at, now), _age(wanted_at, now))
 
-    def _write(self, is_busy: bool) -> bool:
+    def _write(self) -> bool:
         """Return False if another process has changed the lease first."""
         row = self._row
         if self._has_failed or time.monotonic() - self._failed_at < TERM_SECONDS or self._is_draining():
             if self.is_held:
                 return self._pass_to("")
         elif self.is_held:
-            is_due = row.age >= RENEW_TERMS * self._term or (is_busy and not row.is_busy)
+            is_due = row.age >= RENEW_TERMS * self._term
             if is_due and self.is_shared:  # A process that is alone writes nothing.
-                return self._pass_to(self._name, is_busy)
-        elif not self.is_standby or (is_busy and not row.is_busy):
-            return self._pass_to(self._name, is_busy)
+                return self._pass_to(self._name)
+        elif not self.is_standby:
+            return self._pass_to(self._name)
         if self.is_standby and row.wanted_age >= ANNOUNCE_TERMS * self._term:
             self._rows.filter(job=self._job).update(wanted_at=Now())
         return True
 
-    def _pass_to(self, holder: str, is_busy: bool = False) -> bool:
+    def _pass_to(self, holder: str) -> bool:
         row = self._row
-        unchanged = self._rows.filter(job=self._job, holder=row.holder, is_busy=row.is_busy)
+        unchanged = self._rows.filter(job=self._job, holder=row.holder)
         displaces = row.holder not in ("", self._name)  # The former holder may be alive, and is then a standby.
         announcement = {"wanted_at": Now()} if displaces else {}
-        has_won = bool(unchanged.update(holder=holder, is_busy=is_busy, renewed_at=Now(), **announcement))
-        self._row = _Row(holder, is_busy, 0.0, 0.0 if displaces else row.wanted_age) if has_won else _Row()
+        has_won = bool(unchanged.update(holder=holder, renewed_at=Now(), **announcement))
+        self._row = _Row(holder, 0.0, 0.0 if displaces else row.wanted_age) if has_won else _Row()
         return has_won
 
     def _do_without(self, error: Exception) -> None:

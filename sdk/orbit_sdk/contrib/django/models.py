@@ -154,9 +154,6 @@ class JobLease(models.Model):
 
     job: Text = models.CharField(max_length=150, primary_key=True)
     holder: Text = models.CharField(max_length=300, help_text="HOSTNAME:PID:TOKEN; empty after a release")
-    is_busy: models.Field[bool, bool] = models.BooleanField(
-        default=False, help_text="whether the holder has a stream of work"
-    )
     renewed_at: Timestamp = models.DateTimeField(help_text="by the database's clock")
     wanted_at: models.Field[datetime | None, datetime | None] = models.DateTimeField(
         null=True, help_text="when a standby last announced itself"

@@ -46,10 +46,6 @@ class Listener:
         self._address = address
         self._socket: socket.socket | None = None
 
-    @property
-    def is_listening(self) -> bool:
-        return self._socket is not None
-
     def listen(self) -> bool:
         """Take the socket's name if it is free, and return whether this relay has it."""
         self._socket = self._socket or _bind(self._address)

@@ -12,19 +12,19 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(600)]
 COPIES = int(os.environ.get("ORBIT_TEST_COPIES", "3"))
-ENTRIES = 96  # Full batches, because any relay may send a lone entry.
+ENTRIES = 100
 TASKS = """
-import os
-from celery import shared_task, signals
+import os, time
+from celery import shared_task
 from django.db import transaction
 from orbit_sdk import OrbitClient
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.django import leases
 from orbit_sdk.contrib.django.models import JobLease
-from orbit_sdk.contrib.django.outbox.relay import turns
+from orbit_sdk.contrib.django.outbox.relay.turns import Turns
 
 # A stall of the test machine must not end a lease.
-leases.Lease.__init__.__kwdefaults__["term_seconds"] = turns.STREAM_SECONDS = 3600
+leases.Lease.__init__.__kwdefaults__["term_seconds"] = 3600
 submit_tasks, events = OrbitClient.submit_tasks, OrbitClient.events
 
 def note(name, values):
@@ -41,16 +41,24 @@ def noting_endings(self, **options):
     note("ended", [event.task_id for event in page.items if event.type.name == "SUCCEEDED"])
     return page
 
+def noting_round(self, end_round=Turns.end_round, **options):
+    end_round(self, **options)
+    note(f"relay-{os.getpid()}", [])
+
+Turns.end_round = noting_round
 OrbitClient.submit_tasks, OrbitClient.events = noting_entries, noting_endings
 
 @shared_task(ignore_result=True)
 def work(number):
     note("ran", [number])
 
-@transaction.atomic
 def send(count):
-    for number in range(count):
+    for number in range(5):
         work.delay(number)
+        time.sleep(0.3)
+    with transaction.atomic():
+        for number in range(5, count):
+            work.delay(number)
 
 def holders():
     return {row.job.split(":")[0]: int(row.holder.split(":")[1]) for row in JobLease.objects.exclude(holder="")}
@@ -75,6 +83,8 @@ def test_each_entry_and_each_ending_is_handled_once_also_after_the_holders_stop(
         copies = [project.start(f"copy{number}", "orbit", "--concurrency", "1") for number in range(COPIES)]
         for copy in copies:
             copy.wait_until_ready()
+        # A relay reads the lease after its first round.
+        eventually(lambda: len(list(tmp_path.glob("relay-*"))) == COPIES, SECONDS)
         require_handled_once()
 
         holders = web("holders()")

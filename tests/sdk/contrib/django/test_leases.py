@@ -4,6 +4,7 @@ import secrets
 import threading
 from contextlib import closing
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from django.db import connection, connections
@@ -14,6 +15,7 @@ from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import JobLease
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.relay import turns
+from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.worker.polling import in_turn
 from orbit_sdk.credentials import Credentials
@@ -118,11 +120,10 @@ def test_other_credentials_or_tasks_make_another_job():
 
 
 @needs_wake_ups
-@pytest.mark.parametrize("is_busy", [False, True])
-def test_a_woken_standby_on_another_machine_sends_a_lone_entry(transactional_db, settings, is_busy):
+def test_a_woken_standby_on_another_machine_sends_a_lone_entry(transactional_db, settings):
     alias, rounds = secrets.token_hex(8), []
     settings.TASKS = aliases(default={}, **{alias: {"CREDENTIALS_FILE": "unused.json"}})
-    JobLease.objects.create(job="relay:", holder="elsewhere:1:a", is_busy=is_busy, renewed_at=Now())
+    JobLease.objects.create(job="relay:", holder="elsewhere:1:a", renewed_at=Now())
 
     def run(stopping):
         relay = Relay(InMemoryOrbit(queues=["default"]), backend=alias)
@@ -138,17 +139,35 @@ def test_a_woken_standby_on_another_machine_sends_a_lone_entry(transactional_db,
 
 
 @needs_wake_ups
-def test_the_relay_that_finds_a_stream_gets_the_lease_and_the_wake_ups(monkeypatch):
-    monkeypatch.setattr(turns, "STREAM_SECONDS", TERM.total_seconds())
+def test_a_standby_leaves_the_wake_ups_to_a_holder_on_its_machine_until_that_stops():
     address = b"\0" + secrets.token_hex(8).encode()
-    sockets, leases = [Listener(address), Listener(address)], [joined(), joined()]
-    assert held(*leases) == [True, False]
-    assert sockets[0].listen()
+    of_holder, of_standby = Listener(address), Listener(address)
+    assert of_standby.listen()
 
-    with closing(turns.Turns(leases[0], sockets[0])) as idle, closing(turns.Turns(leases[1], sockets[1])) as busy:
-        assert busy.may_send(turns.STREAM_ENTRIES)
-        assert not idle.may_send(turns.STREAM_ENTRIES)
-        idle.stand_by(0, threading.Event())
+    with closing(turns.Turns(joined(), of_holder)) as holder, closing(turns.Turns(joined(), of_standby)) as standby:
+        assert not standby.wait_for_turn(threading.Event())
+        assert of_holder.listen()
+        holder.close()
+        assert standby.wait_for_turn(threading.Event())
 
-        assert not idle.may_poll
-        assert sockets[1].listen()
+
+def test_a_standby_on_another_machine_leaves_a_stream_to_the_holder(monkeypatch):
+    monkeypatch.setattr(turns, "STREAM_SECONDS", TERM.total_seconds())
+    JobLease.objects.create(job="relay:", holder="elsewhere:1:a", renewed_at=Now())
+    wake_ups = Mock(wait=Mock(side_effect=[True] * 5 + [False]))
+    standby = turns.Turns(joined(), wake_ups)
+
+    assert [standby.wait_for_turn(threading.Event()) for _ in range(5)] == [True] * 4 + [False]
+
+
+@pytest.mark.parametrize(
+    ("is_shared", "is_woken", "seconds"), [(True, False, 0.05), (True, True, 9), (False, False, 9)]
+)
+def test_a_holder_polls_for_its_standbys_if_entries_come_unannounced(is_shared, is_woken, seconds):
+    wake_ups = Mock(wait=Mock(return_value=is_woken))
+    pacer = Pacer(wake_ups, threading.Event(), 9, lambda: False, lambda: is_shared)
+    pacer.wait_for_work()
+    pacer.wait_after_work(may_have_more=False)
+    pacer.wait_for_work()
+
+    assert wake_ups.wait.call_args.args[0] == seconds

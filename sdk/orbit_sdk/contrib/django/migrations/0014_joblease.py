@@ -10,7 +10,6 @@ class Migration(migrations.Migration):
             fields=[
                 ("job", models.CharField(max_length=150, primary_key=True, serialize=False)),
                 ("holder", models.CharField(max_length=300, help_text="HOSTNAME:PID:TOKEN; empty after a release")),
-                ("is_busy", models.BooleanField(default=False, help_text="whether the holder has a stream of work")),
                 ("renewed_at", models.DateTimeField(help_text="by the database's clock")),
                 ("wanted_at", models.DateTimeField(null=True, help_text="when a standby last announced itself")),
             ],

@@ -10,24 +10,29 @@ from collections.abc import Callable
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
 
 SATURATED_GATHER_SECONDS = 0.2  # also the longest delay for an urgent task, or one that another worker could run
+SHARED_POLL_SECONDS = 0.05  # as prompt as the polls of seven copies together
 
 
 class Pacer:
     """The pauses of one relay. None is longer than `interval`, the seconds between polls."""
 
     def __init__(
-        self, wake_ups: Listener, stopping: threading.Event, interval: float, is_saturated: Callable[[], bool]
+        self,
+        wake_ups: Listener,
+        stopping: threading.Event,
+        interval: float,
+        is_saturated: Callable[[], bool],
+        is_shared: Callable[[], bool] = lambda: False,
     ) -> None:
         self._wake_ups = wake_ups
         self._stopping = stopping
-        self.interval = interval
+        self._interval = interval
         self._is_saturated = is_saturated
+        self._is_shared = is_shared
         self._began_at = 0.0
         self._was_woken = True  # whether a wake-up announced the current round
-
-    @property
-    def was_woken(self) -> bool:
-        return self._was_woken
+        self._was_idle = False  # whether the previous round achieved nothing
+        self._has_unannounced_work = False  # whether an idle poll has ever found some, as from another machine
 
     def begin_round(self) -> None:
         self._began_at = time.monotonic()
@@ -36,18 +41,28 @@ class Pacer:
     def wait_for_work(self) -> None:
         """Pause after a round that achieved nothing."""
         was_woken_in_vain = self._was_woken
-        self._was_woken = self._wake_ups.wait(self.interval, self._stopping)
+        self._was_idle = True
+        self._was_woken = self._wake_ups.wait(self._poll_seconds(), self._stopping)
         if was_woken_in_vain:
             self._stopping.wait(self._left_of(GATHER_SECONDS))
 
     def wait_after_work(self, *, may_have_more: bool) -> None:
         """Pause after a round that sent something. If no wake-up announced that, none will announce what follows."""
+        self._has_unannounced_work |= self._was_idle and not self._was_woken
+        self._was_idle = False
         expects_wake_up = self._was_woken and not may_have_more
-        self._was_woken = expects_wake_up and self._wake_ups.wait(self.interval, self._stopping)
+        self._was_woken = expects_wake_up and self._wake_ups.wait(self._poll_seconds(), self._stopping)
         self._stopping.wait(self._left_of(GATHER_SECONDS))
+        if self._is_shared():  # Another copy may have a free slot.
+            return
         while not may_have_more and (left := self._left_of(SATURATED_GATHER_SECONDS)) and self._is_saturated():
             if self._stopping.wait(min(left, GATHER_SECONDS)):
                 return
 
+    def _poll_seconds(self) -> float:
+        """Standbys do not poll, so the holder makes up for them if entries depend on polling."""
+        is_needed = self._has_unannounced_work and self._is_shared()
+        return min(self._interval, SHARED_POLL_SECONDS) if is_needed else self._interval
+
     def _left_of(self, seconds: float) -> float:
-        return max(0.0, self._began_at + min(seconds, self.interval) - time.monotonic())
+        return max(0.0, self._began_at + min(seconds, self._interval) - time.monotonic())

@@ -65,7 +65,7 @@ FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit reject
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
 WARNING_SECONDS = 60.0  # between two warnings about postponed entries
-STANDBY_CHECK_SECONDS = 10.0  # between two calls of `before_round` by a standby that finds no work
+STANDBY_CHECK_SECONDS = 10.0  # between two calls of `before_round` by a standby
 PRUNE_SECONDS = 600.0
 PRUNE_ENTRIES = 500
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
@@ -132,7 +132,6 @@ class Relay:
         self._prune_at = 0.0
         self._warn_at = 0.0
         self._check_at = 0.0
-        self._turns: Turns | None = None
 
     def run(
         self,
@@ -155,22 +154,18 @@ class Relay:
         guard_connections()
         wake_ups = WakeUps(self._entries.db, self._destination)
         with closing(Turns(_lease, wake_ups)) as turns:
-            self._turns = turns
-            # Another copy may have a free slot.
-            pacer = Pacer(wake_ups, stopping, interval, lambda: not turns.is_shared and is_saturated())
+            pacer = Pacer(wake_ups, stopping, interval, is_saturated, turns.is_shared)
             while not stopping.is_set():
-                pacer.begin_round()
-                turns.was_woken = pacer.was_woken
-                was_excluded = turns.is_excluded
                 try:
                     with own_statements():
-                        if turns.may_poll:
-                            self._table.refresh_bookmark()
+                        if not turns.wait_for_turn(stopping):
+                            self._stand_by(report)
+                            continue
+                        pacer.begin_round()
+                        self._table.refresh_bookmark()
                         done = self.run_once()
                         is_cut_off = self._outage.is_detected and not done.sent
-                        if is_cut_off:
-                            turns.record_failure()
-                        else:
+                        if not is_cut_off:
                             report(done)
                             turns.end_round(has_sent=done.sent > 0)
                         has_more_to_prune = not turns.is_standby and self._prune_if_due(kept)
@@ -185,14 +180,11 @@ class Relay:
                     continue
                 release_pooled_connections()
                 if is_cut_off:
+                    turns.record_failure()
                     stopping.wait(OUTAGE_SECONDS)
                     continue
-                if turns.is_excluded:
-                    turns.stand_by(interval, stopping)
+                if turns.is_standby:
                     continue
-                if was_excluded:  # The stream has ended, or its relay has.
-                    continue
-                pacer.interval = min(interval, turns.poll_seconds_max)
                 made_progress = done.seen > done.later
                 if has_more_to_prune or done.has_more_to_erase or (made_progress and done.seen >= self._batch):
                     continue
@@ -200,6 +192,13 @@ class Relay:
                     pacer.wait_after_work(may_have_more=done.may_have_more)
                 else:
                     pacer.wait_for_work()
+
+    def _stand_by(self, report: Callable[[RoundResult], None]) -> None:
+        if time.monotonic() >= self._check_at:
+            self._before_round()
+            self._check_at = time.monotonic() + STANDBY_CHECK_SECONDS
+        report(RoundResult())
+        release_pooled_connections()
 
     def catch_up(self) -> bool:
         """Do one round of `run`, and return whether it sent or pruned. Raises OrbitError, also in an outage."""
@@ -243,10 +242,9 @@ class Relay:
 
     def run_once(self) -> RoundResult:
         """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
+        self._before_round()
         self._outage.begin_round()
-        work = self._work_in_turn()
-        if work is None:
-            return RoundResult()
+        work = self._find_work()
         entries = self._batch_of(work)
         done = RoundResult(seen=len(entries))
         choice = self._bursts.choose(not_behind_cancels(self._table, entries))
@@ -262,26 +260,6 @@ class Relay:
         if work.has_erasures and not self._outage.is_detected:
             done.has_more_to_erase = self._erase_due()
         return done
-
-    def _work_in_turn(self) -> Work | None:
-        """None if the work is another relay's. A standby that no commit wakes puts off `before_round` while idle."""
-        turns = self._turns
-        checks_first = turns is None or not turns.only_polls or time.monotonic() >= self._check_at
-        if checks_first:
-            self._check()
-        if turns is not None and not turns.may_poll:
-            return None
-        work = self._find_work()
-        if turns is None or not (work.entries or work.has_commands or work.has_erasures):
-            return work
-        if not checks_first:
-            self._check()
-        return work if turns.may_send(len(work.entries) or 1) else None
-
-    def _check(self) -> None:
-        self._check_at = 0.0  # A check that raises is repeated in the next round.
-        self._before_round()
-        self._check_at = time.monotonic() + STANDBY_CHECK_SECONDS
 
     def _erase_due(self) -> bool:
         try:

@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psycopg
+
 from tests.faults.acts import Act, freeze
 from tests.faults.auditor import Database
 from tests.support.database_proxy import DatabaseProxy
@@ -117,6 +119,13 @@ class MariaDBServer(DatabaseServer):
             time.sleep(dice.uniform(1, 4))
             database.rows(f"SET GLOBAL max_allowed_packet = {NORMAL_PACKET_BYTES}")
         self.cut_connections()
+
+
+def outage_errors() -> tuple[type[Exception], ...]:
+    """What a `Database` raises when a fault hits its session or the server."""
+    import MySQLdb
+
+    return MySQLdb.Error, psycopg.OperationalError
 
 
 @contextlib.contextmanager

@@ -3,7 +3,8 @@
 import os
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -43,6 +44,18 @@ class Project:
     def names(self, role: str) -> list[str]:
         return [name for name, its in self.roles.items() if its == role]
 
+    @contextmanager
+    def killed(self, name: str) -> Iterator[None]:
+        """Kills the process, and starts it again after the block."""
+        if (code := self.processes[name].poll()) is not None:
+            self.exits.append(f"{name} ended by itself with {code}: {self._log(name).read_text()[-1500:]}")
+        self.processes[name].kill()
+        self.processes[name].wait()
+        try:
+            yield
+        finally:
+            self._start(name)
+
     def close(self) -> None:
         if self._proxy:
             self._proxy.close()
@@ -52,12 +65,8 @@ class Project:
         self._start(name)
 
     def _restart(self, name: str, dice: random.Random) -> None:
-        if (code := self.processes[name].poll()) is not None:
-            self.exits.append(f"{name} ended by itself with {code}: {self._log(name).read_text()[-1500:]}")
-        self.processes[name].kill()
-        self.processes[name].wait()
-        time.sleep(dice.uniform(0, 1))
-        self._start(name)
+        with self.killed(name):
+            time.sleep(dice.uniform(0, 1))
 
     def _lose_commits(
         self, statements: Sequence[bytes], dice: random.Random, proxy: DatabaseProxy | None = None

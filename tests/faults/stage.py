@@ -174,7 +174,7 @@ class Stage(abc.ABC):
         kinds, result = list(itertools.chain(*series.values())), self.result
         with contextlib.ExitStack() as stack:
             stack.callback(self.close)
-            pool = stack.enter_context(ThreadPoolExecutor(16))
+            pool = stack.enter_context(ThreadPoolExecutor(32))
             stack.callback(self.finished.set)
             stack.callback(self.stopped.set)
             for node, checkout in zip(self.nodes, itertools.cycle(self.checkouts), strict=False):

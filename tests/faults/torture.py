@@ -1,10 +1,11 @@
 """Injects faults into nodes, workers, clients and the database under load, and audits every task from outside.
 
 `python -m tests.faults.torture --minutes 10 --seed 1` (or `make torture`) starts a private database, two nodes whose
-TLS connections to it can lose answers, clients and workers of two applications, and three Django projects. Five series
-of faults, dealt from the seed, run side by side: for the database, for processes and for each project. At the end
-everything is repaired, all work must end, and the auditor joins what everybody was told with the rows. Exits 1 on a
-broken promise, or if a kind of fault or of load occurred too rarely.
+TLS connections to it can lose answers, clients and workers of two applications, and three Django projects. Several
+series of faults, dealt from the seed, run side by side: for the database, for processes, for each project, for the one
+of the Celery project's three copies that holds the shared jobs, and old snapshots. At the end everything is repaired,
+all work must end, and the auditor joins what everybody was told with the rows. Exits 1 on a broken promise, or if a
+kind of fault or of load occurred too rarely.
 """
 
 import math
@@ -48,13 +49,14 @@ from tests.faults.auditor import (
     slots_were_free,
     starts_with_a_finish,
 )
-from tests.faults.database_servers import DatabaseServer
+from tests.faults.database_servers import DatabaseServer, outage_errors
 from tests.faults.depot_processes import KILLS, Depot
 from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
 from tests.faults.load_minimums import CASES_MIN, OUTCOMES_MIN, celery_too_rare, too_rare
 from tests.faults.parties import ANSWER_SECONDS, HANDLER
 from tests.faults.projects import WEB, WORKER, Project
 from tests.faults.shop_processes import Shop
+from tests.faults.snapshots import Snapshots
 from tests.faults.stage import (
     DATABASES,
     PAUSE_SECONDS,
@@ -66,6 +68,7 @@ from tests.faults.stage import (
     listed,
     run_and_report,
 )
+from tests.faults.takeovers import Takeovers
 from tests.faults.teller_processes import Teller
 from tests.support.database_proxy import CLEAR_TEXT
 from tests.support.server import ROOT, Credentials, bootstrap
@@ -84,7 +87,7 @@ GIVEN_UP_SECONDS = 180  # by then a node knows of workers that died together wit
 DECISION_SECONDS = 2.0  # an operator is no machine
 KINDS_MIN = 10
 CLOCK_HOURS = -25, -1, 0, 1, 25
-PLAN_MS, PLAN_MS_WITH_BULK = 1_000, 4_000  # A plan that falls behind for a whole run prolongs its end.
+PLAN_MS, PLAN_MS_SATURATED = 1_000, 4_000  # A plan that falls behind for a whole run prolongs its end.
 SHOP_PAUSE_SECONDS, SHOP_PAUSE_SECONDS_WITH_BULK = 0.3, 3.0  # So does a backlog in the shop.
 ACCEPTED = "SELECT COUNT(*) FROM orbit_task WHERE plan_id IS NULL AND parent_task_id IS NULL"
 UNFINISHED = f"SELECT COUNT(*) FROM orbit_task WHERE state NOT IN {ENDS}"
@@ -135,10 +138,12 @@ class Torture(Stage):
         super().__init__(server.url, seed=seed, patience=patience, settings=settings, checkouts=checkouts, tls=tls)
         self.server, self.tasks, self.cases_min, self.bulk = server, tasks, cases_min, bulk
         self.transfers = transfers
-        self.plan_ms = PLAN_MS_WITH_BULK if bulk else PLAN_MS
+        self.plan_ms = PLAN_MS_SATURATED if bulk or transfers else PLAN_MS
         self.teller = Teller(server, self, tls) if transfers and beside is None else None
         self.depot = Depot(server, self, tls) if beside is None else None
         self.projects: list[Project] = [project for project in (self.shop, self.teller, self.depot) if project]
+        self.takeovers = Takeovers(self.depot, self) if self.depot else None
+        self.snapshots = Snapshots([self.database, *(project.database for project in self.projects)], self.stopped)
         self.poll_seconds = max(2.0, tasks / 10_000)  # each poll scans the tasks
         if self.has_keys:
             self.statements = (*self.statements, b"orbit_key_backlog", b"superseded_by =", b"orbit_unique_key")
@@ -152,10 +157,11 @@ class Torture(Stage):
 
     def start(self) -> list[Callable[[], None]]:
         observers: list[Callable[[], None]] = [self.look]
-        if self.depot:  # First, because its worker is slow to start on a busy machine.
+        if self.depot:  # First, because its workers are slow to start on a busy machine.
             self.depot.start()
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
+        loads = []
         for number, tenant in enumerate(self.tenants):
             limits = {"work": {"max_unfinished": QUEUE_MAX}, "narrow": {"max_running": 4}, "brief": {}}
             if self.has_keys:
@@ -166,11 +172,14 @@ class Torture(Stage):
             if self.has_keys:
                 observers.append(self._limit_keys(number, queues["limited"]))
             self._make_plan(tenant, queues["work"], {"fairness_key": "plan"} if "work" in keyed_queues else {})
-            self._start_parties(number, queues, keyed_queues)
+            loads.append((number, queues, keyed_queues))
+        if self.shop:
+            self.api(self.shop.tenant).make_queue(name="default")
+        for load in loads:  # Last, because they saturate the machine, which would slow the requests above.
+            self._start_parties(*load)
         if self.bulk:
             self.tenants.append(self._start_bulk())
         if self.shop:
-            self.api(self.shop.tenant).make_queue(name="default")
             self.shop.start(self.urls, pause=SHOP_PAUSE_SECONDS_WITH_BULK if self.bulk else SHOP_PAUSE_SECONDS)
             self.tenants.append(self.shop.tenant)
             observers.append(self.look_at_keys)
@@ -297,6 +306,8 @@ class Torture(Stage):
             "project": self.shop.faults() if self.shop else {},
             "teller": self.teller.faults() if self.teller else {},
             "depot": self.depot.faults() if self.depot else {},
+            "shared jobs": self.takeovers.faults() if self.takeovers else {},
+            "snapshots": self.snapshots.faults(),
         }
 
     # -- threads
@@ -400,6 +411,7 @@ class Torture(Stage):
             f"x {kind}": (self.result.hits[kind], max(self.cases_min, int(kind in of_project))) for kind in kinds
         }
         rare = [f"only {count:,} {what}, not {wanted:,}" for what, (count, wanted) in counts.items() if count < wanted]
+        rare += self.takeovers.too_rare(self.cases_min) if self.takeovers else []
         return rare or (self._missing_in_celery(self.depot) if self.depot else [])
 
     def _missing_in_celery(self, depot: Depot) -> list[str]:
@@ -431,6 +443,7 @@ class Torture(Stage):
             self._await_none("unfinished tasks", database, UNFINISHED)
             if depot := self.depot:  # Its follower may still have to pass on a decision, and so continue a canvas.
                 self._await_zero("findings about Celery", lambda: len(audit_celery(depot.evidence()).faults), pause=1)
+                depot.await_copies()
             self._await_none("rows of idle keys", database, IDLE_KEYS)
 
     def _await_none(self, what: str, database: Database, count: str) -> None:
@@ -439,6 +452,7 @@ class Torture(Stage):
     def _await_zero(self, what: str, count: Callable[[], int], *, pause: float) -> None:
         """Waits until `count` returns 0, for as long as its result keeps falling."""
         least, fell_at = count(), time.monotonic()
+        at_first, begin = least, fell_at
         while least:
             time.sleep(pause)
             if (left := count()) < least:
@@ -446,6 +460,8 @@ class Torture(Stage):
             elif time.monotonic() > fell_at + self.patience:  # the auditor says what is left
                 self.result.broken.append(f"no rest: {left:,} {what}, and no progress for {self.patience:.0f} s")
                 return
+        if at_first:
+            self.result.lines.append(f"waited {time.monotonic() - begin:.0f} s for {at_first:,} {what}")
 
     def _empty_outbox(self, project: Project) -> None:
         self.processes |= project.processes  # no fault replaces them any more
@@ -459,13 +475,12 @@ class Torture(Stage):
         for project in self.projects:
             self.processes |= project.processes
             self.result.broken += project.exits
-            for name, process in project.processes.items():
-                process.send_signal(signal.SIGTERM)
-                self.await_exit(name, self.patience)
-        for name, (role, _) in self.parties.items():
-            if role == "worker":
-                self.processes[name].send_signal(signal.SIGTERM)
-                self.await_exit(name, self.patience)
+        names = [name for project in self.projects for name in project.processes]
+        names += [name for name, (role, _) in self.parties.items() if role == "worker"]
+        for name in names:
+            self.processes[name].send_signal(signal.SIGTERM)
+        for name in names:
+            self.await_exit(name, self.patience)
         tenants = [*self.tenants, *(project.tenant for project in self.projects)]
         self.stop_nodes({SECRET, *(tenant.token for tenant in tenants)})
         for project in self.projects:
@@ -518,6 +533,10 @@ class Torture(Stage):
             self._judge_outcomes(self.teller, history)
         if self.depot:
             self._judge_celery(self.depot)
+        if self.takeovers:
+            self.result.lines += self.takeovers.summary()
+            self.result.broken += self.takeovers.too_rare(self.cases_min)
+        self.result.lines.append(self.snapshots.summary())
         self._list_faults(history)
 
     def _judge_encryption(self) -> None:
@@ -569,12 +588,10 @@ class Torture(Stage):
 
 def _look(url: str, check: Callable[[Database], list[str]]) -> list[str] | None:
     """What does not fit at this moment; None if the database did not say."""
-    import MySQLdb
-
     try:
         with Database(url) as database, database.snapshot():
             return check(database)
-    except (MySQLdb.Error, psycopg.OperationalError):
+    except outage_errors():
         return None
 
 

@@ -38,6 +38,10 @@ def _linger(**details: object) -> None:
     time.sleep(LINGER_SECONDS)
 
 
+def _note_ready(**details: object) -> None:
+    history().write("copy ready", pid=os.getpid())
+
+
 @functools.cache
 def history() -> History:
     return History(Path(os.environ["PROJECT_HISTORY"]))
@@ -46,3 +50,4 @@ def history() -> History:
 plain = app.task(_work, name="depot.plain", bind=True)
 late = app.task(_work, name="depot.late", bind=True, acks_late=True)
 signals.task_postrun.connect(_linger)
+signals.worker_ready.connect(_note_ready)

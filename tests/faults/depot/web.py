@@ -14,20 +14,25 @@ from tests.faults.audit_celery import CHAIN, CHORD, JOBS, Part, parts_of
 from tests.faults.depot import tasks
 
 SECONDS_PER_TASK = 1.0
+BURST_EVERY = 3  # rounds. Only a stream of entries makes the other relays leave the outbox to one.
 BACKLOG_MAX = 12  # A longer one would prolong the end of the run.
 
 
 def main() -> None:
     """The first round is always completed, so the shortest run has every kind."""
     django.setup()
-    numbers = itertools.count()
+    numbers, unpaced_tasks = itertools.count(), 0
     for position, kind in enumerate(itertools.cycle(JOBS)):
         if position >= len(JOBS) and Path("stop").exists():
             return
         if position % 3 == 0:
             _send(kind, numbers, commits=False)
         _send(kind, numbers, commits=True)
-        time.sleep(SECONDS_PER_TASK * len(JOBS[kind]))
+        unpaced_tasks += len(JOBS[kind])
+        is_burst = position // len(JOBS) % BURST_EVERY == BURST_EVERY - 1
+        while unpaced_tasks and not is_burst and not Path("stop").exists():
+            time.sleep(SECONDS_PER_TASK)
+            unpaced_tasks -= 1
 
 
 def _send(kind: str, numbers: Iterator[int], *, commits: bool) -> None:

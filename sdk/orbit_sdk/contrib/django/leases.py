@@ -110,11 +110,13 @@ class Lease:
             self._due_at = now + RENEW_TERMS * self._term - age
 
     def record_failure(self, error: Exception | None = None) -> None:
-        """Leave the lease to others for some seconds, and until the job has succeeded here."""
-        self._has_failed, self._failed_at = True, time.monotonic()
+        """Leave the lease to others for some seconds and, unless the database failed, until the job succeeds here."""
+        self._failed_at = time.monotonic()
         if isinstance(error, DatabaseError):  # A release would probably fail too, and only after a long wait.
             self._row, self._due_at = _Row(), -math.inf
-        self.close()
+        else:
+            self._has_failed = True
+            self.close()
 
     def record_success(self) -> None:
         self._has_failed = False

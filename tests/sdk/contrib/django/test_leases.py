@@ -7,7 +7,7 @@ from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
-from django.db import connection, connections
+from django.db import OperationalError, connection, connections
 from django.db.models.functions import Now
 
 from orbit_sdk import SubmitTask
@@ -86,6 +86,14 @@ def test_a_job_that_fails_keeps_running_until_another_process_takes_it():
     assert held(first, second) == [False, True]
     assert held(first) == [False]
     assert in_turn(first, fail) > 0
+
+
+def test_an_idle_job_has_a_holder_again_after_a_database_outage(monkeypatch):
+    monkeypatch.setattr("orbit_sdk.contrib.django.leases.TERM_SECONDS", 0)
+    lease = joined()
+    lease.record_failure(OperationalError())
+
+    assert held(lease) == [True]
 
 
 def test_a_draining_process_gives_up_the_lease():

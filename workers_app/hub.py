@@ -216,7 +216,8 @@ class WorkersHub:
         if hint.kind is HintKind.CAME_DUE:
             # Another node may have swept a lease since the last tick. Its task must not return to the same worker.
             for session in self._sessions():
-                session.tick(self.clock.now_us())
+                if session.offers.claimant.application_id == hint.application_id:
+                    session.tick(self.clock.now_us())
         self._handle_hint(hint)
 
     def _handle_hint(self, hint: Hint) -> None:

@@ -12,8 +12,9 @@ from workers_app.event_tail import EventTail
 
 
 @pytest.fixture
-def tail(tenant: Tenant) -> EventTail:
+def tail(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> EventTail:
     """A tail that has looked once."""
+    monkeypatch.setattr("workers_app.event_tail.OWN_SECONDS", 3600)  # A stall must not make it forget its own commits.
     made = EventTail()
     assert made.read(database_now_us()) == []
     return made

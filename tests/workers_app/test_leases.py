@@ -75,7 +75,9 @@ def test_worker_that_reconnects_within_the_lease_keeps_its_attempt(node: Node, w
 def test_drain_ends_when_the_last_attempt_is_lost(short_leases: Node) -> None:
     worker = short_leases.worker(start_on_offer=True)
     before = time.monotonic()
-    offer = worker.run()
+    offer = worker.claim()
+    while worker.status("start", offer) != "STARTED":  # A stall can outlast the short reservation.
+        offer = worker.expect("offer")
     worker.request("drain")
     assert worker.expect("drained")
     assert time.monotonic() - before >= 2, "the drain did not wait for the lease"

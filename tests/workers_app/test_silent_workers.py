@@ -20,7 +20,7 @@ def test_workers_that_answer_get_the_tasks_on_any_node(fresh_site):
         Node(first) as here,
         Node(second, queue_id=here.queue_id) as there,
     ):
-        silent = here.worker()
+        silent = here.worker(capacity=1)  # A claim for another slot could still be running when the lease ends.
         lost = silent.claim()
         age_leases(fresh_site.database_url, here.queue_id, 120)
         assert silent.expect("revoke")["reason"] == "LEASE_LOST"

@@ -1,5 +1,8 @@
 """What the server tells a worker of its own accord: cancels, and credentials that are no longer valid."""
 
+from contextlib import closing
+
+from tests.support.databases import connect
 from tests.support.deadlines import age_task
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import Frame, Node, Worker, task_id
@@ -52,4 +55,11 @@ def test_revoked_credential_is_closed_with_4401_and_only_its_reservations_return
 
 
 def test_expired_credential_is_closed_with_4401(node: Node) -> None:
-    assert node.worker(token=node.credential("--expires-in", "4").token).closed(timeout=15) == 4401
+    credential = node.credential("--expires-in", "3600")
+    worker = node.worker(token=credential.token)
+    with closing(connect(node.running.site.database_url)) as connection:
+        connection.cursor().execute(
+            "UPDATE orbit_credential SET expires_at = created_at + 1"
+            f" WHERE credential_id = '{credential.members['credential_id']}'"
+        )
+    assert worker.closed() == 4401

@@ -8,7 +8,7 @@ from django.db import OperationalError
 
 from orbit_project.serving.front.long_polls import LongPolls, parse_wait
 from tasks_app.runtime.threads import BoundedPool
-from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, answered, head
+from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, head
 from tests.support.waiting import eventually
 
 
@@ -88,10 +88,13 @@ def test_drain_answers_the_waiters_at_once(start_node: StartNode) -> None:
 def test_busy_subject_does_not_run_the_request_for_every_change(start_node: StartNode) -> None:
     """A waiter whose view sees nothing new is run again at most every tenth of a second."""
     node = start_node()
-    connection = poll(node, wait_ms=1500, revision=10_000)
-    while not answered([connection]):
+    begin = time.monotonic()
+    poll(node, revision=1_000_000)
+    eventually(lambda: node.state("calls"))
+    for _ in range(100):
         node.get("/change?hint=1")
-    assert 2 < node.state("calls") <= 20 < node.state("revision")
+    eventually(lambda: node.get("/change?hint=1") and node.state("calls") > 2)
+    assert node.state("calls") <= 5 + 10 * (time.monotonic() - begin)
 
 
 async def test_outage_is_logged_when_it_begins_and_when_it_ends_however_often_is_polled(monkeypatch, caplog) -> None:

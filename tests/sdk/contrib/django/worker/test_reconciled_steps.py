@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sdk.shell import Shell
-from tests.support.deadlines import expire_leases
+from tests.support.deadlines import DAY_SECONDS, age_leases
 from tests.support.sdk.django_project import Project
 
 pytestmark = pytest.mark.processes
@@ -40,7 +40,8 @@ def test_another_process_reconciles_the_step_with_the_async_orm(orbit_server, tm
 
     with project.client as client, project.worker("--processes", "2"):
         project.wait(lambda: list(tmp_path.glob("*.charge")))
-        expire_leases(orbit_server.site.database_url, client.credentials.queue_id("default"))
+        # Only once, because the other process may begin the second attempt right away.
+        age_leases(orbit_server.site.database_url, client.credentials.queue_id("default"), DAY_SECONDS)
         project.wait(lambda: list(client.list_tasks(states=["SUCCEEDED"])))
         task = client.get_task(next(client.list_tasks(states=["SUCCEEDED"])).task_id)
 

@@ -216,3 +216,26 @@ def test_an_explicit_prefetch_keeps_its_reservations_and_starts_them_with_a_fini
     session.end_handler()
 
     assert [message["items"][0]["next"] for message in session.sent()] == [reserved]
+
+
+def reconnect_holding(session: Session, *items: dict[str, str], start_next: bool = True) -> list[Message]:
+    session.connect(start_next=start_next, held=[{**item, "task_id": "t", "state": "RUNNING"} for item in items])
+    return session.sent()
+
+
+@pytest.mark.smoke
+def test_a_missed_offer_is_returned_but_an_abandoned_attempt_is_not() -> None:
+    session = Session()
+    abandoned, missed = session.offer(started=True), {"attempt_id": "f" * 32, "fencing_token": "1"}
+    session.protocol.report(session.executed[0], None)
+
+    for _ in range(2):  # The first release is lost too.
+        (release,) = reconnect_holding(session, abandoned, missed)
+        assert release["items"] == [{**missed, "unstarted": True}]
+    session.answer(release, "RELEASED")
+
+    assert session.protocol.idle
+
+
+def test_a_missed_offer_is_not_returned_to_a_node_that_cannot_take_it() -> None:
+    assert reconnect_holding(Session(), {"attempt_id": "f" * 32, "fencing_token": "1"}, start_next=False) == []

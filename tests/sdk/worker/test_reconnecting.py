@@ -113,7 +113,7 @@ def test_what_the_session_holds_and_the_worker_does_not_know(
     node: FakeNode, worker: Worker, caplog: pytest.LogCaptureFixture
 ) -> None:
     release = holding(worker)
-    reserved, running = "e" * 32, "f" * 32
+    reserved, running = "e" * 32, "0" * 32  # The second is older than the last offer, so it may have run.
 
     attempt = node.submit()
     with caplog.at_level(logging.WARNING, "orbit_sdk.worker"), worker:

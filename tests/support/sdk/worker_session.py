@@ -38,7 +38,7 @@ class Session:
     def log_event(self, event: str, **fields: Any) -> None:
         self.events.append((event, fields))
 
-    def connect(self, *, start_next: bool = True, **features: bool) -> None:
+    def connect(self, *, start_next: bool = True, **features: Any) -> None:
         self.protocol.disconnected()
         self.protocol.connected(self.now)
         message = json.loads(welcome(namespace_policy=self.policy))

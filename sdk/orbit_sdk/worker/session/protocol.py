@@ -76,6 +76,7 @@ class WorkerProtocol:
         self._dialect = Dialect.CURRENT
         self._next_renewal_scan_at = 0.0
         self._next_progress_at = 0.0
+        self._greatest_offered_id = ""  # Attempt IDs grow, and offers arrive in their order.
 
         self.connection = Connection()
         self.slots = Slots(profile.concurrency, profile.max_starts)
@@ -247,6 +248,7 @@ class WorkerProtocol:
 
     def _on_offer(self, message: Mapping[str, Any], now: float) -> None:
         attempt = Attempt(message["attempt_id"], message["fencing_token"], message["task"], offered_at=now)
+        self._greatest_offered_id = max(self._greatest_offered_id, attempt.attempt_id)
         if (reserve := self.offers.reserve) is not None:
             reserve.task_offered(now, is_limited="resource_key" in attempt.task or message.get("limited", False))
         is_draining = self.draining or self.connection.state is ConnectionState.NODE_DRAINING
@@ -375,6 +377,11 @@ class WorkerProtocol:
                 continue
             if item["state"] == "RESERVED":
                 outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
+            elif attempt_id > self._greatest_offered_id and self.connection.starts_next:
+                # Its started offer was lost with the connection. An expired lease would use one of its attempts.
+                undelivered = Attempt(attempt_id, item["fencing_token"], {}, phase=Phase.RELEASING)
+                self.slots.add(undelivered)
+                outgoing.releases.append(undelivered)
             else:
                 # This session started the attempt, and it may still be running. Its lease is left to expire.
                 self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])

@@ -142,6 +142,8 @@ def _update_row(step: Step, delivery: Delivery, fields: dict[str, object]) -> bo
     if delivery.state not in sources or fields["state"] not in targets:
         raise RuntimeError(f"{step.name} cannot take a delivery from {delivery.state} to {fields['state']}")
     same = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
+    if step is Step.ABANDON:  # It changes none of those, and only one follower may report the loss.
+        same["worker"] = delivery.worker
     return statements.update(Delivery, fields, where=same)
 
 

@@ -21,6 +21,7 @@ from celery.exceptions import Reject, Retry
 from django.db import connection
 from jobs import app
 from orbit_sdk import RetryPolicy
+from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.django.models import OutboxEntry
 
@@ -67,8 +68,10 @@ def hourly():
 def observe(self):
     if not Delivery.objects.filter(queue="hourly", state="WAITING", attempt=1).exists():
         raise self.retry(countdown=0)
+    if (by_host := app.control.inspect().scheduled()) is None:  # A new worker can run a task before it is listed.
+        raise self.retry(countdown=0)
     try:
-        scheduled = [one["request"]["type"] for of in app.control.inspect().scheduled().values() for one in of]
+        scheduled = [one["request"]["type"] for of in by_host.values() for one in of]
         return [app.connection().channel().client.llen("hourly"), hourly.name in scheduled]
     finally:
         app.control.revoke(["hourly-1", "hourly-2"])
@@ -106,6 +109,11 @@ def send():
     last = chord([limited.si(), limited.si(), limited.si()], run.si().set(task_id="body"))
     (flaky.s(10).set(task_id="quick", queue="other") | last).delay()
     chord([run.si().set(countdown=3600), run.si()], run.si().set(task_id="future-body")).delay()
+
+def abandon_twice():
+    lost = Delivery.objects.filter(task_id=task_id("dies"))
+    lost.update(worker="lost")
+    return [deliveries.abandon(one) for one in (lost.get(), lost.get())]
 
 def task_id(name):
     return OutboxEntry.objects.filter(key__startswith=name).earliest("pk").task_id
@@ -176,3 +184,7 @@ def test_tasks_with_one_resource_key_do_not_overlap(web):
 )
 def test_sentry_gets_the_failures_that_the_tracer_does_not_log(project, text, count):
     assert (project.folder / "sentry").read_text().count(text) == count
+
+
+def test_only_one_of_two_followers_gets_to_report_a_loss(web):
+    assert web("abandon_twice()") == [True, False]

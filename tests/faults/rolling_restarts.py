@@ -25,7 +25,7 @@ from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
 
 SECONDS = 180.0
-SERVICE = ("-m", "django", "orbit", "--concurrency", "16", "--drain-timeout", "20")
+SERVICE = ("-m", "django", "orbit", "--concurrency", "8", "--drain-timeout", "20")
 SLOW_KINDS = {"plain", "coroutine", "process"}
 
 
@@ -45,6 +45,7 @@ class Deployment(ExitStack):
         super().__init__()
         self.running_at_stops: Counter[str] = Counter()  # by kind
         self._folder, self._database_url = folder, database_url
+        self._workers_per_copy = processes
         self._service = SERVICE if processes == 1 else (*SERVICE, "--processes", str(processes))
         self._node = {"DATABASE_URL": database_url, "BIND": f"127.0.0.1:{free_port()}"}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -55,7 +56,8 @@ class Deployment(ExitStack):
         (self._folder / journal.FILE).touch()
         self._start("migrate", "-m", "django", "migrate")
         self._await_exit("migrate")
-        self._start("web", "-m", "tests.faults.restarted.web")
+        # The copy that sends the outbox fills its own slots first, so the load must exceed those of all copies but one.
+        self._start("web", "-m", "tests.faults.restarted.web", str(copies * self._workers_per_copy))
         serving = deque([self._start_copy()])
         self._await_running(serving[0], {"workflow"})
         serving.extend(self._start_copy() for _ in range(copies - 1))

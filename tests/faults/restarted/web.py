@@ -1,6 +1,7 @@
 """Stands in for a web process: keeps a fixed number of tasks of each kind unfinished."""
 
 import itertools
+import sys
 import time
 from importlib import import_module
 from pathlib import Path
@@ -9,10 +10,10 @@ import django
 
 from tests.faults.restarted import journal
 
-UNFINISHED = {"plain": 4, "coroutine": 4, "process": 3, "workflow": 3, "short": 8}
+UNFINISHED = {"plain": 4, "coroutine": 4, "process": 3, "workflow": 3, "short": 8}  # for each worker
 
 
-def main() -> None:
+def main(workers: int) -> None:
     django.setup()
     tasks = import_module("tests.faults.restarted.tasks")
     numbers = itertools.count()
@@ -20,7 +21,7 @@ def main() -> None:
     while not Path(journal.STOP_FILE).exists():
         awaited -= {entry.work for entry in journal.read(Path()) if entry.event == "ended"}
         for kind, wanted in UNFINISHED.items():
-            for number in itertools.islice(numbers, wanted - sum(work.kind == kind for work in awaited)):
+            for number in itertools.islice(numbers, workers * wanted - sum(work.kind == kind for work in awaited)):
                 getattr(tasks, kind).enqueue(number)
                 journal.write("enqueued", journal.Work(kind, number))
                 awaited.add(journal.work_of(kind, number)[-1])
@@ -28,4 +29,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(int(sys.argv[1]))

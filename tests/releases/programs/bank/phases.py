@@ -65,7 +65,8 @@ def check_tasks():
     enqueue(tasks.credit, "new")
     for name, (function, result_id) in saved().items():
         result = getattr(tasks, function).get_result(result_id)
-        result.wait(timeout=SECONDS)
+        # `wait()` also returns while the charge is UNKNOWN, before `reconcile` has answered.
+        wait_until(lambda result=result: result.wait(timeout=SECONDS).is_finished)
         assert result.return_value == name
     effects = sorted(Effect.objects.values_list("name", flat=True))
     assert effects == sorted(saved()), effects

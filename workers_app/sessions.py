@@ -181,6 +181,8 @@ def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tup
         f" WHERE s.session_id IN ({placeholders(session_ids)})",
         [*params, *session_ids],
     )
+    if not rows:  # The sessions were deleted, which says nothing about the credential.
+        return _consumer(tx, tx.rows(credential, params)), []
     split = len(_WatchedRow._fields)
     principal_rows = [row[split:] for row in rows if row[split] is not None]
     return _consumer(tx, principal_rows), [_WatchedRow._make(row[:split]) for row in rows]

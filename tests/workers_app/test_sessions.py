@@ -156,6 +156,13 @@ def test_watch_judges_each_connection_by_its_own_credential(tenant: Tenant, stri
     assert (report.unauthorised, report.taken_over) == ({"d" * 32}, set())
 
 
+def test_watch_does_not_blame_the_credential_for_a_deleted_session(tenant: Tenant) -> None:
+    one = connected(open_session(tenant), tenant)
+    row(one.claimant.session_id).delete()
+    report = watch(one)
+    assert (report.unauthorised, report.taken_over) == (set(), {"c" * 32})
+
+
 def test_watch_finds_paused_queues_among_those_held(tenant: Tenant) -> None:
     opened, _not_held = open_session(tenant), tenant.queue()
     run_transaction(lambda tx: tx.execute("UPDATE orbit_queue SET paused = TRUE"))

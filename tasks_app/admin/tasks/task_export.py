@@ -14,9 +14,10 @@ from tasks_app.admin import export, fields
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.tasks.task_filters import PayloadFilter
-from tasks_app.admin.tasks.task_search import ERROR_MODE, JSON_MODE, idempotency_keys
+from tasks_app.admin.tasks.task_search import ERROR_MODE, JSON_MODE
 from tasks_app.domain.operators.exports import record_task_export
 from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks.submitted_keys import idempotency_keys
 from tasks_app.models import Handler, Queue, ResourceKey
 from tasks_app.shared.celery_calls import shown_payload
 

@@ -21,6 +21,7 @@ from tasks_app.admin.tasks.task_summary import error_message, state_badge
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks.submitted_keys import idempotency_keys
 from tasks_app.models import Task
 from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, TaskState
@@ -127,7 +128,7 @@ class TaskList(OrbitModelAdmin):
         return run_times.with_run_time(calls.with_payload_start(rows, may_read=may_read))
 
     def complete(self, rows: list[Any]) -> None:
-        keys = task_search.idempotency_keys([task.task_id for task in rows])
+        keys = idempotency_keys([task.task_id for task in rows])
         waits = reasons.waiting_for(rows)
         suspended = reasons.suspended_ids(rows)
         waits |= list_details(rows)

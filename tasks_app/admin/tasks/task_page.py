@@ -24,12 +24,12 @@ from tasks_app.admin.tasks import reasons, task_tabs
 from tasks_app.admin.tasks.as_calls import as_curl, as_python
 from tasks_app.admin.tasks.inquiry_notice import inquiry_notice
 from tasks_app.admin.tasks.task_children import Children
-from tasks_app.admin.tasks.task_search import idempotency_keys
 from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge
 from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.tasks import wait_reasons
+from tasks_app.domain.tasks.submitted_keys import idempotency_keys
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Plan, Step, Task

@@ -1,8 +1,7 @@
 """Searches tasks by ID, idempotency key, resource key, handler, payload or error."""
 
 import re
-from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest
@@ -16,6 +15,7 @@ from tasks_app.admin.search import Match, SearchMode, few_values, match_any, spa
 from tasks_app.admin.tasks.task_filters import payload_search_range
 from tasks_app.admin.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
 from tasks_app.ids import is_id
 from tasks_app.models import Attempt, IdempotencyRecord, JoinedCall, ResourceKey, Task
 from tasks_app.models.records import Operation
@@ -25,13 +25,6 @@ JSON_MODE: Final = "json"
 _JSON_MEMBER: Final = re.compile(r'[\s{\[]*"[^"]*"\s*:')
 CANDIDATES_MAX: Final = 500  # up to this many filtered tasks, looking up their keys is faster than a scan
 _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
-
-# No index maps a task to its idempotency record. But both IDs start with a timestamp in milliseconds and are
-# created together, so a short range of primary keys contains the record. Usually, the timestamps are almost equal.
-# `ids.new_id` can move one of them by up to a second when transactions overlap.
-_USUAL_GAP_MS: Final = 2
-_LARGEST_GAP_MS: Final = 2_000
-_TIMESTAMP_DIGITS: Final = 12
 
 
 def search_modes(request: HttpRequest) -> list[SearchMode]:
@@ -92,9 +85,9 @@ def _around(lowest: str | None, highest: str | None) -> Q:
     """Widens a range of task IDs to contain the IDs of their idempotency records, or the reverse."""
     key_range = Q()
     if lowest and is_id(lowest):
-        key_range &= Q(pk__gte=_id_prefix(_timestamp_ms(lowest) - _LARGEST_GAP_MS))
+        key_range &= Q(pk__gte=id_prefix(timestamp_ms(lowest) - LARGEST_GAP_MS))
     if highest and is_id(highest):
-        key_range &= Q(pk__lt=_id_prefix(_timestamp_ms(highest) + _LARGEST_GAP_MS))
+        key_range &= Q(pk__lt=id_prefix(timestamp_ms(highest) + LARGEST_GAP_MS))
     return key_range
 
 
@@ -118,42 +111,3 @@ def _may_read_errors(request: HttpRequest) -> bool:
 
 def _records(request: HttpRequest) -> QuerySet[IdempotencyRecord]:
     return IdempotencyRecord.objects.filter(namespace_id__in=namespace_ids(request))
-
-
-def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
-    """Maps task IDs to the keys they were submitted with. Replays and the tasks of plans have no entry."""
-    keys: dict[str, str] = {}
-    missing = set(task_ids)
-    for gap_ms in (_USUAL_GAP_MS, _LARGEST_GAP_MS):
-        if not missing:
-            break
-        near = _near(missing, gap_ms)
-        joined = JoinedCall.objects.filter(near).values("pk")  # A joined call has the ID of its record.
-        records = IdempotencyRecord.objects.filter(near, task_id__in=sorted(missing)).exclude(pk__in=joined)
-        for task_id, operation, key in records.values_list("task_id", "operation", "idempotency_key"):
-            if task_id is not None and operation != Operation.TASK_SIGNAL:
-                missing.discard(task_id)
-                if operation == Operation.TASK_SUBMIT:
-                    keys[task_id] = key
-    return keys
-
-
-def _near(task_ids: Iterable[str], gap_ms: int) -> Q:
-    """Selects the records that were created within `gap_ms` of any of the tasks."""
-    ranges: list[list[int]] = []
-    for at_ms in sorted(map(_timestamp_ms, task_ids)):
-        if ranges and at_ms - gap_ms <= ranges[-1][1]:
-            ranges[-1][1] = at_ms + gap_ms
-        else:
-            ranges.append([at_ms - gap_ms, at_ms + gap_ms])
-    bounds: list[Any] = [("pk__range", (_id_prefix(low), _id_prefix(high + 1))) for low, high in ranges]
-    return Q(*bounds, _connector=Q.OR)
-
-
-def _timestamp_ms(row_id: str) -> int:
-    return int(row_id[:_TIMESTAMP_DIGITS], 16)
-
-
-def _id_prefix(at_ms: int) -> str:
-    representable = min(max(at_ms, 0), 16**_TIMESTAMP_DIGITS - 1)
-    return f"{representable:0{_TIMESTAMP_DIGITS}x}"

@@ -27,7 +27,9 @@ from tasks_app import limits
 
 PREFIX: Final = "ORBIT_"
 # Read by clients, tests, examples and benchmarks, which may share a shell with a server.
-FOREIGN_NAMES: Final = frozenset({"ORBIT_URL", "ORBIT_TOKEN", "ORBIT_CREDENTIALS_FILE", "ORBIT_APP_VERSION"})
+FOREIGN_NAMES: Final = frozenset(
+    {"ORBIT_URL", "ORBIT_TOKEN", "ORBIT_CREDENTIALS_FILE", "ORBIT_APP_VERSION", "ORBIT_WEBHOOK_SECRET"}
+)
 FOREIGN_PREFIXES: Final = ("ORBIT_TEST_", "ORBIT_EXAMPLE_", "ORBIT_BENCH_")
 
 NODE_ID_LENGTH_MAX: Final = 64

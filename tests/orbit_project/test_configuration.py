@@ -1,10 +1,13 @@
 """Settings: published defaults, ranges, relations, refusals that say what was expected and found."""
 
+import re
+
 import pytest
 
 from orbit_project.config import configuration
 from orbit_project.config.configuration import VARIABLES, ConfigurationError, load
 from orbit_project.config.setting_values import Address
+from tests.support.doc_examples import DOCS
 
 SECRET = "s" * 32
 PRODUCTION = {"ORBIT_SECRET_KEY": SECRET, "ORBIT_DATABASE_URL": "mysql://orbit@db.example/orbit"}
@@ -142,6 +145,15 @@ def test_an_unknown_name_is_refused_with_a_near_one():
 )
 def test_variables_of_clients_tests_and_others_are_ignored(name):
     assert load({**PRODUCTION, name: "anything"}) == load(PRODUCTION)
+
+
+def test_no_variable_of_the_manual_is_refused_as_unknown():
+    pages = [DOCS.parent / "README.md", *DOCS.rglob("*.md")]
+    names = {name for page in pages for name in re.findall(r"\bORBIT_[A-Z_]*[A-Z]\b", page.read_text())}
+    from_kubernetes = {"ORBIT_PORT": "tcp://127.0.0.1:1"}
+
+    assert "ORBIT_WEBHOOK_SECRET" in names
+    assert load(dict.fromkeys(names, "") | from_kubernetes | PRODUCTION) == load(PRODUCTION)
 
 
 def test_everything_that_is_wrong_is_reported_at_once():

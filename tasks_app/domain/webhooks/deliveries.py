@@ -30,6 +30,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.event_feed import read_feed
 from tasks_app.domain.tenants.credentials import operator_of
+from tasks_app.domain.webhooks.result_ids import result_id_of
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.models import Event, Task, Webhook
 from tasks_app.observability import telemetry
@@ -208,6 +209,7 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
         for event in wanted:
             data = {"task_id": event.task_id, "state": event.state, "queue_id": event.queue_id}
             about_task = facts.get(event.task_id, {}) | _facts_when_unknown(event)
+            about_task["result_id"] = result_id_of(event.task_id)
             yield event.position or 0, event, data | owner_names(hook) | about_task
         position, is_last = page.next_position, not page.events
         yield position, None, {}

@@ -56,6 +56,7 @@ def test_an_ending_is_delivered_once_signed_and_without_payload_or_result(tenant
     assert (got.document["type"], data["task_id"], data["queue"]) == ("task.succeeded", task_id, "main")
     assert set(data) == {
         "task_id", "state", "queue_id", "application", "namespace", "queue", "handler", "attempts", "error_code",
+        "result_id",
     }  # fmt: skip
 
 

@@ -1,0 +1,48 @@
+"""Finds the ID that a task's caller got: the `id` of a Django result, a Celery result or an App's handle."""
+
+import json
+from typing import Final
+
+from tasks_app.domain.tasks.submitted_keys import idempotency_keys
+from tasks_app.ids import is_id
+from tasks_app.models import Task
+from tasks_app.shared import celery_calls
+from tasks_app.shared.generated_keys import is_direct_key, label_of
+
+_DJANGO_CALL: Final = {"args", "kwargs", "priority"}
+
+
+def result_id_of(task_id: str) -> str | None:
+    """A replay has the ID of its original. None if retention or erasure has removed every record of it.
+
+    The payload comes first, because a replay keeps it after retention has deleted the original.
+    """
+    while task := Task.objects.select_related("handler").defer("result", "error").filter(pk=task_id).first():
+        if found := _in_payload(task):
+            return found
+        if task.replayed_from is None:
+            return _from_key(task)
+        task_id = task.replayed_from
+    return None
+
+
+def _in_payload(task: Task) -> str | None:
+    """Only the SDK's own payloads count. An `id` in any other is the user's data, which no message may contain."""
+    if task.handler.handler_version == celery_calls.VERSION:
+        call = celery_calls.celery_call(task.payload)
+        return call.id if call else None
+    payload = json.loads(task.payload, parse_int=float)  # Python refuses to convert a very long integer.
+    if not isinstance(payload, dict) or payload.keys() - {"id", "typed"} != _DJANGO_CALL:
+        return None
+    if "id" not in payload:  # The call bypassed the outbox.
+        return None if task.replayed_from else task.task_id
+    return payload["id"] if isinstance(payload["id"], str) and is_id(payload["id"]) else None
+
+
+def _from_key(task: Task) -> str | None:
+    if task.reference is None:
+        return task.task_id
+    key = idempotency_keys([task.task_id]).get(task.task_id, "")
+    if task.handler.handler_version == celery_calls.VERSION:
+        return label_of(key)
+    return task.task_id if is_direct_key(key) else task.reference

@@ -27,6 +27,9 @@ RETRY_MAX_BACKOFF_MS_DEFAULT = 60_000
 RETRY_MULTIPLIER_DEFAULT = 2
 QUEUE_WEIGHT_MIN, QUEUE_WEIGHT_MAX = 1, 100
 KEY_WEIGHT_MIN, KEY_WEIGHT_MAX = 1, 100
+QUOTA_MAX = 2**53 - 1
+START_RATE_STARTS_MAX = 1_000_000
+START_RATE_PER_MS_MAX = 2_678_400_000  # 31 days
 DEBOUNCE_WAIT_MS_MAX = 86_400_000  # 1 day
 # The times of the placeholder that a relay submits for a task that was canceled in the outbox. No worker can meet them,
 # so it does not run even if the cancel is refused. The server recognizes a placeholder by these values.

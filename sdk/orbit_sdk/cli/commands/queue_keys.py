@@ -4,7 +4,7 @@ from typing import Annotated, Any
 
 from typer import Argument, BadParameter, Option
 
-from orbit_sdk.cli.limit_options import parse_count, parse_rate, rate_text
+from orbit_sdk.cli.limit_options import parse_count, parse_rate
 from orbit_sdk.cli.options import Cursor, Limit, QueueName
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text
@@ -12,6 +12,7 @@ from orbit_sdk.client.blocking import UNSET
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.limits import KEY_WEIGHT_MAX, KEY_WEIGHT_MIN
 from orbit_sdk.models.queues import Queue, QueueKey
+from orbit_sdk.models.rates import rate_text
 
 KeyName = Annotated[str, Argument(metavar="KEY", help="The fairness key.")]
 _HEADERS = ("key", "paused", "weight", "max running", "start rate", "waiting", "running", "oldest wait")

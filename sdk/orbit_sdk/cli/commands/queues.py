@@ -10,12 +10,13 @@ from rich.text import Text
 from typer import BadParameter, Option, Typer
 
 from orbit_sdk.cli.commands import queue_keys
-from orbit_sdk.cli.limit_options import parse_count, parse_rate, rate_text
+from orbit_sdk.cli.limit_options import parse_count, parse_rate
 from orbit_sdk.cli.options import Cursor, Limit, QueueName, checked_duration
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import render_table
 from orbit_sdk.client.blocking import UNSET
 from orbit_sdk.models.queues import Queue, QueueStats
+from orbit_sdk.models.rates import rate_text
 from orbit_sdk.states import TaskState
 
 app = Typer(help="Manage queues and their fairness keys.", no_args_is_help=True)

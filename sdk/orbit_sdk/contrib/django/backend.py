@@ -43,6 +43,7 @@ from orbit_sdk.contrib.django.defining import submissions
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of, setting_errors
 from orbit_sdk.contrib.django.defining.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
+from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
     OrbitTaskCanceled,
@@ -105,6 +106,7 @@ _OPTIONS = (
     "LOGIN_KEY",
     "SCHEDULE_SOURCE",
     "CELERY_APP",
+    "QUEUE_LIMITS",
 )
 
 
@@ -181,10 +183,11 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             self.submit_seconds()
         except ConfigError as error:
             yield self._error(str(error))
-        try:
-            configured_keys(self.options)
-        except ConfigError as error:
-            yield self._error(str(error))
+        for read in (configured_keys, declared_limits):
+            try:
+                read(self.options)
+            except ConfigError as error:
+                yield self._error(str(error))
         for problem in setting_errors(self.options):
             yield self._error(str(problem))
         if not apps.is_installed(building.APP):

@@ -19,6 +19,7 @@ from orbit_sdk.app.sending import policy_of_app
 from orbit_sdk.app.settled import signature_warnings
 from orbit_sdk.contrib.django.defining.options import options_of, setting_errors, unused_patterns
 from orbit_sdk.contrib.django.defining.payloads import known_task
+from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.defining.submissions import task_parameters
 from orbit_sdk.contrib.django.destinations import main_policy
 from orbit_sdk.contrib.django.mounts import mounts
@@ -51,6 +52,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         project = ProjectTasks(backend.alias)
         yield from _check_worker(project)
         yield from _check_task_options(project)
+        yield from _check_limited_queues(project)
         yield from _check_outcome_options(project)
         yield from _check_on_settled_signatures(project)
         yield from _check_schedules(project)
@@ -140,6 +142,21 @@ def _check_task_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
             hint="A task's name is its module and function, such as 'shop.tasks.confirm'. If the task is defined "
             "outside the `tasks` module of an installed app, import it in one.",
             id="orbit_sdk.W012",
+        )
+
+
+def _check_limited_queues(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    """A misspelled name would leave the intended queue without limits."""
+    try:
+        limited = declared_limits(project.backend.options)
+        unknown = limited.keys() - (project.queues or ["default"])
+    except ConfigError:  # E001 or W010 reports it.
+        return
+    for name in sorted(unknown):
+        yield Warning(
+            f"TASKS[{project.backend.alias!r}]: QUEUE_LIMITS[{name!r}] matches no queue of the project.",
+            hint="Check its spelling, or list the queue in QUEUES.",
+            id="orbit_sdk.W018",
         )
 
 

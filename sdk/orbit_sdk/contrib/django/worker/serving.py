@@ -5,10 +5,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
+from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
@@ -20,6 +21,7 @@ from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.burst import BurstOutbox, with_database
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
+from orbit_sdk.contrib.django.worker.queue_limits import apply_limits
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
@@ -36,6 +38,7 @@ from orbit_sdk.worker.supervision.burst import Burst
 from orbit_sdk.worker.supervision.health import Health
 
 CONNECT_SECONDS = 2.0
+T = TypeVar("T")
 
 
 class ProjectService:
@@ -134,19 +137,12 @@ class ProjectService:
         This waits up to `wait_seconds` until Orbit is reachable, because a worker needs the ids of its queues.
         """
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
-        has_warned, gives_up_at = False, time.monotonic() + wait_seconds
-        while True:
-            try:
-                queues = self._checked(only_queues) or self._tasks.queues or ["default"]
-                worker = ExtensibleWorker.from_credentials(self.client.credentials, queues=queues, **options)
-                break
-            except OrbitError as error:
-                if not error.outcome_unknown or time.monotonic() >= gives_up_at:
-                    raise
-                if not has_warned:
-                    self._warn(f"{error}; trying again")
-                has_warned = True
-                time.sleep(CONNECT_SECONDS)
+
+        def create() -> ExtensibleWorker:
+            queues = self._checked(only_queues) or self._tasks.queues or ["default"]
+            return ExtensibleWorker.from_credentials(self.client.credentials, queues=queues, **options)
+
+        worker = self._once_reachable(create, wait_seconds)
         worker.adopts_queues = not only_queues
         worker.find_nodes = node_finder(self._tasks.backend.options)
         self._tasks.register(worker.handlers)
@@ -155,6 +151,24 @@ class ProjectService:
             # A worker must announce at least one handler, and every worker has this one.
             worker.handlers.add(run_flow, name=FLOW_HANDLER, version=FLOW_VERSION, steps=True)
         return worker
+
+    def apply_queue_limits(self, *, wait_seconds: float) -> None:
+        """Apply QUEUE_LIMITS, waiting up to `wait_seconds` until Orbit is reachable. Raises ConfigError."""
+        declared = declared_limits(self._tasks.backend.options)
+        self._once_reachable(partial(apply_limits, self.client, declared, self._warn), wait_seconds)
+
+    def _once_reachable(self, call: Callable[[], T], wait_seconds: float) -> T:
+        has_warned, gives_up_at = False, time.monotonic() + wait_seconds
+        while True:
+            try:
+                return call()
+            except OrbitError as error:
+                if not error.outcome_unknown or time.monotonic() >= gives_up_at:
+                    raise
+                if not has_warned:
+                    self._warn(f"{error}; trying again")
+                has_warned = True
+                time.sleep(CONNECT_SECONDS)
 
     def _checked(self, queues: Sequence[str]) -> list[str]:
         """Refuse a name that neither the project nor Orbit knows: a worker would create that queue and stay idle."""

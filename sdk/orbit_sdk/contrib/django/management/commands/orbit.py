@@ -4,6 +4,7 @@ It can also start an Orbit node. With DEBUG, it then restarts the worker when th
 """
 
 import logging
+import math
 import os
 import signal
 import sys
@@ -214,6 +215,7 @@ class Command(BaseCommand):
             admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
+            service.apply_queue_limits(wait_seconds=PATIENCE_SECONDS if options["burst"] else math.inf)
             if connection.is_development_node(service.client.credentials):
                 self._list_queues(service)
             has_relay = not options["no_relay"] and service.may_relay()

@@ -1,0 +1,56 @@
+"""Reads and validates `OPTIONS["QUEUE_LIMITS"]`."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from orbit_sdk.encoding.names import checked_integer, checked_name
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
+from orbit_sdk.models.queues import StartRate
+from orbit_sdk.models.rates import RATE_FORM, read_rate
+
+Limits = dict[str, Any]  # keyword arguments of `create_queue` and `update_queue`
+
+
+def declared_limits(options: Mapping[str, Any]) -> dict[str, Limits]:
+    """All limits of each listed queue, with None for those that it omits. Raises ConfigError."""
+    given = options.get("QUEUE_LIMITS", {})
+    if not isinstance(given, Mapping):
+        raise ConfigError('QUEUE_LIMITS must be a dictionary, such as {"mail": {"max_running": 10}}')
+    return {
+        checked_name(queue, "a queue name in QUEUE_LIMITS"): _limits(limits, f"QUEUE_LIMITS[{queue!r}]")
+        for queue, limits in given.items()
+    }
+
+
+def _limits(given: object, place: str) -> Limits:
+    if not isinstance(given, Mapping):
+        raise ConfigError(f'{place} must be a dictionary of that queue\'s limits, such as {{"max_running": 10}}')
+    if unknown := sorted(map(str, given.keys() - _READERS.keys())):
+        raise ConfigError(f"unknown keys in {place}: {', '.join(unknown)}. Valid keys are {', '.join(_READERS)}")
+    return {
+        name: None if given.get(name) is None else read(given[name], f"{place}[{name!r}]")
+        for name, read in _READERS.items()
+    }
+
+
+def _count(given: object, place: str) -> int:
+    return checked_integer(given, place, 0, QUOTA_MAX)
+
+
+def _rate(given: object, place: str) -> StartRate:
+    rate = read_rate(given) if isinstance(given, str) else given
+    if not isinstance(rate, StartRate):
+        raise ConfigError(f"{place} must be a string of the form {RATE_FORM}, not {given!r}")
+    checked_integer(rate.starts, f"{place}: the number of starts", 1, START_RATE_STARTS_MAX)
+    checked_integer(rate.per_ms, f"{place}: the period in milliseconds", 1, START_RATE_PER_MS_MAX)
+    return rate
+
+
+_READERS = {
+    "max_unfinished": _count,
+    "max_running": _count,
+    "start_rate": _rate,
+    "key_max_running": _count,
+    "key_start_rate": _rate,
+}

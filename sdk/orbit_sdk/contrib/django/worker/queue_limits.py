@@ -1,0 +1,47 @@
+"""Gives queues the limits that the project declares. A pause is not a limit, so it stays."""
+
+from collections.abc import Callable, Mapping
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.defining.queue_limits import Limits
+from orbit_sdk.errors import AlreadyExists, PermissionDenied, RevisionConflict
+from orbit_sdk.limits import PAGE_LIMIT_MAX
+from orbit_sdk.models.queues import Queue, StartRate
+from orbit_sdk.models.rates import rate_text
+
+
+def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
+    """Create or update each queue, and report what changes. Safe to repeat, and to run in several processes."""
+    existing: dict[str, Queue] = {}
+    for name, limits in declared.items():
+        try:
+            existing = existing or {queue.name: queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX)}
+            changes = _update(client, existing.get(name) or _create(client, name, limits), limits)
+        except PermissionDenied:  # A worker with a restricted credential can share its settings with other workers.
+            needed = "queues:read, queues:manage and access to that queue"
+            report(f"this worker cannot apply QUEUE_LIMITS[{name!r}], because its credential needs {needed}")
+            continue
+        if changes:
+            report(f"QUEUE_LIMITS[{name!r}] changed {', '.join(changes)}")
+
+
+def _create(client: OrbitClient, name: str, limits: Limits) -> Queue:
+    try:
+        return client.create_queue(name, **limits)
+    except AlreadyExists as exists:  # Another copy has just created it.
+        return client.get_queue(str(exists.detail("queue_id")))
+
+
+def _update(client: OrbitClient, queue: Queue, limits: Limits) -> list[str]:
+    """Return a description of each change."""
+    while changes := {name: limit for name, limit in limits.items() if getattr(queue, name) != limit}:
+        try:
+            client.update_queue(queue.queue_id, queue.revision, **changes)
+            break
+        except RevisionConflict:  # Another copy or an operator has just changed it.
+            queue = client.get_queue(queue.queue_id)
+    return [f"{name} from {_text(getattr(queue, name))} to {_text(limit)}" for name, limit in changes.items()]
+
+
+def _text(limit: int | StartRate | None) -> str:
+    return str(rate_text(limit) if isinstance(limit, StartRate) else limit)

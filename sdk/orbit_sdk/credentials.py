@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Self, cast
 from urllib.parse import urlsplit
 
 from orbit_sdk.encoding.json_files import BOM, decode_file, parse_document
@@ -26,6 +26,16 @@ FILE_VARIABLE = "ORBIT_CREDENTIALS_FILE"
 
 _log = logging.getLogger("orbit_sdk.credentials")
 _TOKEN = re.compile(r"[\x21-\x7e]+", re.ASCII)
+
+FindCredentials = Callable[[], "Credentials | None"]
+_find_in_project: FindCredentials | None = None
+
+
+def register_project(find: FindCredentials | None) -> FindCredentials | None:
+    """Called by the Django app, so that this module does not import it. Returns the function that `find` replaces."""
+    global _find_in_project
+    previous, _find_in_project = _find_in_project, find
+    return previous
 
 
 class LookupDenied(KeyError):
@@ -197,13 +207,18 @@ class Credentials:
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
         """Read `ORBIT_URL` and either `ORBIT_CREDENTIALS_FILE` (preferred) or `ORBIT_TOKEN`.
 
-        If `ORBIT_URL` is unset, the file's URL is used. Raises ConfigError, naming the missing variable.
+        If `ORBIT_URL` is unset, the file's URL is used. Without a file or a token, a Django project gets the
+        credentials of its own server, unless `environ` is given. Raises ConfigError, naming the missing variable.
         """
         url, path = _variable(environ, URL_VARIABLE), _variable(environ, FILE_VARIABLE)
         token = Secret(_variable(environ, TOKEN_VARIABLE))
         if path:
             return cls.from_file(path, url=url)
         if not token:
+            own = _find_in_project() if _find_in_project and environ is None else None
+            # A program whose URL names another server has lost its credential, and must not use the project's.
+            if own is not None and (not url or _checked_url(url) == own.url):
+                return cast(Self, own)
             raise ConfigError(f"set {FILE_VARIABLE} (or {TOKEN_VARIABLE})")
         if not url:
             raise ConfigError(f"set {URL_VARIABLE}")

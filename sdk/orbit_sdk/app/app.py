@@ -76,6 +76,7 @@ class App:
         self.tasks: dict[str, AppTask[Any, Any]] = {}
         self._client = client
         self._has_given_client = client is not None
+        self._uses_project = False  # whether `_client` has the credentials of a Django project
         self._module_name = sys._getframe(1).f_globals.get("__name__", "")
         self._locks: dict[int, threading.Lock] = {}
 
@@ -101,6 +102,7 @@ class App:
     def _own_client(self) -> OrbitClient:
         with self._lock:
             if self._client is None:
+                self._uses_project = not self._has_own_credentials
                 credentials = self.config.credentials or Credentials.from_env()
                 self._client = OrbitClient.from_credentials(with_queue_lookup(credentials))
             return self._client
@@ -108,7 +110,7 @@ class App:
     @property
     def _has_own_credentials(self) -> bool:
         in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
-        return self._client is not None or self.config.credentials is not None or in_environment
+        return self.has_own_client or in_environment or (self._client is not None and not self._uses_project)
 
     @property
     def has_own_client(self) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
+from orbit_sdk import in_memory
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
@@ -112,6 +113,8 @@ def policy_of_app(app: App) -> Policy | None:
     """The policy of the namespace that receives the App's tasks, if it is known without a request."""
     if app.config.outbox:
         return _registered_outbox().find_policy()
+    if in_memory.orbit is None and app._client is None and not app._has_own_credentials:
+        return None  # `manage.py check` may run without the variables that lead the App to another server.
     try:
         return app.credentials.policy
     except ConfigError:  # `manage.py check` needs no credentials.

@@ -2,17 +2,25 @@
 
 import io
 import sys
+from collections.abc import Sequence
+
+from orbit_sdk.cli.project import Project
 
 
 def main() -> None:
     """The console script."""
+    sys.exit(run_command(sys.argv[1:]))
+
+
+def run_command(arguments: Sequence[str], project: Project | None = None) -> int:
+    """Run one command line and return its exit code, also if the extra is not installed."""
     try:
         from orbit_sdk.cli.root import run
     except ModuleNotFoundError as error:
         if error.name not in ("typer", "rich"):
             raise
         print("orbit: this command requires the `cli` extra: pip install typer rich", file=sys.stderr)
-        sys.exit(2)
+        return 2
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # a legacy encoding lacks most characters
-    sys.exit(run(sys.argv[1:]))
+    return run(arguments, project)

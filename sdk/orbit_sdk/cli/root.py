@@ -10,6 +10,7 @@ from typer.core import TyperGroup
 
 from orbit_sdk.cli.commands import dead_letters, plans, queues, setup, submitting, tasks, worker
 from orbit_sdk.cli.options import checked_duration
+from orbit_sdk.cli.project import Project
 from orbit_sdk.cli.session import ExitCode, print_json, session
 from orbit_sdk.encoding.terminal_text import escape_line, escape_text
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, OrbitError, WaitTimeout, _Refusal
@@ -17,7 +18,7 @@ from orbit_sdk.version import VERSION
 
 HELP = """The Orbit command-line client.
 
-Set ORBIT_URL and ORBIT_CREDENTIALS_FILE (or ORBIT_TOKEN). A larger priority is more urgent.
+{connection} A larger priority is more urgent.
 --json, before or after the command, prints the raw API data.
 Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome.
 """
@@ -37,30 +38,14 @@ class _RootGroup(TyperGroup):
             raise
 
 
-app = typer.Typer(
-    cls=_RootGroup, help=HELP, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None
-)
-app.command()(submitting.call)
-app.command()(submitting.submit)
-app.command()(submitting.batch)
-app.add_typer(tasks.app, name="task")
-app.add_typer(dead_letters.app, name="dlq")
-app.command()(queues.status)
-app.add_typer(queues.app, name="queue")
-app.add_typer(plans.app, name="plan")
-app.command()(worker.worker)
-app.command()(setup.env)
-app.command()(setup.doctor)
-
-
 def _version(value: bool) -> None:
     if value:
         typer.echo(f"orbit-sdk {VERSION}")
         raise typer.Exit
 
 
-@app.callback()
 def root(
+    context: typer.Context,
     json: Annotated[bool, typer.Option("--json", help="Print JSON. Can go before or after the command.")] = False,
     timeout: Annotated[
         float, typer.Option(min=0.1, callback=checked_duration, metavar="SECONDS", help="Timeout for each request.")
@@ -69,14 +54,46 @@ def root(
         bool, typer.Option("--version", is_eager=True, callback=_version, help="Print the version.")
     ] = False,
 ) -> None:
-    session.start(json=json, timeout=timeout)
+    session.start(json=json, timeout=timeout, project=context.obj)
 
 
-def run(arguments: Sequence[str]) -> int:
+def _create_app(connection: str, *, add_completion: bool) -> typer.Typer:
+    app = typer.Typer(
+        cls=_RootGroup,
+        help=HELP.format(connection=connection),
+        add_completion=add_completion,
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,
+    )
+    app.callback()(root)
+    app.command()(submitting.call)
+    app.command()(submitting.submit)
+    app.command()(submitting.batch)
+    app.add_typer(tasks.app, name="task")
+    app.add_typer(dead_letters.app, name="dlq")
+    app.command()(queues.status)
+    app.add_typer(queues.app, name="queue")
+    app.add_typer(plans.app, name="plan")
+    app.command()(worker.worker)
+    app.command()(setup.env)
+    app.command()(setup.doctor)
+    return app
+
+
+app = _create_app("Set ORBIT_URL and ORBIT_CREDENTIALS_FILE (or ORBIT_TOKEN).", add_completion=True)
+
+
+def run(arguments: Sequence[str], project: Project | None = None) -> int:
     """Run one command line and return its exit code."""
     try:
         _check_encoding(arguments)
-        app(args=_with_json_first(arguments), prog_name="orbit")
+        if project is None:
+            app(args=_with_json_first(arguments), prog_name="orbit")
+        else:
+            connection = "It uses the project's server. --backend ALIAS selects another alias in TASKS."
+            in_project = _create_app(connection, add_completion=False)
+            in_project(args=_with_json_first(arguments), prog_name=project.program, obj=project)
     except SystemExit as ended:
         return ended.code if isinstance(ended.code, int) else int(ended.code is not None)
     except OrbitError as error:

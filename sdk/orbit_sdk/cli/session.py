@@ -5,22 +5,25 @@ import enum
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, TextIO, TypeVar
 
 from rich.console import Console
 from rich.text import Text
 
+from orbit_sdk.cli.project import Project
 from orbit_sdk.cli.tables import cell_text, render_table
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.discovered import DiscoveredCredentials
 from orbit_sdk.client.queue_names import with_queue_lookup
-from orbit_sdk.client.transport import HttpTransport
+from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.encoding.terminal_text import escape_line, escape_text, escape_to_ascii
 from orbit_sdk.encoding.wire import Call, Request, Response
-from orbit_sdk.errors import OrbitError
+from orbit_sdk.errors import ConfigError, ConnectionLost, OrbitError
 
 T = TypeVar("T")
 Rows = Iterable[Sequence[object]]
@@ -33,11 +36,17 @@ class ExitCode(enum.IntEnum):
     UNKNOWN = 3  # the outcome is not known, or not yet
 
 
-class _RecordingTransport(HttpTransport):
+class _RecordingTransport:
     """Keeps the last response, so that `--json` can print it unchanged."""
 
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    def close(self) -> None:
+        self._transport.close()
+
     def send(self, request: Request, *, timeout: float) -> Response:
-        self.last = super().send(request, timeout=timeout)
+        self.last = self._transport.send(request, timeout=timeout)
         return self.last
 
 
@@ -49,16 +58,24 @@ class _FirstPageClient(OrbitClient):
 class Session:
     """One run of the command. With `json`, the output is for programs."""
 
-    def start(self, *, json: bool, timeout: float) -> None:
+    def start(self, *, json: bool, timeout: float, project: Project | None = None) -> None:
         vars(self).clear()  # what an earlier run in this process has cached
         self.json = json
         self.timeout = timeout
+        self.project = project
+        self.program = "orbit" if project is None else project.program
         self.console = Console(highlight=False)
 
     @cached_property
     def credentials(self) -> Credentials:
-        """The credentials from the environment. Unknown queue names are looked up in Orbit."""
-        return with_queue_lookup(Credentials.from_env(), timeout=self.timeout)
+        """The credentials of the project or the environment. Unknown queue names are looked up in Orbit."""
+        credentials = Credentials.from_env() if self.project is None else self.project.credentials()
+        if isinstance(credentials, DiscoveredCredentials):
+            try:
+                credentials = replace(credentials, url=credentials.nodes.urls()[0])
+            except ConnectionLost as error:  # Nothing was sent, so there is no unknown outcome to retry.
+                raise ConfigError(str(error)) from None
+        return with_queue_lookup(credentials, timeout=self.timeout)
 
     def queue_name(self, queue_id: str) -> str:
         """The name of a queue for display, or its id if the credential cannot find it out."""
@@ -87,7 +104,9 @@ class Session:
 
     @cached_property
     def _transport(self) -> _RecordingTransport:
-        return _RecordingTransport(self.credentials)
+        if isinstance(self.credentials, DiscoveredCredentials):
+            return _RecordingTransport(self.credentials.nodes.transport())
+        return _RecordingTransport(HttpTransport(self.credentials))
 
     @cached_property
     def client(self) -> OrbitClient:

@@ -28,7 +28,8 @@ def open_step(task: Task) -> str | None:
 def continue_command(task: Task, step: str) -> str:
     """The command that resumes the task after `step`, with placeholders for what only the operator knows."""
     decision = f"--decision CONTINUE --step {shlex.quote(step)}"
-    return f"orbit task reconcile {task.task_id} --revision {task.revision} {decision} --result JSON --reason TEXT"
+    command = f"{session.program} task reconcile {task.task_id} --revision {task.revision}"
+    return f"{command} {decision} --result JSON --reason TEXT"
 
 
 def lost_worker(task: Task) -> str | None:

@@ -9,6 +9,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.discovered import Nodes
 from orbit_sdk.client.repeating import Script, until_answered
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport
@@ -50,6 +51,9 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     """
 
     _http_transport = AsyncHttpTransport
+
+    def _transport_to(self, nodes: Nodes) -> AsyncTransport:
+        return nodes.async_transport()
 
     async def close(self) -> None:
         self._times_closed += 1

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, Self, TypeVar
 
+from orbit_sdk.client.discovered import DiscoveredCredentials, Nodes
 from orbit_sdk.client.rotation import OutgoingRequest, TokenRotation
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers
@@ -34,7 +35,7 @@ class BaseClient(Generic[TransportT]):
         self.credentials = credentials or Credentials(url=url, token=token, queues=queues or {})
         self.timeout = timeout
         self._numbers = Numbers.DECIMAL if decimals else Numbers.EXACT
-        self._transport = transport or self._http_transport(self.credentials)
+        self._transport = transport or self._default_transport()
         self._rotation = TokenRotation(self.credentials.token)
         self._times_closed = 0  # A closed client can be used again, but closing it ends the retries that are under way.
 
@@ -63,8 +64,19 @@ class BaseClient(Generic[TransportT]):
 
     @classmethod
     def from_env(cls, *, timeout: float = DEFAULT_TIMEOUT_SECONDS, decimals: bool = False) -> Self:
-        """Create a client from `ORBIT_URL` and `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError."""
+        """Create a client from `ORBIT_URL` and `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError.
+
+        In a Django project without these variables, the client reaches the project's server.
+        """
         return cls.from_credentials(Credentials.from_env(), timeout=timeout, decimals=decimals)
+
+    def _default_transport(self) -> TransportT:
+        if isinstance(self.credentials, DiscoveredCredentials):
+            return self._transport_to(self.credentials.nodes)
+        return self._http_transport(self.credentials)
+
+    def _transport_to(self, nodes: Nodes) -> TransportT:
+        raise NotImplementedError
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.credentials.url!r}, token=<hidden>)"

@@ -18,6 +18,7 @@ from orbit_sdk.client import answers
 from orbit_sdk.client.answers import Page, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.cancellations import cancel_all_pages
+from orbit_sdk.client.discovered import Nodes
 from orbit_sdk.client.queue_keys import change_key
 from orbit_sdk.client.queue_lookup import after_lookup, fetch_queue_names, looks_up_queues
 from orbit_sdk.client.reconciliations import reconcile_in_batches
@@ -67,6 +68,9 @@ class OrbitClient(BaseClient[Transport]):
     """
 
     _http_transport = HttpTransport
+
+    def _transport_to(self, nodes: Nodes) -> Transport:
+        return nodes.transport()
 
     def close(self) -> None:
         self._times_closed += 1

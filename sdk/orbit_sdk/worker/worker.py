@@ -11,6 +11,7 @@ from contextlib import ExitStack, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, Self, TypeVar
 
+from orbit_sdk.client.discovered import DiscoveredCredentials
 from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.credentials import Credentials, UnknownQueue
@@ -103,6 +104,9 @@ class Worker:
         self.background: list[Job] = []  # Each runs in a thread while the worker runs.
         # Lists the URLs to try after a lost connection, if nodes can move. It may block, and raise ConnectionLost.
         self.find_nodes: Callable[[], Sequence[str]] | None = None
+        if isinstance(self.credentials, DiscoveredCredentials):
+            self.find_nodes = self.credentials.nodes.urls
+            self.credentials = self.credentials.for_running_node()  # A handler's process may not have loaded Django.
         self.on_beat: Callable[[Beat], None] = lambda beat: None  # Reports to a supervisor or a health check.
         self._recycling: Recycling | None = None  # Set in a supervised process.
         self._runtime: Runtime | None = None
@@ -129,7 +133,10 @@ class Worker:
 
     @classmethod
     def from_env(cls, *, queues: Sequence[str], **options: Any) -> Self:
-        """Create a worker from `ORBIT_URL` and either `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError."""
+        """Create a worker from `ORBIT_URL` and either `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError.
+
+        In a Django project without these variables, the worker connects to the project's server.
+        """
         return cls.from_credentials(Credentials.from_env(), queues=queues, **options)
 
     def __repr__(self) -> str:

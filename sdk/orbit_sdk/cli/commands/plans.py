@@ -22,7 +22,7 @@ def _plan_id(id_or_name: str) -> str:
     for plan in session.client.list_plans(page_size=200):
         if plan.name == id_or_name.strip():
             return plan.plan_id
-    raise BadParameter(f"there is no plan named {id_or_name!r}; `orbit plan list` shows the plans")
+    raise BadParameter(f"there is no plan named {id_or_name!r}; `{session.program} plan list` shows the plans")
 
 
 PlanId = Annotated[str, Argument(metavar="ID", callback=_plan_id, help="The plan's ID or name.")]

@@ -12,17 +12,23 @@ import httpx2
 from typer import Exit
 
 from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.client.discovered import DiscoveredCredentials
 from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.errors import ConfigError, OrbitError, PermissionDenied, Unauthenticated
 from orbit_sdk.version import VERSION
 
 SKEW_SECONDS_MAX = 5.0
+_PROJECT_FIX = "check that the server in TASKS is running, and that it was started with these settings"
 
 
 def env() -> None:
     """Print shell exports for connecting to Orbit. The token itself is never printed."""
     credentials = session.credentials
+    if isinstance(credentials, DiscoveredCredentials):
+        raise ConfigError(
+            "the credential of NODE cannot be exported; create one with `manage.py orbit_server orbit_credential issue`"
+        )
     exports = {URL_VARIABLE: credentials.url}
     if credentials.path is not None:
         exports[FILE_VARIABLE] = str(credentials.path.absolute())
@@ -68,7 +74,7 @@ def _examine() -> Iterator[Finding]:
         credentials = session.credentials
     except ConfigError as error:
         fix = f"run `orbit_bootstrap … --output FILE`, then export {FILE_VARIABLE}=FILE and {URL_VARIABLE}"
-        yield Finding("credentials", str(error), fix)
+        yield Finding("credentials", str(error), _PROJECT_FIX if session.project else fix)
         return
     yield _credentials(credentials)
     found = list(_node(credentials))
@@ -78,6 +84,8 @@ def _examine() -> Iterator[Finding]:
 
 
 def _credentials(credentials: Credentials) -> Finding:
+    if isinstance(credentials, DiscoveredCredentials):
+        return Finding("credentials", "derived from the project's secret key")
     if credentials.path is None:
         return Finding("credentials", f"{TOKEN_VARIABLE} (queues by id only)")
     mode = os.stat(credentials.path).st_mode & 0o777
@@ -89,14 +97,15 @@ def _credentials(credentials: Credentials) -> Finding:
 
 def _node(credentials: Credentials) -> Iterator[Finding]:
     try:
-        with httpx2.Client(transport=httpx2.HTTPTransport(proxy=proxy_for(credentials.url))) as http:
+        proxy = proxy_for(credentials.url) if credentials.use_proxy else None
+        with httpx2.Client(transport=httpx2.HTTPTransport(proxy=proxy)) as http:
             response = http.get(f"{credentials.url}/readyz", timeout=10.0)
     except (ConfigError, httpx2.InvalidURL, ValueError):  # their messages may quote a proxy's password
         fix = f"check {URL_VARIABLE}, HTTP_PROXY, HTTPS_PROXY and ALL_PROXY for typos and carriage returns"
         yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
         return
     except httpx2.HTTPError as error:
-        fix = f"start the node, or set {URL_VARIABLE} to its address"
+        fix = _PROJECT_FIX if session.project else f"start the node, or set {URL_VARIABLE} to its address"
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
             fix = "check the node's certificate and host name; for a private CA, set SSL_CERT_FILE to its certificate"
         yield Finding("node", f"{credentials.url}: {error}", fix)
@@ -129,6 +138,8 @@ def _permissions() -> Finding:
     except PermissionDenied:
         return Finding("credential", "valid, without queues:read")
     except Unauthenticated as error:
+        if isinstance(session.credentials, DiscoveredCredentials):
+            return Finding("credential", str(error), _PROJECT_FIX)
         return Finding("credential", str(error), "issue a new one: orbit_credential issue … --output FILE")
     except OrbitError as error:
         return Finding("credential", str(error), "try again; if the error persists, check the node's log")

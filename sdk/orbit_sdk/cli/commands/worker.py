@@ -55,6 +55,8 @@ def worker(
         raise BadParameter("--burst cannot be combined with --reload")
     options = ProcessOptions(processes, max_tasks, max_memory)
     command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
+    if session.project is not None:
+        command = list(session.project.command_line())
     if reload and RELOADED not in os.environ:
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     supervised = SupervisedProcess.attach(options)

@@ -7,6 +7,7 @@ from django.apps import AppConfig
 from django.core.exceptions import ImproperlyConfigured
 
 from orbit_sdk.contrib.django.server.secret_settings import hide_secret_settings
+from orbit_sdk.credentials import Credentials, register_project
 
 
 class OrbitConfig(AppConfig):
@@ -18,6 +19,7 @@ class OrbitConfig(AppConfig):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         hide_secret_settings()
+        register_project(_main_credentials)
         # Before any module with tasks is imported: a project's tests may run them on Django's own backends.
         with suppress(ImproperlyConfigured):  # a project that only uses the outbox needs no tasks library
             from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
@@ -42,3 +44,9 @@ class OrbitConfig(AppConfig):
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
         from orbit_sdk.contrib.django.server import checks as node_checks  # noqa: F401
         from orbit_sdk.contrib.django.site import checks as site_checks  # noqa: F401
+
+
+def _main_credentials() -> Credentials | None:
+    from orbit_sdk.contrib.django.server.project_credentials import main_credentials
+
+    return main_credentials()

@@ -36,6 +36,11 @@ def orbit_backends() -> dict[str, "OrbitBackend"]:
     return {alias: cast("OrbitBackend", one) for alias, one in backends.items() if isinstance(one, SendsToOrbit)}
 
 
+def main_backend() -> "OrbitBackend | None":
+    backends = orbit_backends() if _is_tasks_setting(getattr(settings, "TASKS", None)) else {}
+    return next(iter(backends.values()), None)
+
+
 def destination_of(alias: str | None) -> str:
     """The value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
     if alias is None and not (settings.DEBUG and _is_tasks_setting(getattr(settings, "TASKS", None))):

@@ -11,7 +11,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.server.discovery import NodeTransport, known_url, node_urls
 from orbit_sdk.contrib.django.server.installed import local_url
-from orbit_sdk.contrib.django.server.options import DEFAULT_PORT, node_options, project_folder
+from orbit_sdk.contrib.django.server.options import DEFAULT_PORT, NodeOptions, node_options, project_folder
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
@@ -84,10 +84,14 @@ def create_client(options: Mapping[str, Any]) -> OrbitClient:
     node = node_options(options)
     if node is None:
         return OrbitClient.from_credentials(find_credentials(options))
-    credentials = node.credentials(known_url(node) or local_url(node, node.port or DEFAULT_PORT))
-    client = OrbitClient.from_credentials(credentials, transport=NodeTransport(node))
+    client = OrbitClient.from_credentials(configured_credentials(node), transport=NodeTransport(node))
     make_missing_queues(client)
     return client
+
+
+def configured_credentials(node: NodeOptions) -> Credentials:
+    """The credentials with the URL that is known without a query. A node may have taken another port."""
+    return node.credentials(known_url(node) or local_url(node, node.port or DEFAULT_PORT))
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:

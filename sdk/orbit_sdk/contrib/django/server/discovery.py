@@ -3,6 +3,7 @@
 Times come from the database's clock, so the clocks of the machines need not agree.
 """
 
+import asyncio
 import json
 import logging
 import math
@@ -10,13 +11,13 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Generic, TypeVar
 from urllib.parse import urlsplit
 
 import httpx2
@@ -25,14 +26,17 @@ from django.db import Error as DatabaseError
 from django.db import connections, router
 from django.db.models.functions import Now
 
-from orbit_sdk.client.transport import HttpTransport
+from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport, HttpTransport, Transport
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.options import NodeOptions, is_loopback, node_options
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.driven import adrive, drive
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
-from orbit_sdk.worker.databases.guard import guard_connections, own_statements
+from orbit_sdk.worker.databases.guard import guard_connections, guard_new_connections, own_statements
 
+TransportT = TypeVar("TransportT")
 _log = logging.getLogger("orbit_sdk.node")
 OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which node it runs
 HEARTBEAT_SECONDS = 5.0
@@ -78,49 +82,83 @@ def own_url(node: NodeOptions) -> str:
     return own_nodes.get(node.name, "")
 
 
-class NodeTransport:
-    """Sends each request to a running node. It tries the next node only if that cannot repeat a change."""
+class _Routes(Generic[TransportT]):
+    """Chooses the node and the token for a request. It tries the next node only if that cannot repeat a change."""
 
-    def __init__(self, node: NodeOptions) -> None:
+    def __init__(self, node: NodeOptions, connect: Callable[[Credentials], TransportT]) -> None:
         self._node = node
+        self._connect = connect
         self._tokens = node.tokens
-        self._transports: dict[tuple[str, str], HttpTransport] = {}
+        self.transports: dict[tuple[str, str], TransportT] = {}
 
-    def send(self, request: Request, *, timeout: float) -> Response:
-        *urls, last_url = self.urls()
-        for url in urls:
+    def attempts(self, urls: list[str], request: Request) -> Generator[TransportT, Response, Response]:
+        """Yields each transport through which to send the request."""
+        for url in urls[:-1]:
             try:
-                return self._send_to(url, request, timeout)
+                return (yield from self._attempts_at(url))
             except ConnectionLost as error:
                 was_not_sent = isinstance(error.__cause__, httpx2.ConnectError | httpx2.ConnectTimeout)
                 if not was_not_sent and request.method != "GET":
                     raise
-        return self._send_to(last_url, request, timeout)
+        return (yield from self._attempts_at(urls[-1]))
 
-    def urls(self) -> list[str]:
-        """The URLs to try for a request, in order. Raises ConnectionLost."""
-        return node_urls(self._node)
-
-    def _send_to(self, url: str, request: Request, timeout: float) -> Response:
+    def _attempts_at(self, url: str) -> Generator[TransportT, Response, Response]:
         """Try the token of each secret key, because no node may have registered a new key yet."""
         tokens = self._tokens
         for position, token in enumerate(tokens):
-            response = self._transport(url, token).send(request, timeout=timeout)
+            response = yield self._transport(url, token)
             # A node answers 429 instead of 401 after repeated failures, so the token that works is tried first.
             if response.status != 401:
                 self._tokens = tokens[position:] + tokens[:position]
                 break
         return response
 
-    def _transport(self, url: str, token: str) -> HttpTransport:
-        if (url, token) not in self._transports:
-            transport = HttpTransport(replace(self._node.credentials(url), token=token))
-            self._transports.setdefault((url, token), transport)
-        return self._transports[url, token]
+    def _transport(self, url: str, token: str) -> TransportT:
+        if (url, token) not in self.transports:
+            transport = self._connect(replace(self._node.credentials(url), token=token))
+            self.transports.setdefault((url, token), transport)
+        return self.transports[url, token]
+
+
+class NodeTransport:
+    """Sends each request to a running node."""
+
+    def __init__(self, node: NodeOptions) -> None:
+        self._node = node
+        self._routes = _Routes(node, HttpTransport)
+
+    def send(self, request: Request, *, timeout: float) -> Response:
+        return drive(self._routes.attempts(self.urls(), request), lambda one: one.send(request, timeout=timeout))
+
+    def urls(self) -> list[str]:
+        """The URLs to try for a request, in order. Raises ConnectionLost."""
+        return node_urls(self._node)
 
     def close(self) -> None:
-        for transport in list(self._transports.values()):
+        for transport in list(self._routes.transports.values()):
             transport.close()
+
+
+class ProjectNodes:
+    """The nodes, for the project's own clients and workers. Any thread can use it, in or outside a transaction."""
+
+    def __init__(self, node: NodeOptions) -> None:
+        self._node = node
+        self._recent = _RecentUrls(self.urls)
+
+    def urls(self) -> list[str]:
+        if url := known_url(self._node):
+            return [url]
+        connection = connections[_addresses().db]
+        if connection.connection is not None and getattr(connection, "pool", None):
+            return _read_urls(self._node)  # The pool may have no second connection for this thread.
+        return _read_in_thread(self._node)
+
+    def transport(self) -> Transport:
+        return _FollowingTransport(self._node, self._recent)
+
+    def async_transport(self) -> AsyncTransport:
+        return _AsyncFollowingTransport(self._node, self._recent)
 
 
 def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
@@ -132,50 +170,92 @@ def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
 def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
     """The transport for background jobs, given a backend's OPTIONS. None if the node's URL is fixed."""
     node = node_options(options)
-    return None if node is None or known_url(node) else _FollowingTransport(node)
+    if node is None or known_url(node):
+        return None
+    return _FollowingTransport(node, _RecentUrls(partial(_running_nodes, node)))
 
 
-class _FollowingTransport(NodeTransport):
+class _RecentUrls:
     """Reads the addresses once per heartbeat and after a failure, instead of for each request."""
 
-    def __init__(self, node: NodeOptions) -> None:
-        super().__init__(node)
+    def __init__(self, read: Callable[[], list[str]]) -> None:
+        self._read = read
         self._known: list[str] = []
         self._read_at = -math.inf
 
-    def send(self, request: Request, *, timeout: float) -> Response:
-        try:
-            return super().send(request, timeout=timeout)
-        except ConnectionLost:
-            self._read_at = -math.inf
-            raise
-
-    def urls(self) -> list[str]:
+    def get(self) -> list[str]:
         if time.monotonic() - self._read_at > HEARTBEAT_SECONDS:
             try:
-                self._known = _running_nodes(self._node)
+                self._known = self._read()
             except ConnectionLost:
                 if not self._known:  # Otherwise those are tried: a node can outlast an outage of the database.
                     raise
             self._read_at = time.monotonic()
         return self._known
 
+    def expire(self) -> None:
+        self._read_at = -math.inf
+
+
+class _FollowingTransport(NodeTransport):
+    def __init__(self, node: NodeOptions, recent: _RecentUrls) -> None:
+        super().__init__(node)
+        self._recent = recent
+
+    def send(self, request: Request, *, timeout: float) -> Response:
+        try:
+            return super().send(request, timeout=timeout)
+        except ConnectionLost:
+            self._recent.expire()
+            raise
+
+    def urls(self) -> list[str]:
+        return self._recent.get()
+
+
+class _AsyncFollowingTransport:
+    def __init__(self, node: NodeOptions, recent: _RecentUrls) -> None:
+        self._routes = _Routes(node, AsyncHttpTransport)
+        self._recent = recent
+
+    async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (given to httpx2)
+        urls = await asyncio.to_thread(self._recent.get)
+        try:
+            return await adrive(self._routes.attempts(urls, request), lambda one: one.send(request, timeout=timeout))
+        except ConnectionLost:
+            self._recent.expire()
+            raise
+
+    async def close(self) -> None:
+        for transport in list(self._routes.transports.values()):
+            await transport.close()
+
 
 def _running_nodes(node: NodeOptions) -> list[str]:
+    """Only for a worker, because it guards all later connections of the process. Raises ConnectionLost."""
+    guard_new_connections(connections)
+    return _read_in_thread(node)
+
+
+def _read_in_thread(node: NodeOptions) -> list[str]:
     """Read the addresses in another thread, so that the caller keeps no connection. Raises ConnectionLost."""
 
     def read() -> list[str]:
-        guard_connections()
         try:
-            with own_statements():
-                return node_urls(node)
-        except DatabaseError as error:
-            raise ConnectionLost(f"the nodes' addresses cannot be read from the project's database: {error}") from error
+            return _read_urls(node)
         finally:
             connections.close_all()
 
     with ThreadPoolExecutor(1, "orbit-node-lookup") as thread:
         return thread.submit(read).result()
+
+
+def _read_urls(node: NodeOptions) -> list[str]:
+    try:
+        with own_statements():
+            return node_urls(node)
+    except DatabaseError as error:
+        raise ConnectionLost(f"the nodes' addresses cannot be read from the project's database: {error}") from error
 
 
 @own_statements()

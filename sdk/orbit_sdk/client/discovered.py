@@ -1,0 +1,28 @@
+"""Credentials for nodes whose addresses are looked up when they are needed, because they can change."""
+
+from dataclasses import dataclass, field, fields
+from typing import Protocol
+
+from orbit_sdk.client.transport import AsyncTransport, Transport
+from orbit_sdk.credentials import Credentials
+
+
+class Nodes(Protocol):
+    def urls(self) -> list[str]:
+        """The URLs of the running nodes, in the order to try. It can block, and raises ConnectionLost."""
+
+    def transport(self) -> Transport: ...
+
+    def async_transport(self) -> AsyncTransport: ...
+
+
+@dataclass(frozen=True)
+class DiscoveredCredentials(Credentials):
+    """`url` is only the configured address. Clients and workers ask `nodes`."""
+
+    nodes: Nodes = field(kw_only=True, repr=False, compare=False)
+
+    def for_running_node(self) -> Credentials:
+        """Plain credentials for a node that is running now. Raises ConnectionLost."""
+        values = {one.name: getattr(self, one.name) for one in fields(Credentials)}
+        return Credentials(**{**values, "url": self.nodes.urls()[0]})

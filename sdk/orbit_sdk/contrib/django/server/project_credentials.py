@@ -1,0 +1,29 @@
+"""The credentials with which the project's own programs reach its server: `from_env()` and `manage.py orbit_cli`."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from django.conf import settings
+
+from orbit_sdk.client.discovered import DiscoveredCredentials
+from orbit_sdk.contrib.django.destinations import main_backend
+from orbit_sdk.contrib.django.server.connection import configured_credentials, find_credentials, is_in_options
+from orbit_sdk.contrib.django.server.discovery import ProjectNodes
+from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.credentials import Credentials
+
+
+def main_credentials() -> Credentials | None:
+    """The credentials of the main backend, or None if only the environment can name its server."""
+    backend = main_backend()
+    if backend is None or not (is_in_options(backend.options) or settings.DEBUG):
+        return None
+    return project_credentials(backend.options)
+
+
+def project_credentials(options: Mapping[str, Any]) -> Credentials:
+    """It makes no query or request, so it works during an import and in a coroutine. Raises ConfigError."""
+    node = node_options(options)
+    if node is None:
+        return find_credentials(options)
+    return DiscoveredCredentials(**vars(configured_credentials(node)), nodes=ProjectNodes(node))

@@ -121,7 +121,9 @@ class EventLog:
                 template = variant
         if event in _PRINTED and not self.quiet and _has_stdout():
             level = _LEVELS_WHEN_PRINTED.get(event, level)
-            if level < configured_level() or level <= logger.manager.disable:
+            # People and scripts wait for the first line, so only a level that was chosen for Orbit hides it.
+            threshold = _own_level() if event == "started" else configured_level()
+            if level < threshold or level <= logger.manager.disable:
                 return
             if self.as_json:
                 if event in ("stalled", "process_silent"):  # The fields alone do not give the remedy.
@@ -139,10 +141,14 @@ def configured_level() -> int:
 
     The root logger starts at WARNING, so that level counts as a choice only if the root logger writes to the console.
     """
-    if level := logger.level or logging.getLogger("orbit_sdk").level:
+    if level := _own_level():
         return level
     root = logging.getLogger()
     return root.level if root.level != WARNING or any(map(is_console, root.handlers)) else logging.NOTSET
+
+
+def _own_level() -> int:
+    return logger.level or logging.getLogger("orbit_sdk").level
 
 
 def _has_stdout() -> bool:

@@ -36,6 +36,21 @@ def test_printed_lines_follow_the_log_level(logger, level, has_console, expected
     assert [json.loads(line)["event"] for line in capsys.readouterr().out.splitlines()] == expected
 
 
+@pytest.mark.parametrize(
+    ("logger", "level", "is_printed"), [("", "WARNING", True), ("", "ERROR", True), ("orbit_sdk", "WARNING", False)]
+)
+def test_only_orbits_own_level_hides_the_first_line(logger, level, is_printed, caplog, capsys, monkeypatch) -> None:
+    for name in ("orbit_sdk", "orbit_sdk.worker"):
+        caplog.set_level(logging.NOTSET, name)
+    caplog.set_level(level, logger)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [logging.StreamHandler()])
+        EventLog(quiet=False).emit("started", name="w", queues=[], handlers=[], concurrency=1, prefetch=1, node="n")
+
+    assert ("orbit: worker w" in capsys.readouterr().out) == is_printed
+
+
 def test_json_output_uses_a_programs_own_formatter_and_is_undone(capsys, monkeypatch) -> None:
     class Redacting(logging.Formatter):
         def format(self, record: logging.LogRecord) -> str:

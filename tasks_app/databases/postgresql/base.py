@@ -88,6 +88,17 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
         self._session_settings = None
         super().init_connection_state()
         self._configure_session()
+        self._require_one_server()
+
+    def _require_one_server(self) -> None:
+        """A standby lacks the session's settings and the latest commits. Pgpool-II chooses one per connection."""
+        # The last question rules out a promotion between the first two.
+        if all(map(self._send, (session.READS_FROM_STANDBY, session.WRITES_TO_PRIMARY, session.READS_FROM_STANDBY))):
+            self.close()
+            raise OperationalError(
+                "a proxy sends reads to a standby, but Orbit must read from the primary."
+                " In Pgpool-II, set load_balance_mode=off"
+            )
 
     def _configure_session(self) -> None:
         info = self.connection.info

@@ -190,10 +190,10 @@ def _table_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
 
 def _sharing_faults(connection: BaseDatabaseWrapper) -> list[str]:
     """In a shared schema, another project's superusers would become Orbit's operators."""
-    if first_row(connection, "SELECT to_regclass('django_migrations') IS NULL")[0]:
+    if first_row(connection, f"SELECT to_regclass('{SCHEMA}.django_migrations') IS NULL")[0]:
         return []
     with connection.cursor() as cursor:
-        cursor.execute("SELECT DISTINCT app FROM django_migrations")
+        cursor.execute(f"SELECT DISTINCT app FROM {SCHEMA}.django_migrations")
         migrated = {app for (app,) in cursor.fetchall()}
     if "tasks_app" in migrated or migrated <= apps.app_configs.keys():
         return []

@@ -15,6 +15,10 @@ SCHEMA: Final = "orbit"
 BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
 STANDALONE: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
+# Each returns a row if it is true. Pgpool-II treats the first as a read, and any packet of two statements as a write.
+READS_FROM_STANDBY: Final = "SELECT 1 WHERE current_setting('in_hot_standby', true) = 'on'"
+WRITES_TO_PRIMARY: Final = "SELECT 1 WHERE NOT pg_is_in_recovery(); SELECT 1 WHERE NOT pg_is_in_recovery()"
+
 _FIRST_WITH_TRANSACTION_TIMEOUT: Final = 170_000
 # Every other level flushes the commit, and the operator chose it for their standbys. It is never set for a session,
 # which would then ignore the operator's later changes.

@@ -3,10 +3,11 @@
 from io import StringIO
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connection
 
 from tasks_app.databases.assertions import server_faults
+from tasks_app.databases.postgresql import session
 from tests.support import engine
 from tests.support.databases import connect, private_database
 from tests.support.python import run_python
@@ -126,6 +127,23 @@ def test_the_schema_of_another_project_is_refused(url, use):
     (fault,) = server_faults(connection)
 
     assert "another Django project" in fault
+
+
+def test_a_proxy_that_sends_reads_to_a_standby_is_named(url, use, monkeypatch):
+    monkeypatch.setattr(session, "READS_FROM_STANDBY", "SELECT 1")
+    use(url)
+
+    for _ in range(2):  # The refused connection is not kept.
+        with pytest.raises(CommandError, match="load_balance_mode=off"):
+            call_command("migrate")
+
+
+def test_a_read_that_misses_the_search_path_does_not_blame_the_project(url, use):
+    use(url)
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE TABLE public.django_migrations AS SELECT 'shop' AS app; SET search_path = public")
+
+    assert server_faults(connection) == []
 
 
 @pytest.mark.parametrize("role", ["pg_monitor", "it's 100%; unknown"])

@@ -20,6 +20,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.transactions import error_code, is_lost
 from tasks_app.models import NodeState
+from tasks_app.observability.database_messages import safe_message
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 
@@ -124,7 +125,7 @@ class LifecycleMaintenance:
         if self._order.is_recovered:
             telemetry.loop_failed("recovery", error)
             return
-        telemetry.recovery_failed(str(error))
+        telemetry.recovery_failed(safe_message(error))
         # The public page shows only the exception class. The log has the driver's message.
         self._order.recovery_ended(type(error).__name__)
         try:

@@ -7,6 +7,7 @@ from prometheus_client import Counter, Gauge
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.states import StorageProtocol
 from tasks_app.databases.transactions import is_database_unavailable
+from tasks_app.observability.database_messages import safe_message
 from tasks_app.observability.telemetry import should_log
 
 logger = logging.getLogger("orbit.lifecycle")
@@ -63,7 +64,7 @@ def loop_failed(name: str, error: Exception) -> None:
     if not should_log(name, type(error).__name__):
         return
     if is_database_unavailable(error):
-        logger.error("a lifecycle loop is waiting for the database", extra={"loop": name, "error": str(error)})
+        logger.error("a lifecycle loop is waiting for the database", extra={"loop": name, "error": safe_message(error)})
     else:
         logger.error("a lifecycle loop failed", extra={"loop": name}, exc_info=error)
 

@@ -7,10 +7,13 @@ renderer.
 import contextlib
 import logging
 import sys
+import traceback
 from datetime import UTC, datetime
 from typing import Any
 
 import structlog
+
+from tasks_app.observability.database_messages import without_data
 
 # The processors that run on both structlog and standard library records before rendering.
 _SHARED: list[Any] = [
@@ -25,6 +28,15 @@ _renderers: list[Any] = []  # the last processors of every line; set by `logging
 def _without_request(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
     """Django attaches the whole request to its records; the query string must not be logged."""
     event.pop("request", None)
+    return event
+
+
+def _format_traceback(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
+    """A database's message can quote a payload."""
+    if exc_info := event.pop("exc_info", None):
+        error = sys.exception() if exc_info is True else exc_info[1] if isinstance(exc_info, tuple) else exc_info
+        if error is not None:
+            event["exception"] = without_data("".join(traceback.format_exception(error)), error).rstrip()
     return event
 
 
@@ -71,11 +83,12 @@ def logging_settings(*, log_format: str, log_level: str) -> dict[str, Any]:
         cache_logger_on_first_use=True,
     )
     if log_format == "json":
-        _renderers[:] = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer(ensure_ascii=False)]
+        _renderers[:] = [_format_traceback, structlog.processors.JSONRenderer(ensure_ascii=False)]
     else:
         colors = sys.stderr.isatty()
         plain = structlog.dev.plain_traceback
-        _renderers[:] = [_escape_line_breaks, structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=plain)]
+        console = structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=plain)
+        _renderers[:] = [_format_traceback, _escape_line_breaks, console]
     return {
         "version": 1,
         "disable_existing_loggers": False,

@@ -14,6 +14,7 @@ from orbit_project.serving.http.messages import Head
 from orbit_project.serving.http.refusals import Refusal
 from tasks_app.api.context import child_traceparent, log_fields
 from tasks_app.databases.transactions import is_database_unavailable
+from tasks_app.observability.database_messages import error_fields
 
 _log = structlog.get_logger("orbit.serving")
 _access = DirectLogger("orbit.access")
@@ -97,7 +98,7 @@ def front_failed(error: BaseException, *, request_id: str) -> None:
 
 
 def caller_unknown(error: BaseException) -> None:
-    _log.warning("the application of a token could not be looked up", error=type(error).__name__)
+    _log.warning("the application of a token could not be looked up", **error_fields(error))
 
 
 def websocket_aborted(address: str, reason: str) -> None:
@@ -145,9 +146,7 @@ def change_detection_status(error: BaseException | None) -> None:
     if error is None:
         _log.info("change detection for long polls has recovered")
     elif is_database_unavailable(error):
-        _log.warning(
-            "change detection for long polls failed: the database is not responding", error=type(error).__name__
-        )
+        _log.warning("change detection for long polls failed: the database is not responding", **error_fields(error))
     else:
         _log.error("change detection for long polls failed", exc_info=error)
 

@@ -12,10 +12,14 @@ from typing import Any, ClassVar, cast
 from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
+from django.dispatch import Signal
 
 from tasks_app.databases.pool import POOL_SETTING, ConnectionPool, Loan, Session, borrower
 from tasks_app.databases.pooled_cursor import PooledCursor
 from tasks_app.databases.time_limits import RESPONSE_TIMEOUT_SECONDS
+from tasks_app.shared.driver_errors import refuses_login
+
+login_refused = Signal()
 
 
 class PooledWrapper(BaseDatabaseWrapper):
@@ -91,7 +95,12 @@ class PooledWrapper(BaseDatabaseWrapper):
             raise
 
     def connect(self) -> None:
-        super().connect()
+        try:
+            super().connect()
+        except Exception as error:  # Django has not translated the driver's error yet.
+            if refuses_login(error):
+                login_refused.send(type(self))
+            raise
         self._must_reconnect = False
 
     def close(self) -> None:

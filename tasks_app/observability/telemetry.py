@@ -12,6 +12,8 @@ from typing import Any
 from django.db import Error
 from prometheus_client import Counter, Histogram
 
+from tasks_app.observability.database_messages import error_fields
+
 logger = logging.getLogger("orbit")
 
 LOG_THROTTLE_SECONDS = 30.0
@@ -77,17 +79,21 @@ def database_retried(code: int | str) -> None:
 
 
 def database_failed(what: str, error: BaseException) -> None:
-    """Logs only the error's class and code: the driver's message may name hosts and users."""
-    kind = type(error).__name__
-    code = error.args[0] if error.args and isinstance(error.args[0], int) else 0
-    if should_log(what, kind, str(code)):
-        logger.warning("database operation failed", extra={"what": what, "error": kind, "code": code})
+    fields = error_fields(error)
+    if should_log(what, str(fields["error"]), str(fields["code"])):
+        logger.warning("database operation failed", extra={"what": what, **fields})
+
+
+def shared_transaction_failed(what: str, error: BaseException) -> None:
+    """A bug on a hot path can fail every transaction, so it is logged at intervals."""
+    if should_log(what, type(error).__name__):
+        logger.error("internal error; retrying the work in separate transactions", extra={"what": what}, exc_info=error)
 
 
 def loop_failing(loop: str, error: BaseException) -> None:
     """Logged once per outage, not once per retry. Database errors are logged without a traceback."""
     is_database_error = isinstance(error, Error)
-    extra = {"loop": loop, "error": type(error).__name__, "detail": str(error)}
+    extra = {"loop": loop, **error_fields(error)}
     logger.warning(
         "maintenance loop failed and will be retried", extra=extra, exc_info=None if is_database_error else error
     )
@@ -134,7 +140,7 @@ def outbox_entries_postponed(namespace: str, code: str, reason: str) -> None:
 
 
 def credential_use_not_recorded(error: BaseException) -> None:
-    logger.info("could not record the use of a credential", extra={"error": type(error).__name__})
+    logger.info("could not record the use of a credential", extra=error_fields(error))
 
 
 def plan_fired(statuses: Mapping[str, int]) -> None:
@@ -181,5 +187,4 @@ def starvation_log_truncated(*, began: bool, count: int) -> None:
 
 
 def observation_unreadable(error: BaseException) -> None:
-    """Only the class of the error: the driver's message may name hosts and users."""
-    logger.warning("the last observation could not be read for /metrics", extra={"error": type(error).__name__})
+    logger.warning("the last observation could not be read for /metrics", extra=error_fields(error))

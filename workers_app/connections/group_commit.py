@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
+from tasks_app.domain.tasks.fallbacks import log_fallback
 from tasks_app.runtime import patience
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
@@ -156,6 +157,7 @@ class Batcher(Generic[Item, Result]):
             results = await self._transaction(items, pool, key)
         except Exception as error:
             if len(batch) > 1 and self._splits(error):
+                log_fallback("group commit", error)
                 await self._commit_in_parts(batch, pool, key)
                 return
             for request in batch:

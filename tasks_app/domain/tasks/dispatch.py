@@ -14,8 +14,8 @@ from tasks_app.domain.tasks.attempts import attempts, starting
 from tasks_app.domain.tasks.attempts.starting import StartBatch
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
+from tasks_app.domain.tasks.fallbacks import log_fallback
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Item, Result, StartItem
 
 SHARED_SECONDS_MAX = 2.0  # the longest that the lock wait of a start or claim can delay a finish
@@ -40,7 +40,7 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
             return Cycle(run_cycle(items).results, _claim_separately(request))
         if _is_mixed(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
-        telemetry.database_failed("dispatch cycle", error)
+        log_fallback("dispatch cycle", error)
         return run_cycle(items)
     attempts.pass_crash_points(items, "committed")
     if cycle.claimed is not None:
@@ -88,5 +88,5 @@ def _claim_separately(request: ClaimRequest) -> ClaimOutcome | None:
     try:
         return claims.claim(request, within_seconds=SHARED_SECONDS_MAX)
     except Exception as error:  # The finishes are committed, and their results must be returned.
-        telemetry.database_failed("claim after finish", error)
+        log_fallback("claim after finish", error)
         return None

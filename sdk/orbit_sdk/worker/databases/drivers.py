@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from orbit_sdk.shared.driver_errors import code_of
+
 VENDORS = ("postgresql", "mysql")
 
 # 25006 is PostgreSQL's. The numbers are those of a read-only MySQL server, and of one outside its cluster.
@@ -12,8 +14,6 @@ _READ_ONLY_SETTINGS = {
     " ('read_only', 'innodb_read_only', 'transaction_read_only', 'tx_read_only')",
 }
 # libpq gives no SQLSTATE for a failure to connect.
-_LOGIN_REFUSED_TEXTS = ("authentication failed", "is not permitted to log in")
-_LOGIN_REFUSED_CODES = (1044, 1045, 1698, 1862, 3118, 4151)
 _FULL_TEXTS = ("too many c", "connection slots", "no more connections")
 _FULL_CODES = (1040, 1203, 1226)
 
@@ -40,18 +40,8 @@ def is_read_only(session: Any, vendor: str) -> bool:
 
 def refuses_writes(error: BaseException) -> bool:
     """Whether only a new session, which may reach another server, can write."""
-    return _code(error) in _WRITES_REFUSED
-
-
-def refuses_login(error: BaseException) -> bool:
-    return _code(error) in _LOGIN_REFUSED_CODES or any(text in str(error) for text in _LOGIN_REFUSED_TEXTS)
+    return code_of(error) in _WRITES_REFUSED
 
 
 def has_no_free_connection(error: BaseException) -> bool:
-    return _code(error) in _FULL_CODES or any(text in str(error) for text in _FULL_TEXTS)
-
-
-def _code(error: BaseException) -> object:
-    """The SQLSTATE or MySQL's number, for an error of a driver or of Django."""
-    diagnostics = getattr(error, "diag", None) or getattr(error.__cause__, "diag", None)
-    return next(iter(error.args), None) if diagnostics is None else diagnostics.sqlstate
+    return code_of(error) in _FULL_CODES or any(text in str(error) for text in _FULL_TEXTS)

@@ -10,6 +10,7 @@ from enum import Enum
 from typing import Final, Self
 
 from tasks_app.databases.transactions import is_database_unavailable, seconds_left, transaction_deadline
+from tasks_app.domain.tasks.fallbacks import log_fallback
 from tasks_app.domain.tasks.submission.submission import Outcome, Receipt, Submission, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
@@ -66,6 +67,7 @@ def accept_all(
             outcomes = _accept_group(principal, group)
         except Exception as error:
             if len(group) > 1 and not is_over():
+                log_fallback("batch", error)
                 one_by_one = True
                 continue
             telemetry.batch_item_failed(error, is_outage=is_database_unavailable(error))

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tasks_app.databases.transactions import transaction_deadline
+from tasks_app.domain.tasks.fallbacks import log_fallback
 from tasks_app.domain.tasks.submission.submission import Accepted, Outcome, Submission, accept, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
-from tasks_app.observability import telemetry
 from tasks_app.runtime.patience import Patience
 
 SHARED_SECONDS_MAX: Final = 1.0  # the longest that one submit's lock wait can delay the rest of its batch
@@ -110,5 +110,5 @@ def _accept_batch(principal: Principal, submissions: list[Submission]) -> list[O
             return accept_some(principal, submissions)
     except Exception as error:
         # Each thread now retries its own submit, so only the one that caused the error gets it.
-        telemetry.database_failed("submits that share a transaction", error)
+        log_fallback("submits that share a transaction", error)
         return []

@@ -8,13 +8,12 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
-from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import claims, fronts
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest
+from tasks_app.domain.tasks.fallbacks import log_fallback
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.errors import OrbitError
 from tasks_app.observability import telemetry
 from tasks_app.states import TaskState
 
@@ -103,7 +102,6 @@ def _claim_and_flush(ledger: Ledger, request: ClaimRequest) -> ClaimOutcome:
     except UNAVAILABLE_ERRORS:
         raise  # `run_transaction` decides whether to retry.
     except Exception as error:
-        if not isinstance(error, RunningLimit | OrbitError):
-            telemetry.database_failed("claim with accept", error)
+        log_fallback("claim with accept", error)
         raise ClaimFailed from error
     return outcome

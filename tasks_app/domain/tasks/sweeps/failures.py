@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from tasks_app.databases import crash_points
+from tasks_app.domain.tasks.fallbacks import log_fallback
 from tasks_app.domain.tasks.sweeps.selection import BatchSelector, DueTask
 from tasks_app.runtime.failure_backoff import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
 
@@ -26,6 +27,8 @@ def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: Ba
         except Exception as error:
             if not may_be_caused_by_a_row(error):
                 raise
+            if len(part) > 1 and not is_lock_error(error):  # The others are logged when they are skipped.
+                log_fallback("sweep", error)
             parts = _split_or_skip(part, error, selector) + parts
         else:
             crash_points.point("sweep.committed")

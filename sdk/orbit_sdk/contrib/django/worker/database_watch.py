@@ -9,13 +9,13 @@ from django.db import Error as DatabaseError
 from django.db import connections, router
 
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.shared.driver_errors import REFUSED_LOGIN_SECONDS_MAX, refuses_login
 from orbit_sdk.worker.background import JobFailed
 from orbit_sdk.worker.databases import drivers
 from orbit_sdk.worker.databases.guard import guard_of, last_failure, own_statements
 
 PAUSE_SECONDS = 2.0
 ROUTINE_SECONDS = 60.0
-REFUSED_LOGIN_SECONDS_MAX = 10.0
 OUTAGE_SECONDS_MAX = 300.0  # longer than a failover, which a restart would not shorten
 
 
@@ -67,6 +67,6 @@ class DatabaseWatch:
         except DatabaseError as error:
             if drivers.has_no_free_connection(error):  # A restart would only give up those that the service has.
                 return None
-            seconds_max = REFUSED_LOGIN_SECONDS_MAX if drivers.refuses_login(error) else OUTAGE_SECONDS_MAX
+            seconds_max = REFUSED_LOGIN_SECONDS_MAX if refuses_login(error) else OUTAGE_SECONDS_MAX
             return _Problem(str(error).strip(), seconds_max)
         return _Problem("it is read-only", OUTAGE_SECONDS_MAX) if is_read_only else None

@@ -1,0 +1,20 @@
+"""Reads the errors of database drivers, and the errors of Django that wrap them, without importing either."""
+
+# libpq gives no SQLSTATE for a failure to connect.
+_LOGIN_REFUSED_TEXTS = ("authentication failed", "is not permitted to log in")
+_LOGIN_REFUSED_CODES = (1044, 1045, 1698, 1862, 3118, 4151)
+REFUSED_LOGIN_SECONDS_MAX = 10.0  # A service then exits, so that it is restarted with fresh settings.
+
+
+def code_of(error: BaseException) -> int | str | None:
+    """The SQLSTATE on PostgreSQL, the error's number on MariaDB and MySQL, and its name on SQLite."""
+    code: int | str | None = getattr(error, "sqlite_errorname", None)
+    if hasattr(error, "diag"):
+        code = error.diag.sqlstate
+    elif error.args and isinstance(error.args[0], int):
+        code = error.args[0]
+    return code_of(error.__cause__) if code is None and error.__cause__ is not None else code
+
+
+def refuses_login(error: BaseException) -> bool:
+    return code_of(error) in _LOGIN_REFUSED_CODES or any(text in str(error) for text in _LOGIN_REFUSED_TEXTS)

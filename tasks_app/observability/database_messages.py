@@ -1,0 +1,63 @@
+"""Decides what the log may say about a database error.
+
+Servers quote statements and rows in their messages, and those contain payloads. A message is therefore logged only if
+its code says that it is about the server, the connection or the schema. No driver repeats a password.
+"""
+
+from typing import Final
+
+from tasks_app.shared.driver_errors import code_of
+
+WITHHELD: Final = "the message may quote data, so it is not logged"
+
+_DRIVERS: Final = ("psycopg", "MySQLdb", "sqlite3")
+_SAFE_PREFIXES: Final = (
+    *("08", "28", "3D"),  # connection, login, unknown database
+    *("25", "40", "55"),  # read-only, conflicts, locks
+    *("53", "54", "57", "58", "XX001", "XX002"),  # resources, limits, shutdown, I/O, corruption
+    *("3F", "42501", "42703", "42P01"),  # unknown schema, privileges, unknown column or table
+    "SQLITE_",  # Its values are never part of a statement.
+)
+_SAFE_NUMBERS: Final = frozenset(
+    {
+        *range(2000, 2100),  # the client library
+        *(1043, 1047, 1053, 1152, 1153, 1184, 1317, 1927, 1969, 3024, 3032, 4031),  # shutdown, aborted, timed out
+        *(1044, 1045, 1049, 1130, 1142, 1143, 1227, 1698, 1820, 1862, 3118, 4151),  # login, privileges
+        *(1040, 1129, 1135, 1203, 1226),  # too many connections
+        *(3, 1021, 1026, 1030, 1037, 1041, 1114, 1197),  # disk, memory
+        *(1015, 1036, 1290, 1665, 1792, 1836, 1874, 1881, 3989),  # read-only
+        *(1020, 1180, 1181, 1205, 1213, 1412, 3100, 3101),  # conflicts, locks
+        *(1054, 1146),  # unknown column or table
+    }
+)
+
+
+def error_fields(error: BaseException) -> dict[str, int | str]:
+    """The fields that name the cause in a log line without a traceback."""
+    return {"error": type(error).__name__, "code": code_of(error) or 0, "detail": safe_message(error)}
+
+
+def safe_message(error: BaseException) -> str:
+    return without_data(str(error), error).strip()
+
+
+def without_data(text: str, error: BaseException) -> str:
+    """Replaces the drivers' messages in a text about `error`, such as its traceback. Wrappers repeat them."""
+    chain = [error]
+    for one in chain:
+        chain += {one.__cause__ or one, one.__context__ or one}.difference(chain)
+    for one in sorted(chain, key=lambda one: len(str(one)), reverse=True):  # One message may contain another.
+        if type(one).__module__.startswith(_DRIVERS) and (message := str(one).strip()):
+            text = text.replace(message, _safe_part(one))
+    return text
+
+
+def _safe_part(error: BaseException) -> str:
+    code, diagnostics = code_of(error), getattr(error, "diag", None)
+    if not code:  # The driver itself failed. Only SQLite's reports a value that it cannot decode as operational.
+        is_about_connection = any(one.__name__ in ("OperationalError", "InterfaceError") for one in type(error).__mro__)
+        return str(error).strip() if is_about_connection and type(error).__module__ != "sqlite3" else WITHHELD
+    if code in _SAFE_NUMBERS or (isinstance(code, str) and code.startswith(_SAFE_PREFIXES)):
+        return str(error if diagnostics is None else diagnostics.message_primary)  # The other parts quote data.
+    constraint = getattr(diagnostics, "constraint_name", None)
+    return f"error {code}{f' of {constraint}' if constraint else ''}: {WITHHELD}"

@@ -49,6 +49,7 @@ class NodeProcess:
     `server` is the command that runs the server. The node writes to `log`, by default this process's standard error.
     Before a node serves, `admit` gets the id of its database, whether that is a copy, and whether it was restored in
     place. It runs in another thread, and raises ConfigError to refuse it. `report` gets the progress of migrations.
+    `on_login_refused` gets the message of a database that keeps refusing a node that has been ready.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class NodeProcess:
         *,
         admit: Callable[[str, bool, bool], None] = lambda database_id, is_copy, is_restored: None,
         report: Callable[[str], None] = lambda message: None,
+        on_login_refused: Callable[[str], None] = lambda reason: None,
     ) -> None:
         self._command = [*server, "orbit_embedded"]
         self._environ = environ
@@ -68,10 +70,12 @@ class NodeProcess:
         self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid(), "reports": True, "progress": True}
         self._admit = admit
         self._report = report
+        self._on_login_refused = on_login_refused
         self._log = log
         self._ready = threading.Event()
         self._stopping = threading.Event()
         self._has_been_ready = False
+        self._is_login_refused = False
         self._outcome = ""  # how the last child ended
         # Only this thread touches the child, so a signal in the main thread cannot leave one unaccounted for.
         self._thread = threading.Thread(target=self._supervise, name="orbit-node", daemon=True)
@@ -104,6 +108,9 @@ class NodeProcess:
             started_at = time.monotonic()
             self._outcome = self._run_child()
             if self._stopping.is_set() or not self._has_been_ready:
+                return
+            if self._is_login_refused:  # No node will follow, so requests must fail instead of waiting for one.
+                self._listener.close()
                 return
             was_stable = time.monotonic() - started_at >= STABLE_SECONDS
             delay = RESTART_SECONDS_MIN if was_stable else min(max(2 * delay, RESTART_SECONDS_MIN), RESTART_SECONDS_MAX)
@@ -142,7 +149,7 @@ class NodeProcess:
     def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
         progress = MigrationProgress(self._report)
         with suppress(ConnectionError):  # The child has exited, and its status is reported.
-            channel.sendall(json.dumps(self._setup).encode() + b"\n")
+            channel.sendall(json.dumps({**self._setup, "restart": self._has_been_ready}).encode() + b"\n")
             for report in self._reports(child, channel):
                 progress.follow(report)
                 match report.split():
@@ -152,6 +159,9 @@ class NodeProcess:
                     case ["ready"]:
                         self._has_been_ready = True
                         self._ready.set()
+                    case ["login_refused", *_]:
+                        self._is_login_refused = True
+                        self._on_login_refused(json.loads(report.partition(" ")[2]))
 
     def _reports(self, child: subprocess.Popen[bytes], channel: socket.socket) -> Iterator[str]:
         """The child's lines, until it exits or must stop. Kills a child that falls silent, and raises _NodeHangs."""

@@ -1,6 +1,7 @@
 """Runs the production node that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs."""
 
 import json
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -9,15 +10,17 @@ from contextlib import ExitStack, contextmanager
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.server import discovery, installed
-from orbit_sdk.contrib.django.server.derived import create_derived_database
+from orbit_sdk.contrib.django.server.derived import create_derived_database, derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.links import site_url
 from orbit_sdk.contrib.django.server.login_keys import node_keys
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
-from orbit_sdk.errors import ConfigError
+from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.shared.driver_errors import REFUSED_LOGIN_SECONDS_MAX
 from orbit_sdk.stop_signals import exit_on_stop_signal, request_stop
 
+_log = logging.getLogger("orbit_sdk.node")
 PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes the next free port.
 
 
@@ -41,7 +44,7 @@ def production_node(
         create_derived_database()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
     guard = DatabaseGuard(alias, node.name, stop=request_stop)
-    with _reporting_refusal(guard), ExitStack() as stack:
+    with _reporting_refusal(guard), _stopping_without_login(node) as stop, ExitStack() as stack:
         stack.enter_context(exit_on_stop_signal())
         listener = stack.enter_context(listen(node.host, ports))
         port = listener.getsockname()[1]
@@ -57,7 +60,9 @@ def production_node(
             "outbox": guard.outbox(),
             "burst": is_burst,
         }
-        process = stack.enter_context(NodeProcess(server, environ, listener, setup, admit=guard.admit, report=report))
+        process = stack.enter_context(
+            NodeProcess(server, environ, listener, setup, admit=guard.admit, report=report, on_login_refused=stop)
+        )
         guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
@@ -82,6 +87,26 @@ def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
         yield
     finally:
         del os.environ[discovery.OWN_NODE_VARIABLE]
+
+
+@contextmanager
+def _stopping_without_login(node: NodeOptions) -> Iterator[Callable[[str], None]]:
+    """Yield a function that stops the command and makes it fail. A restarted node would get the same password."""
+    name = repr(derived_database().alias) if node.is_derived else 'of NODE["DATABASE_URL"]'
+    failure = ""
+
+    def stop(reason: str) -> None:
+        nonlocal failure
+        if not failure:
+            failure = f"the database {name} has been unusable for {REFUSED_LOGIN_SECONDS_MAX:.0f} s: {reason}"
+            _log.error("Stopping, because %s.", failure)
+            request_stop()
+
+    try:
+        yield stop
+    finally:
+        if failure:
+            raise OrbitError(failure)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 It migrates, sets up the project's namespace and serves, all in one process. Its standard input is a socket, on which
 the parent sends one line of JSON:
 
+    restart     whether an earlier node of this parent has been ready
     listener    the file descriptor of the listening socket
     parent      the parent's process id
     tenant      in production: `application`, `namespace`, `policy` and `tokens`
@@ -25,6 +26,7 @@ The node sends these lines. It stops when the socket is shut down or the parent 
     copy ID       in its place, if the database is a copy; the answer confirms it
     restored ID   in its place, if the database has lost the task `last_sent`
     ready         when it accepts requests
+    login_refused with the database's message as JSON, if it keeps refusing the login; the parent should exit
 """
 
 import asyncio
@@ -37,8 +39,8 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Sized
-from contextlib import suppress
+from collections.abc import Iterator, Sized
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -46,7 +48,7 @@ from typing import Any
 from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError
-from django.db import connection
+from django.db import OperationalError, connection
 from django.db.models.signals import pre_migrate
 
 from orbit_project.config.configuration import EMBEDDED_DATABASE_CONNECTIONS
@@ -55,6 +57,7 @@ from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.maintenance import catch_up
 from orbit_project.serving.roles import ROLES, compose
+from tasks_app.databases.login_watch import lasting_refusal, watch_login
 from tasks_app.databases.pool import pooling
 from tasks_app.domain import audit
 from tasks_app.domain.recovery.detection import has_lost
@@ -64,6 +67,8 @@ from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
 from tasks_app.models import Application
+from tasks_app.observability.database_messages import safe_message
+from tasks_app.shared.driver_errors import refuses_login
 
 POLL_SECONDS = 0.2
 HEARTBEAT_SECONDS = 1.0
@@ -92,10 +97,12 @@ class Command(BaseCommand):
         threading.Thread(target=parent.watch, name="orbit-parent", daemon=True).start()
         if setup.get("reports"):
             threading.Thread(target=parent.send_heartbeats, name="orbit-heartbeat", daemon=True).start()
-        call_command(UninterruptedMigrate(parent), verbosity=0, interactive=False)
-        guard = _admitted(parent, setup)
-        with parent.uninterrupted:
-            _set_up(setup)
+        with _explaining_failure(parent, is_restart=setup.get("restart", False)):
+            call_command(UninterruptedMigrate(parent), verbosity=0, interactive=False)
+            guard = _admitted(parent, setup)
+            with parent.uninterrupted:
+                _set_up(setup)
+        watch_login(parent.report_refused_login)
         _trust_project(setup)
         guard.install()
         connection.close()
@@ -133,6 +140,19 @@ def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
     with as_command_errors():
         guard.require_original()
     return guard
+
+
+@contextmanager
+def _explaining_failure(parent: "Parent", *, is_restart: bool) -> Iterator[None]:
+    """The parent gives up if its first node fails, but would restart later ones forever."""
+    try:
+        yield
+    except (CommandError, OperationalError) as error:
+        if is_restart and refuses_login(error) and (reason := lasting_refusal()):
+            parent.report_refused_login(reason)
+        if isinstance(error, OperationalError):
+            raise CommandError(f"the database cannot be used: {safe_message(error)}") from None
+        raise
 
 
 def _outbox(setup: dict[str, Any]) -> ProjectOutbox | None:
@@ -184,6 +204,9 @@ class Parent:
     def report_ready(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._send("ready")
+
+    def report_refused_login(self, reason: str) -> None:
+        self._send(f"login_refused {json.dumps(reason)}")
 
     def send_heartbeats(self) -> None:
         """Only this thread waits for a parent that does not read, so that the node keeps serving other processes."""

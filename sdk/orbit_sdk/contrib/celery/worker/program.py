@@ -41,6 +41,7 @@ _log = logging.getLogger("orbit_sdk.celery")
 POOLS = ("prefork", "threads", "solo")
 HEARTBEAT_SECONDS = 2.0
 BEAT_EXIT_SECONDS = 10.0
+LAST_REPORTS_SECONDS = 5.0
 
 
 class Worker(Controller):
@@ -125,6 +126,7 @@ class _Service(orbit.Command):
         self._called_from_command_line = True
         self._controller = controller
         self._main_thread = MainThread()
+        self._has_node_failed = False
 
     def run(self) -> None:
         controller = self._controller
@@ -149,17 +151,26 @@ class _Service(orbit.Command):
             orphan_guard = guard_against_orphans()
             worker.start()
             stops.install()
-            self._main_thread.serve(lambda: worker.is_running)
+            self._main_thread.serve(partial(self._keeps_running, worker))
         try:
             if not worker.join():
                 orphan_guard.close()
-                status = self._controller.shutdown.exitcode if stops.is_requested else 1
+                status = self._controller.shutdown.exitcode if stops.is_requested and not self._has_node_failed else 1
         except WorkerStuck as error:
             if stops.is_requested:
                 raise OrbitError(str(error)) from None
             raise
         finally:
             abandon_leftovers(at=elapsed(), status=status)
+
+    def on_node_failure(self) -> None:
+        self._has_node_failed = True
+
+    def _keeps_running(self, worker: ExtensibleWorker) -> bool:
+        """A warm shutdown has no time limit, so it would wait forever to report results to a node that has failed."""
+        if self._has_node_failed and worker.is_draining and not worker.has_running_tasks:
+            worker.drain_within(LAST_REPORTS_SECONDS)
+        return worker.is_running
 
     def _announce_ready(self) -> None:
         self._controller.presence.begin()

@@ -26,11 +26,17 @@ PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes 
 
 @contextmanager
 def production_node(
-    alias: str, report: Callable[[str], None], *, starts: bool = True, is_burst: bool = False
+    alias: str,
+    report: Callable[[str], None],
+    *,
+    starts: bool = True,
+    is_burst: bool = False,
+    on_failure: Callable[[], None] = lambda: None,
 ) -> Iterator[None]:
     """Run a node for the duration of the block, if the backend's NODE has a database. Raises ConfigError.
 
-    The node is ready when the block begins. This process and its children then connect to it.
+    The node is ready when the block begins. This process and its children then connect to it. If its database
+    keeps refusing its login, another thread calls `on_failure` and stops the program, and the block raises OrbitError.
     """
     node = node_to_start(alias) if starts else None
     if node is None:
@@ -44,7 +50,7 @@ def production_node(
         create_derived_database()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
     guard = DatabaseGuard(alias, node.name, stop=request_stop)
-    with _reporting_refusal(guard), _stopping_without_login(node) as stop, ExitStack() as stack:
+    with _reporting_refusal(guard), _stopping_without_login(node, on_failure) as stop, ExitStack() as stack:
         stack.enter_context(exit_on_stop_signal())
         listener = stack.enter_context(listen(node.host, ports))
         port = listener.getsockname()[1]
@@ -90,7 +96,7 @@ def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
 
 
 @contextmanager
-def _stopping_without_login(node: NodeOptions) -> Iterator[Callable[[str], None]]:
+def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -> Iterator[Callable[[str], None]]:
     """Yield a function that stops the command and makes it fail. A restarted node would get the same password."""
     name = repr(derived_database().alias) if node.is_derived else 'of NODE["DATABASE_URL"]'
     failure = ""
@@ -100,6 +106,7 @@ def _stopping_without_login(node: NodeOptions) -> Iterator[Callable[[str], None]
         if not failure:
             failure = f"the database {name} has been unusable for {REFUSED_LOGIN_SECONDS_MAX:.0f} s: {reason}"
             _log.error("Stopping, because %s.", failure)
+            on_failure()
             request_stop()
 
     try:

@@ -12,12 +12,30 @@ from tests.support import engine
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
 from tests.support.proxies import proxy_to
-from tests.support.sdk.node_project import SECONDS, Project, execute
+from tests.support.sdk.node_project import SECONDS, Copy, Project, execute
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(900)]
 CONSOLE_LOGGING = """
 LOGGING = {"version": 1, "handlers": {"console": {"class": "logging.StreamHandler"}}, "root": {"handlers": ["console"]}}
 """
+CELERY_SETTINGS = """
+from settings import *
+INSTALLED_APPS += ["orbit_sdk.contrib.celery"]
+"""
+CELERY_APP = """
+import os
+from celery import Celery
+os.environ["DJANGO_SETTINGS_MODULE"] = "celery_settings"
+app = Celery(broker="orbit://")
+"""
+
+
+def start_celery_worker(project):
+    (project.folder / "celery_settings.py").write_text(CELERY_SETTINGS)
+    (project.folder / "proj.py").write_text(CELERY_APP)
+    log = project.folder / "celery.log"
+    with log.open("wb") as file:
+        return Copy(project.popen("-m", "celery", "-A", "proj", "worker", "-c1", stdout=file, stderr=file), log)
 
 
 def revocable_login(url, stack):
@@ -43,8 +61,9 @@ def test_the_command_exits_whether_its_node_is_serving_or_restarting(tmp_path):
         with (tmp_path / "settings.py").open("a") as settings:
             settings.write(CONSOLE_LOGGING)
         project.manage("migrate")
-        serving = project.start("serving")
-        serving.wait_until_ready()
+        serving = start_celery_worker(project)
+        project.web()("held.enqueue('unreported').id")
+        project.runner_of("unreported")
         restarting = project.start("restarting")
         restarting.wait_until_ready()
         (node,) = restarting.nodes()
@@ -52,8 +71,9 @@ def test_the_command_exits_whether_its_node_is_serving_or_restarting(tmp_path):
         revoke()
         os.kill(node, signal.SIGKILL)
         proxy.cut()
+        (tmp_path / "unreported").touch()
 
         for copy in (serving, restarting):
             assert copy.process.wait(SECONDS) == 1, copy.output()
-            assert 'CommandError: the database of NODE["DATABASE_URL"] has been unusable' in copy.output()
+            assert 'Error: the database of NODE["DATABASE_URL"] has been unusable' in copy.output()
             assert parse_database_url(url).password not in copy.output()

@@ -106,7 +106,11 @@ class Command(BaseCommand):
                     node = self._using_development_node(options["backend"])
                 else:
                     node = production_node(
-                        options["backend"], report, starts=self.starts_node, is_burst=options["burst"]
+                        options["backend"],
+                        report,
+                        starts=self.starts_node,
+                        is_burst=options["burst"],
+                        on_failure=self.on_node_failure,
                     )
                 with (
                     restarting_when_stuck(_command_line()) if is_program else nullcontext(),
@@ -138,6 +142,9 @@ class Command(BaseCommand):
 
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
         _require_finished(run_unsupervised(worker, json=options["json"]))
+
+    def on_node_failure(self) -> None:
+        """The node may never accept another result. This command's drain timeout already limits the wait for that."""
 
     def _reloads(self, options: dict[str, Any]) -> bool:
         """Health checks mark a deployment, and must be answered by the process that starts the node."""

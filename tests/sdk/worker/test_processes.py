@@ -13,6 +13,7 @@ from tests.sdk.fake_node import QUEUE, FakeNode, running_node
 from tests.sdk.worker import process_handlers
 from tests.sdk.worker.running import MakeWorker
 from tests.support import wire
+from tests.support.waiting import eventually
 
 
 @pytest.fixture(scope="module")
@@ -77,6 +78,16 @@ def test_what_a_dead_child_did_is_not_guessed(
     assert report.outcome == "LOST"
     assert report.error == wire.ErrorReport("PROCESS_DIED", "the process that ran the task die was killed by signal 9")
     assert "the process that ran the task die " in caplog.text
+
+
+def test_the_error_for_a_child_that_is_killed_after_its_timeout_names_the_timeout(node, worker, caplog, monkeypatch):
+    monkeypatch.setattr(pool, "elapsed", lambda real=pool.elapsed: real() + 3600)
+    worker.handler("die", process=True)(process_handlers.die)
+
+    attempt = node.submit("die", attempt_timeout_ms=600_000)
+    with worker:
+        node.report_of(attempt)
+        eventually(lambda: "was killed by signal 9 after the task exceeded its timeout" in caplog.text)
 
 
 def test_a_child_that_never_came_up_did_nothing_and_is_reported(

@@ -96,7 +96,9 @@ class Pool:
             loss = Loss.INTERRUPTED if self._is_closed else Loss.DIED
             note(Outcome(known or self._options.on_loss(context, loss, message)))
             if loss is Loss.DIED:
-                context.log.error("%s", message)
+                # A child that stalls, or holds its GIL, is killed before it can report its own hang.
+                is_overdue = elapsed() >= attempt.hard_deadline
+                context.log.error("%s%s", message, " after the task exceeded its timeout" if is_overdue else "")
             return known
         except BaseException:
             child.kill()

@@ -47,7 +47,10 @@ def is_within(name: str, modules: set[str]) -> bool:
 
 @pytest.mark.parametrize(
     ("project", "packages", "extras"),
-    [(ROOT, SERVER_PACKAGES, ("mysql", "otel")), (ROOT / "sdk", ("orbit_sdk",), ("celery", "cli", "django", "otel"))],
+    [
+        (ROOT, SERVER_PACKAGES, ("mysql", "otel")),
+        (ROOT / "sdk", ("orbit_sdk",), ("celery", "cli", "django", "otel", "sentry")),
+    ],
     ids=["server", "sdk"],
 )
 def test_every_import_is_declared(project, packages, extras):

@@ -36,6 +36,7 @@ DOCUMENTED = {
     "orbit_sdk.contrib.django.relay": ["Relay"],
     "orbit_sdk.contrib.django.tasks": ["OrbitTask", "OrbitTaskCanceled", "OrbitTaskExpired", "OrbitTaskFailed"],
     "orbit_sdk.contrib.django.urls": ["urlpatterns"],
+    "orbit_sdk.contrib.sentry": ["report_to_sentry"],
     "orbit_sdk.errors": ["ApiError"],
     "orbit_sdk.testing": ["orbit_in_memory"],
 }

@@ -25,6 +25,7 @@ from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.masking import masking_errors
 
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask
@@ -178,7 +179,8 @@ class Flow:
             flow = unmarked(self.part(lambda one: one.priority, inherits_key=inherits_key))
             return replace(task, payload={"flow": flow}, priority=priority)
 
-        handle = send(first.app, key, task, legacy_form=legacy_form)
+        with masking_errors(whole, when=task.sensitive):
+            handle = send(first.app, key, task, legacy_form=legacy_form)
         handle._restore = self._restored_result
         return handle
 

@@ -36,6 +36,7 @@ from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.masking import masking_errors
 from orbit_sdk.worker.outcomes import Fail
 
 if TYPE_CHECKING:
@@ -164,12 +165,15 @@ class AppTask(Schedulable, Generic[P, R]):
         Raises TypeError if the function does not accept the arguments, ConfigError if an option is wrong,
         ApiError if Orbit rejects the task, and ConnectionLost if Orbit does not respond.
         """
-        given_key = options.get("key")
-        if given_key is not None and not callable(given_key):
-            check_key(given_key)  # Callers catch InvalidRequest for this, as with the client.
-        task = self.request(args, kwargs, priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
-        key = self._options_for_call(options).key_for(args, kwargs or {}, self._parameters)
-        handle = send(self.app, key, task, legacy_form=lambda: replace(task, payload=unmarked(task.payload)))
+        with masking_errors([args, kwargs], when=bool(options.get("sensitive") or self.options.sensitive)):
+            given_key = options.get("key")
+            if given_key is not None and not callable(given_key):
+                check_key(given_key)  # Callers catch InvalidRequest for this, as with the client.
+            task = self.request(
+                args, kwargs, priority=priority, delay=delay, run_after=run_after, queue=queue, **options
+            )
+            key = self._options_for_call(options).key_for(args, kwargs or {}, self._parameters)
+            handle = send(self.app, key, task, legacy_form=lambda: replace(task, payload=unmarked(task.payload)))
         handle._restore = self._restored_result
         return handle
 
@@ -190,8 +194,11 @@ class AppTask(Schedulable, Generic[P, R]):
             request = self.request(args, kwargs)
             return self.options.key_for(args, kwargs, self._parameters), request
 
-        submissions = for_each_call(calls, submission)
-        handles = send_many(self.app, submissions, legacy_form=lambda one: replace(one, payload=unmarked(one.payload)))
+        with masking_errors(calls, when=bool(self.options.sensitive)):
+            submissions = for_each_call(calls, submission)
+            handles = send_many(
+                self.app, submissions, legacy_form=lambda one: replace(one, payload=unmarked(one.payload))
+            )
         for handle in handles:
             handle._restore = self._restored_result
         return handles

@@ -20,7 +20,9 @@ class ToFile(Transport):
 sentry_sdk.init(dsn="http://key@sentry.invalid/1", transport=ToFile)
 TASKS["default"]["BACKEND"] = "shop.backend.CallerBackend"
 TASKS["default"]["OPTIONS"] = {
-    "MIDDLEWARE": ["shop.middleware.log_duration", "shop.reporting.report_to_sentry", "shop.caller.restore_caller"]
+    "MIDDLEWARE": [
+        "shop.middleware.log_duration", "orbit_sdk.contrib.sentry.report_to_sentry", "shop.caller.restore_caller"
+    ]
 }
 """
 

@@ -1,7 +1,7 @@
 """Marks a message that is being sent as sensitive, or as one whose caller has hidden arguments."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
@@ -15,6 +15,7 @@ from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy
 from orbit_sdk.contrib.celery.options import is_sensitive
 from orbit_sdk.contrib.celery.project import find_task
 from orbit_sdk.shared.celery_calls import REPRS, has_hiding_signature, signatures_in
+from orbit_sdk.worker.masking import masking_errors
 
 MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}  # Celery copies these headers to logs and extended results.
 _running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")
@@ -35,6 +36,15 @@ def classified(app: Celery, message: Message) -> Message:
     if inherited:  # `self.retry()` drops the caller's descriptions.
         return _marked(message, Secrecy.HIDDEN, {name: earlier.get(name) for name in REPRS})
     return _marked(message, Secrecy.HIDDEN, {}) if has_hiding_signature(body[2:]) else message
+
+
+def masking_errors_of(message: Message) -> AbstractContextManager[None]:
+    """Surround the sending of a classified message."""
+    if message.secrecy != Secrecy.SENSITIVE:
+        return nullcontext()
+    body = _body_of(message)
+    carried = [[one.get("args"), one.get("kwargs")] for one in signatures_in(body)]
+    return masking_errors([body[:2], carried], when=True)
 
 
 @contextmanager

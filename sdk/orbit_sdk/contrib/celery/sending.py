@@ -19,7 +19,7 @@ from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
 from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend, warn_about_choice
 from orbit_sdk.contrib.celery.reconnection import reconnecting
-from orbit_sdk.contrib.celery.secrecy import classified
+from orbit_sdk.contrib.celery.secrecy import classified, masking_errors_of
 from orbit_sdk.contrib.celery.tenants import within_tenant
 from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.contrib.celery.transactions import note_sent
@@ -57,7 +57,8 @@ def send(message: Message, queue: str) -> None:
     """Write the message in the current transaction, if there is one. Raises ConfigError."""
     outgoing = outside_event_loop(partial(reconnecting, partial(_prepare, message, queue)))
     if not _hold.get()(outgoing):
-        outside_event_loop(partial(beat.retrying, partial(write, outgoing), partial(_write_if_missing, outgoing)))
+        with masking_errors_of(outgoing.message):
+            outside_event_loop(partial(beat.retrying, partial(write, outgoing), partial(_write_if_missing, outgoing)))
 
 
 @contextmanager
@@ -105,6 +106,11 @@ def _prepare(message: Message, queue: str) -> Outgoing:
     app, key = celery_app(), new_outbox_key(label=message.id)  # Celery runs a task again if its ID is used again.
     warn_about_choice(app)
     message = classified(app, message)
+    with masking_errors_of(message):
+        return Outgoing(message, key, _submission(app, message, queue, key))
+
+
+def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTask:
     submission = SubmitTask(
         queue=queue,
         handler=message.task_name,
@@ -122,7 +128,7 @@ def _prepare(message: Message, queue: str) -> Outgoing:
         else:
             submission = options.apply(submission, (), {})
     check_submission(submission)
-    return Outgoing(message, key, within_tenant(submission, message, app))
+    return within_tenant(submission, message, app)
 
 
 def priority_order(app: Celery) -> str | None:

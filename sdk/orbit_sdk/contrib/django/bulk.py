@@ -21,6 +21,7 @@ from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key, new_outbox_key
 from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
 from orbit_sdk.tasks.submission_rules import check_submission
+from orbit_sdk.worker.masking import masking, masking_errors
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
@@ -30,10 +31,12 @@ def enqueue_many(backend: "OrbitBackend", task: DjangoTask, calls: Calls) -> lis
     """Enqueue each call as `backend.enqueue` would, and return the results in order."""
     backend.validate_task(task)
     many = _ManyCalls(backend, task)
-    with as_invalid_task(task):
+    is_sensitive = bool(options_of(task, backend).sensitive)
+    with masking_errors(calls, when=is_sensitive), as_invalid_task(task):
         enqueued = many.write_to_outbox(calls) if backend.uses_outbox else many.submit(calls)
     for result in enqueued:
-        signals.send("task_enqueued", type(backend), result)
+        with masking([result.args, result.kwargs], when=is_sensitive):
+            signals.send("task_enqueued", type(backend), result)
     return enqueued
 
 

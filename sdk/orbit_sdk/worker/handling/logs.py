@@ -70,9 +70,8 @@ class TaskLogHandler(logging.Handler):
         write = writer.get()
         if write is not None and record.name != _OWN_LOGGER:  # `ctx.log` has written it itself
             error = record.exc_info[1] if record.exc_info else None
-            masked_error = f"\n{record.exc_text}" if record.exc_text and not record.exc_info else ""
             with errors_printed("writing to the task's log"):
-                write(_line(record.levelno, f"{record.name}: {record.getMessage()}{masked_error}", error))
+                write(_line(record.levelno, f"{record.name}: {record.getMessage()}", error))
 
 
 class LogBuffer:

@@ -69,7 +69,7 @@ def test_errors_and_logs_mask_the_arguments_and_pass_on_no_variables(app, orbit,
     task = orbit.get_task(handle.id)
     assert (task.payload, task.error.message, task.error.details) == (None, "no /***", {"pin": "***", "status": 400})
     assert "*** of 14821\nValueError: ***" in caplog.text and TOKEN not in caplog.text
-    assert not any(record.exc_info for record in caplog.records)
+    assert [repr(record.exc_info[1]) for record in caplog.records if record.exc_info] == ["ValueError('***')"]
     with pytest.raises(ConfigError, match="sensitive must be True or False"):
         send.apply_async((LINK, 1), sensitive="link")
 

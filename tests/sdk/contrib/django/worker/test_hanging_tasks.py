@@ -26,7 +26,7 @@ from orbit_sdk.worker.running import children, processes
 children.OVERDUE_SECONDS = processes.KILL_SECONDS = stuck.OVERDUE_SECONDS = stuck.GRACE_SECONDS = 120
 lingering.WAIT_SECONDS = 60  # The first child must be free when its task has ended.
 
-app = App(Config(middleware=["shop.reporting.report_to_sentry"]))
+app = App(Config(middleware=["orbit_sdk.contrib.sentry.report_to_sentry"]))
 
 def call_provider():
     while not os.path.exists("release"):

@@ -1,0 +1,111 @@
+"""Replaces the values of a sensitive task's arguments in texts, and finds the mask that applies to a report."""
+
+import json
+import re
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Any
+from urllib.parse import quote, quote_plus
+
+from orbit_sdk import attempt_scope
+from orbit_sdk.encoding.safe_text import text_of
+from orbit_sdk.encoding.text_forms import printed_forms
+
+MASK = "***"  # Shorter values stay: they would match by chance, and masking them would make a text longer.
+_DISTINCT_LENGTH = 8  # A value of this length is masked even inside a word.
+_TOKEN = re.compile(rf"[\w-]{{{_DISTINCT_LENGTH},}}")  # such as the secret part of a link
+_CUT_TOKEN = re.compile(rf"(?<![\w-]){_TOKEN.pattern}(?=\.\.\.)")  # Sentry and Celery shorten long texts.
+_FIELD_NAME = re.compile(r"[A-Za-z_]+")  # Any other key of a dictionary may be data, such as a token or an address.
+_CALL_MEMBERS = {"id", "args", "kwargs", "priority", "typed"}
+_ATTACHED = "_orbit_mask"
+
+
+class Mask:
+    def __init__(self, payload: object, *, in_logging: bool = True) -> None:
+        self.in_logging = in_logging
+        match payload:
+            case {"celery": {"reference": str()}, **arguments}:  # Logs must keep the task's name and Celery's ID.
+                payload = arguments
+        if isinstance(payload, dict) and {"args", "kwargs"} <= payload.keys() <= _CALL_MEMBERS:
+            payload = [payload["args"], payload["kwargs"]]  # Logs must keep the result's ID.
+        self._values = set(values_in(payload))  # The task may change its payload later.
+
+    def add(self, values: set[str]) -> None:
+        self._values = self._values | values
+        vars(self).pop("_forms", None)
+
+    def __call__(self, text: str) -> str:
+        for form in self._forms:
+            if len(form) >= _DISTINCT_LENGTH:
+                text = text.replace(form, MASK)
+            elif form in text:
+                text = re.sub(rf"(?<![0-9A-Za-z]){re.escape(form)}(?![0-9A-Za-z])", MASK, text)
+        return _CUT_TOKEN.sub(self._masked_part, text) if "..." in text else text
+
+    def _masked_part(self, found: re.Match[str]) -> str:
+        return MASK if any(found[0] in form for form in self._forms) else found[0]
+
+    def in_data(self, value: object, within: tuple[int, ...] = ()) -> object:
+        """A copy in which every key, and every other value whose text has an argument, is masked text."""
+        if id(value) in within:
+            return MASK
+        within = (*within, id(value))
+        if isinstance(value, dict):
+            return {self.in_data(name): self.in_data(item, within) for name, item in value.items()}
+        if isinstance(value, list) or type(value) is tuple:
+            items = [self.in_data(item, within) for item in value]
+            return items if isinstance(value, list) else tuple(items)
+        text, with_repr = text_of(value), "" if isinstance(value, str) else text_of([value])
+        return value if (hidden := self(text)) == text and self(with_repr) == with_repr else hidden
+
+    def attach_to(self, error: BaseException) -> None:
+        """Apply to the reports about `error`, wherever it is caught."""
+        vars(error).setdefault(_ATTACHED, self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bool, ()  # A pickled exception must not contain the values, or need the SDK to be loaded.
+
+    @cached_property
+    def _forms(self) -> list[str]:
+        """The ways in which a text may quote a value, longest first."""
+        forms: set[str] = set()
+        for value in self._values:
+            encoded = value.encode(errors="replace")
+            escaped = (repr(value)[1:-1], repr(encoded)[2:-1], json.dumps(value)[1:-1])
+            forms.update((value, *escaped, quote(encoded), quote_plus(encoded), *_TOKEN.findall(value)))
+            forms.update(printed_forms(value))
+        return sorted((form for form in forms if len(form) >= len(MASK)), key=lambda form: (-len(form), form))
+
+
+def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
+    """The texts to mask. Celery's arguments can be any objects, and can contain themselves."""
+    if id(value) in within or isinstance(value, bool | None):
+        return
+    if isinstance(value, dict):
+        yield from (key for key in map(text_of, dict.keys(value)) if not _FIELD_NAME.fullmatch(key))
+        yield from values_in(list(value.values()), (*within, id(value)))
+    elif isinstance(value, list | tuple | set | frozenset):
+        for item in value:
+            yield from values_in(item, (*within, id(value)))
+    elif isinstance(value, bytes):
+        yield from (value.decode(errors="replace"), repr(value)[2:-1])
+    else:
+        yield text_of(value)
+
+
+def mask_for(error: BaseException | None = None) -> Mask | None:
+    """The mask for a log record or an event: that of the running task, or else that of its exception."""
+    current = attempt_scope.current().mask
+    if isinstance(current, Mask) and current.in_logging:
+        return current
+    return next(filter(None, (vars(one).get(_ATTACHED) for one in with_causes(error))), None)
+
+
+def with_causes(error: BaseException | None) -> Iterator[BaseException]:
+    unvisited, seen = [error], set()
+    while unvisited:
+        if isinstance(one := unvisited.pop(), BaseException) and id(one) not in seen:
+            seen.add(id(one))
+            yield one
+            unvisited += [one.__cause__, one.__context__]
+            unvisited += one.exceptions if isinstance(one, BaseExceptionGroup) else ()

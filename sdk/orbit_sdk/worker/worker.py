@@ -26,6 +26,7 @@ from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
 from orbit_sdk.worker.json_output import use_json_output
+from orbit_sdk.worker.masked_sentry import hide_payloads
 from orbit_sdk.worker.pulse import Beat
 from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.processes import is_spawned_child
@@ -220,6 +221,7 @@ class Worker:
             self.find_nodes,
             self.on_beat,
         )
+        hide_payloads()
         jobs = ExitStack()
         jobs.enter_context(in_background(*self.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=self.drain))
         ready()

@@ -44,6 +44,9 @@ class OrbitConfig(AppConfig):
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
         from orbit_sdk.contrib.django.server import checks as node_checks  # noqa: F401
         from orbit_sdk.contrib.django.site import checks as site_checks  # noqa: F401
+        from orbit_sdk.worker.masked_sentry import hide_payloads
+
+        hide_payloads()
 
 
 def _main_credentials() -> Credentials | None:

@@ -72,6 +72,7 @@ from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.schedules import TaskPlan
 from orbit_sdk.tasks.submission_rules import check_submission
+from orbit_sdk.worker.masking import masking
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
@@ -250,15 +251,16 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         """
         self.validate_task(task)
         options = options_of(task, self)
-        result = self._result(task, "", args=args, kwargs=kwargs)
-        submissions.check_arguments(task, self, result.args, result.kwargs)
-        with as_invalid_task(task):
-            key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
-        if self.uses_outbox:
-            self._write_to_outbox(result, key, options)
-        else:
-            self._submit(result, key, options)
-        signals.send("task_enqueued", type(self), result)
+        with masking([args, kwargs], when=bool(options.sensitive)):
+            result = self._result(task, "", args=args, kwargs=kwargs)
+            submissions.check_arguments(task, self, result.args, result.kwargs)
+            with as_invalid_task(task):
+                key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
+            if self.uses_outbox:
+                self._write_to_outbox(result, key, options)
+            else:
+                self._submit(result, key, options)
+            signals.send("task_enqueued", type(self), result)
         return result
 
     def enqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:

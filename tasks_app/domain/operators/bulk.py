@@ -23,6 +23,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import (
     UNAVAILABLE_ERRORS,
     Tx,
+    reading,
     run_idempotent_transaction,
     run_insert_transaction,
     run_transaction,
@@ -33,6 +34,7 @@ from tasks_app.domain.operators.rights import Operator, Right, clean_reason, req
 from tasks_app.domain.tasks import bulk_cancellation, bulk_reconciliation, replays
 from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
 from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.replay_order import children_first
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import (
     IdempotencyConflict,
@@ -139,7 +141,11 @@ def confirm(
     reason = clean_reason(reason)
     options = {"priority": priority, "children": children, "decision": decision}
     asked = {"verb": verb, "actor": operator.name, "reason": reason, **options}
-    items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in seen if task_id in namespaces]
+    ordered = list(seen)
+    if verb is BulkVerb.REPLAY:
+        with reading() as tx:
+            ordered = children_first(tx, ordered)
+    items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in ordered if task_id in namespaces]
 
     def run(tx: Tx) -> str:
         found = BulkOperation.objects.filter(form_key=key).first()

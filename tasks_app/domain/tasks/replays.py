@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from tasks_app import errors, ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import (
     CommitOutcomeUnknown,
     Tx,
@@ -30,6 +30,7 @@ from tasks_app.domain.tasks import idempotency_locks, restored
 from tasks_app.domain.tasks.cancellation import cancel_locked
 from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.replay_order import children_first, in_batches
 from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.submission.duplicates import find_receipt
@@ -57,6 +58,7 @@ from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, Even
 
 _REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
 _REPLAY_MANY_DIGEST_PREFIX: Final = b"orbit replay many 1\n"
+_FAMILIES_PER_READ: Final = 25  # Each can have thousands of children, and one of them may fill the selection.
 
 
 def replay(
@@ -317,7 +319,7 @@ class ReplayedItem(NamedTuple):
 def replay_many(
     principal: Principal, criteria: ReplayCriteria, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
 ) -> list[ReplayedItem]:
-    """Replays a selection, oldest first and one transaction per task, until `is_over()` returns True.
+    """Replays a selection, children first and one transaction per task, until `is_over()` returns True.
 
     The selection is stored with the idempotency key before the first replay. Repeating the key covers the same tasks,
     returns the same receipts, and retries the tasks that were rejected or not reached. Raises InvalidArgument,
@@ -361,7 +363,7 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
         _require_valid(caller, criteria)
         if record is not None:
             raise errors.IdempotencyConflict.about("idempotency_key", "was already used with different content")
-        selection = _select(caller, criteria)
+        selection = _with_children(tx, _select(caller, criteria), criteria)
         stored = {"digest": digest, "selection": json.dumps(selection), "created_at": tx.now_us}
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
         data = {"selected": len(selection), "states": states, "handler": criteria.handler, "limit": criteria.limit}
@@ -401,6 +403,29 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
         handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=criteria.handler)
         wanted = wanted.filter(handler__in=list(handlers))
     return list(wanted.order_by("task_id").values_list("task_id", flat=True)[: criteria.limit])
+
+
+def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[str]:
+    """Puts matching descendants before their parents. The limit applies afterwards, so it cuts off parents first."""
+    selection: dict[str, None] = {}
+    for parents in in_batches(oldest, _FAMILIES_PER_READ):
+        for batch in in_batches(children_first(tx, parents)):
+            matching = {*oldest, *_matching(set(batch).difference(oldest), criteria)}
+            selection |= dict.fromkeys(task_id for task_id in batch if task_id in matching)
+            if len(selection) >= criteria.limit:
+                return list(selection)[: criteria.limit]
+    return list(selection)
+
+
+def _matching(task_ids: set[str], criteria: ReplayCriteria) -> list[str]:
+    """The queue and the state are compared here, so that the database cannot prefer their index to the primary key."""
+    open_tasks = with_ids(Task, task_ids).filter(replayed_as=None, dismissed_at=None, superseded_by=None)
+    rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler")
+    return [
+        task_id
+        for task_id, queue_id, state, handler in rows
+        if queue_id == criteria.queue_id and TaskState(state) in criteria.states and criteria.handler in (None, handler)
+    ]
 
 
 def _digest(prefix: bytes, content: dict[str, Any]) -> bytes:

@@ -41,7 +41,7 @@ def replay(
         str | None, Option(help="Idempotency key; the same key selects the same tasks. Needs --limit.")
     ] = None,
 ) -> None:
-    """Resubmit a queue's dead letters, oldest first. Each is replayed only once, even if you repeat this command."""
+    """Resubmit a queue's dead letters, oldest first, but children before their parent. Each is replayed only once."""
     if queue is None:
         raise BadParameter("--queue is required")
     if all_ == (limit is not None):

@@ -23,6 +23,8 @@ def test_a_migration_gives_way_to_queries_until_its_table_is_free(tmp_path):
             command = ["manage.py", "migrate", "sessions", "zero"]
             process = PythonProcess(command, env=orbit_environ(url), cwd=ROOT, stdout=log, stderr=log)
             eventually(lambda: "a table is in use" in log.read_text(), timeout=120)
+            (pid,) = backup.execute("SELECT pg_backend_pid()").fetchone()
+            eventually(lambda: f"PostgreSQL process {pid}," in log.read_text(), timeout=120)
 
             assert node.execute("SELECT count(*) FROM django_session").fetchone() == (0,)
 

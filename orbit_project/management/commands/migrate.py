@@ -23,6 +23,7 @@ from tasks_app.databases.migration_records import record_atomically
 from tasks_app.databases.migration_rendering import limit_rendering
 from tasks_app.databases.mysql.storage_engines import convert_to_innodb, tables_without_innodb
 from tasks_app.databases.transactions import error_code
+from tasks_app.shared.migration_waits import WaitReporter
 
 RETRY_PAUSE_SECONDS: Final = 3.0  # lets the queries run that waited behind a schema change
 
@@ -46,8 +47,9 @@ class Command(DjangoMigrate):
         is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
         lock = nullcontext() if is_read_only else backend_of(connection).upkeep.migration_lock(print_waiting)
         pre_migrate.connect(prepare_plan, sender=apps.get_app_config("tasks_app"))  # Every app sends the same plan.
+        reporting_waits = connection.execute_wrapper(WaitReporter(self.stderr.write))
         try:
-            with backend_of(connection).long_statements(), lock:
+            with backend_of(connection).long_statements(), lock, reporting_waits:
                 self._convert_tables(connection, options)
                 self._migrate(connection, options)
         except MigrationLockTimeout:

@@ -5,6 +5,9 @@ Every change can be repeated after an interruption, and queries have the old or 
 
 from typing import Any, Protocol
 
+SMALL_TABLE_BYTES = 16 * 1024 * 1024  # Writes wait while an index of such a table is built.
+LOCK_TIMEOUT_MS = 1_500  # Autovacuum gives way after a second.
+
 
 class Connection(Protocol):
     """The part of a Django connection that is needed here."""
@@ -25,7 +28,7 @@ class OnlineIndexes:
             "SELECT relnamespace::regnamespace::text, pg_relation_size(oid) FROM pg_class WHERE oid = %s::regclass",
             table,
         )
-        # A concurrent build waits for every older snapshot in the database, which a new table does not need.
+        self._is_small = size <= SMALL_TABLE_BYTES
         self._index = "INDEX CONCURRENTLY" if size and not connection.in_atomic_block else "INDEX"
 
     def replace(self, name: str, definition: str) -> None:
@@ -35,15 +38,29 @@ class OnlineIndexes:
 
     def create(self, name: str, definition: str, *, unique: bool = False) -> None:
         """Build the index unless it exists. `definition` is the SQL that follows the table's name."""
-        usable = "SELECT 1 FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid"
-        if self._rows(usable, f"{self._schema}.{name}"):
+        if self._is_usable(name):
             return
         self.drop(name)  # An interrupted build leaves an invalid index.
-        kind = f"UNIQUE {self._index}" if unique else self._index
-        self._execute(f"CREATE {kind} {name} ON {self._schema}.{self._table} {definition}")
+        create, target = "CREATE UNIQUE" if unique else "CREATE", f"{name} ON {self._schema}.{self._table} {definition}"
+        # A concurrent build waits for every older snapshot in the database. A concurrent drop does not.
+        if self._is_small and not self._connection.in_atomic_block:
+            self._execute_unless_locked(f"{create} INDEX {target}")
+        if not self._is_usable(name):
+            self._execute(f"{create} {self._index} {target}")
 
     def drop(self, name: str) -> None:
         self._execute(f"DROP {self._index} IF EXISTS {self._schema}.{name}")
+
+    def _is_usable(self, name: str) -> bool:
+        query = "SELECT 1 FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid"
+        return bool(self._rows(query, f"{self._schema}.{name}"))
+
+    def _execute_unless_locked(self, statement: str) -> None:
+        """Writes queue behind the request for the table's lock, so it soon gives way."""
+        self._execute(
+            f"DO $$ BEGIN SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; {statement};"
+            " EXCEPTION WHEN lock_not_available OR deadlock_detected THEN NULL; END $$"
+        )
 
     def _execute(self, statement: str) -> None:
         with self._connection.cursor() as cursor:

@@ -11,9 +11,13 @@ from django.db import IntegrityError, connection
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tasks import reads
 from tasks_app.models import ActorKind, AuditEntry
+from tasks_app.shared import online_indexes
+from tasks_app.shared.migration_waits import WaitReporter
 from tasks_app.shared.online_indexes import OnlineIndexes
 from tasks_app.states import TaskState
 from tests.orbit_project.interrupted_migrate import Interrupted, Interruption
+from tests.support import engine
+from tests.support.databases import connect
 from tests.support.domain.query_costs import BACKLOG, statements, work_of
 from tests.support.domain.table_statistics import analyze_tables, without_statistics
 from tests.support.plans import explain
@@ -35,6 +39,11 @@ def used_tables(tenant):
     )
     yield
     f.execute(f"DELETE FROM {OF_OUTBOX.ENTRIES}")
+
+
+@pytest.fixture
+def large_tables(used_tables, monkeypatch):
+    monkeypatch.setattr(online_indexes, "SMALL_TABLE_BYTES", 0)
 
 
 def run(step):
@@ -102,7 +111,7 @@ def test_one_index_finds_digests_and_their_prefixes(used_tables, test):
 
 
 @pytest.mark.parametrize("migration", [OF_TASKS, OF_OUTBOX], ids=["tasks", "outbox"])
-def test_a_migration_is_concurrent_and_resumes_in_both_directions(used_tables, migration):
+def test_a_migration_is_concurrent_and_resumes_in_both_directions(large_tables, migration):
     migrated, results = definitions(), []
 
     with statements() as seen:
@@ -119,7 +128,7 @@ def test_a_migration_is_concurrent_and_resumes_in_both_directions(used_tables, m
     assert changes and all("CONCURRENTLY" in sql for sql in changes)
 
 
-def test_the_invalid_index_of_a_failed_build_is_built_again(used_tables):
+def test_the_invalid_index_of_a_failed_build_is_built_again(large_tables):
     tasks = OnlineIndexes(connection, "orbit_task")
     try:
         with pytest.raises(IntegrityError):
@@ -143,3 +152,42 @@ def test_dropping_the_constraint_gives_way_to_a_transaction_and_tries_again(used
         OF_OUTBOX.alter_entries(connection, f"DROP CONSTRAINT IF EXISTS {OF_OUTBOX.DIGEST_CONSTRAINT}")
 
     assert clock.sleep.called
+
+
+@pytest.mark.parametrize("migration", [OF_TASKS, OF_OUTBOX], ids=["tasks", "outbox"])
+def test_small_tables_are_migrated_during_a_report_on_another_table(used_tables, migration):
+    migrated = definitions()
+    with connect(engine.postgres_admin_url(connection.settings_dict["NAME"])) as report, report.transaction():
+        report.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        report.execute("SELECT count(*) FROM orbit.django_session")
+
+        run(migration.restore)
+        run(migration.shrink)
+
+    assert definitions() == migrated
+
+
+@pytest.mark.parametrize("is_small", [False, True], ids=["a report", "a writer of a small table"])
+def test_a_build_names_the_transaction_that_it_waits_for(used_tables, monkeypatch, is_small):
+    monkeypatch.setattr(online_indexes, "SMALL_TABLE_BYTES", 2**40 if is_small else 0)
+    monkeypatch.setattr(online_indexes, "LOCK_TIMEOUT_MS", 10)
+    tasks, lines = OnlineIndexes(connection, "orbit_task"), []
+    with connect(engine.postgres_admin_url(connection.settings_dict["NAME"])) as other:
+        other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        (pid,) = other.execute("SELECT pg_backend_pid()").fetchone()
+        if is_small:
+            other.execute("LOCK orbit.orbit_task IN ROW EXCLUSIVE MODE")
+
+        def end_if_named(line):
+            lines.append(line)
+            if f"process {pid}," in line:
+                other.execute("ROLLBACK")
+
+        try:
+            with connection.long_statements(), connection.execute_wrapper(WaitReporter(end_if_named)):
+                tasks.create("example", "(queue_id)")
+            assert "example" in definitions()
+        finally:
+            tasks.drop("example")
+
+    assert any(f"is waiting for the transaction of PostgreSQL process {pid}, user " in line for line in lines)

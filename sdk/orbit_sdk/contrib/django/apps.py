@@ -42,11 +42,14 @@ class OrbitConfig(AppConfig):
 
     def ready(self) -> None:
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
+        from orbit_sdk.contrib.django.migrations._waits import report_waits
         from orbit_sdk.contrib.django.server import checks as node_checks  # noqa: F401
         from orbit_sdk.contrib.django.site import checks as site_checks  # noqa: F401
         from orbit_sdk.worker.masked_sentry import hide_payloads
 
         hide_payloads()
+
+        report_waits(self)
 
 
 def _main_credentials() -> Credentials | None:

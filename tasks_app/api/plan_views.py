@@ -14,9 +14,11 @@ from tasks_app.api.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain import deletion
 from tasks_app.domain.plans import editing, firing, plans, sources, syncing
 from tasks_app.domain.plans.definitions import read_definition
+from tasks_app.domain.plans.task_history import DeclaredTask
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import read_object, read_string
 from tasks_app.wire.json_schema import BOOLEAN, page, ref, response_object
+from tasks_app.wire.strict_json import JsonNode
 
 _PLAN: Final = response_object(plan=ref("Plan"))
 
@@ -93,10 +95,12 @@ class PlansDelete(Endpoint):
         error_statuses=[409],
     )
     def post(self, request: Request) -> HttpResponse:
-        plan_id = editing.id_of(self.principal, self.fields().required_string("name"))
-        if plan_id is not None:
+        fields = self.fields()
+        name, renamed = fields.required_string("name"), bool(fields.boolean("renamed"))
+        plan_ids = editing.ids_of(self.principal, name, renamed=renamed)
+        for plan_id in plan_ids:
             deletion.delete_plan(self.principal, plan_id, actor=self.actor)
-        return self.respond({"deleted": plan_id is not None})
+        return self.respond({"deleted": bool(plan_ids)})
 
 
 class PlansSync(Endpoint):
@@ -106,7 +110,7 @@ class PlansSync(Endpoint):
         summary="Sync the plans that a program declares in code",
         description=(
             "Creates, updates and removes the plans of `source` in one transaction, so that they equal `plans`. "
-            "Other plans are never changed, and a paused plan stays paused. Nothing changes while another worker "
+            "Only `tasks` changes other plans. A paused plan stays paused. Nothing changes while another worker "
             "declares a set that Orbit first saw later than this one. A worker counts for "
             f"{sources.WORKER_TIMEOUT_SECONDS} seconds after its last request, so repeat the request while it runs."
         ),
@@ -125,11 +129,20 @@ class PlansSync(Endpoint):
             for item in items
             if (former := item.elements("aliases", at_most=syncing.ALIASES_MAX))
         }
+        tasks = [_declared_task(node) for node in fields.elements("tasks", at_most=syncing.TASKS_MAX) or ()]
         if fields.boolean("stopping"):
             synced = syncing.withdraw(self.principal, worker_id)
         else:
-            synced = syncing.sync(self.principal, source, worker_id, declared, aliases=aliases, actor=self.actor)
+            synced = syncing.sync(
+                self.principal, source, worker_id, declared, aliases=aliases, tasks=tasks, actor=self.actor
+            )
         return self.respond({"sync": asdict(synced)})
+
+
+def _declared_task(node: JsonNode) -> DeclaredTask:
+    task = read_object(node, required=("handler",), optional=("queue", "aliases"))
+    aliases = [read_string(alias) for alias in task.elements("aliases", at_most=syncing.ALIASES_MAX) or ()]
+    return DeclaredTask(task.required_string("handler"), task.string("queue"), aliases)
 
 
 class Plan(Endpoint):

@@ -13,7 +13,7 @@ from tasks_app.domain.alerts import relaying
 from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
-from tasks_app.domain.plans.syncing import PLANS_MAX
+from tasks_app.domain.plans.syncing import PLANS_MAX, TASKS_MAX
 from tasks_app.domain.tasks import bulk_reconciliation
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.incidents import Cause
@@ -467,7 +467,17 @@ COMPONENTS: Final[dict[str, Schema]] = {
         task=request_object(_TASK_REQUIRED, **_PLAN_TASK),
     ),
     "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
-    "PlanName": request_object(["name"], name=ref("Name")),
+    "PlanName": request_object(
+        ["name"],
+        name=ref("Name"),
+        renamed=described(BOOLEAN, "Also delete the plan if it has followed its task to another name."),
+    ),
+    "DeclaredTask": request_object(
+        ["handler"],
+        handler=ref("Name"),
+        queue=described(ref("Name"), "The name or the id of the task's queue."),
+        aliases=described(array_of(ref("Name")), "Former names of the task."),
+    ),
     "DeclaredPlan": request_object(
         ["name", "definition"],
         name=ref("Name"),
@@ -479,6 +489,11 @@ COMPONENTS: Final[dict[str, Schema]] = {
         source=described(ref("Name"), "The name of the program. It must stay the same across deploys."),
         worker_id=described(ref("Id"), "A random id that the process keeps while it runs."),
         plans={**array_of(ref("DeclaredPlan")), "maxItems": PLANS_MAX, "description": "All plans of the source."},
+        tasks={
+            **array_of(ref("DeclaredTask")),
+            "maxItems": TASKS_MAX,
+            "description": "Plans without a source that are named `HANDLER:…` follow these tasks' names and queues.",
+        },
         stopping=described(BOOLEAN, "True in the last request of a worker. Such a request changes no plan."),
     ),
     "PlanSync": response_object(

@@ -102,6 +102,7 @@ class PlanSet(models.Model):
     source = ExactTextField(max_length=128, db_comment="program that declares the plans")
     digest = AsciiField(max_length=64, db_comment="SHA-256 of the names and definitions, in hex")
     created_at = InstantField(db_comment="when it was first declared")
+    tasks = LongTextField(null=True, db_comment="JSON: names and queues that the source's tasks have had")
 
     class Meta:
         db_table = "orbit_plan_set"

@@ -28,6 +28,7 @@ class IdempotencyRecord(models.Model):
     operation = AsciiField(max_length=16, choices=Operation.choices, db_comment="the space of keys")
     idempotency_key = AsciiField(max_length=128, db_comment="the caller's key")
     digest = DigestField(max_length=32, db_comment="SHA-256 of the normalised request")
+    call_digest = AsciiField(max_length=128, null=True, db_comment="hashes of a task's call and of each option")
     task_id = IdField(null=True, db_comment="receipt: the task; NULL for a selection")
     queue_id = IdField(null=True, db_comment="receipt: its queue")
     selection = LongTextField(null=True, db_comment="tasks.replay: the frozen selection, JSON list of task ids")

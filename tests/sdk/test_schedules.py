@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk import App, Config, ConfigError, Credentials, OrbitClient, SubmitTask
-from orbit_sdk.app.schedules import app_schedules, app_source
+from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConnectionLost
 from orbit_sdk.shared import cron
@@ -151,7 +151,8 @@ class PredatesAliases(FailsTwice):
         response = super().send(request, timeout=timeout)
         if b"aliases" not in (request.body or b""):
             return response
-        details = [{"field": "plans[0].aliases", "reason": "is not a known field"}]
+        field = "tasks" if "tasks" in self.bodies[-1] else "plans[0].aliases"
+        details = [{"field": field, "reason": "is not a known field"}]
         error = {"code": "INVALID_ARGUMENT", "message": "refused", "details": details}
         return Response(400, response.headers, json.dumps({"request_id": "0" * 32, "error": error}).encode())
 
@@ -164,7 +165,10 @@ def test_aliases_are_sent_unless_the_server_predates_them(monkeypatch: pytest.Mo
     monkeypatch.setattr(OrbitClient, "_http_transport", lambda self, credentials: transport)
     monkeypatch.setattr(schedules, "SYNC_SECONDS", 0)
 
-    schedules.ScheduleSync(Credentials("http://orbit.invalid", "token"), "shop", lambda: found).run(transport.stopping)
+    schedules.ScheduleSync(
+        Credentials("http://orbit.invalid", "token"), "shop", lambda: found, declared_tasks(app)
+    ).run(transport.stopping)
 
-    sent = [body["plans"][0].get("aliases") for body in transport.bodies[:2]]
+    assert transport.bodies[0]["tasks"] == [{"handler": "clean", "queue": "a" * 32, "aliases": ["purge"]}]
+    sent = [body["plans"][0].get("aliases") for body in transport.bodies[1:3]]
     assert sent == [["purge", "clean@v1", "purge@v1"], None]

@@ -19,5 +19,5 @@ def apply_change(principal: Principal, change: Change) -> None:
         text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{task}}}'
         editing.set_by_name(principal, change.name, read_definition(parse_document(text)), actor=SYSTEM)
     for name in change.deleted:
-        if (plan_id := editing.id_of(principal, name)) is not None:
+        for plan_id in editing.ids_of(principal, name, renamed=change.request is None):
             deletion.delete_plan(principal, plan_id, actor=SYSTEM)

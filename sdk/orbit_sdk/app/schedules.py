@@ -13,7 +13,7 @@ from orbit_sdk.app.sending import check_before_sending, send_schedule_change
 from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.schedules import TaskPlan, task_name_in_errors
+from orbit_sdk.tasks.schedules import DeclaredTask, TaskPlan, task_name_in_errors
 from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 
 if TYPE_CHECKING:
@@ -35,6 +35,10 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
                 plans.append(TaskPlan(name, when, task.options.timezone or timezone, task.request(), aliases))
             plans += [plan_of(task, one, [name, *aliases], timezone) for one in task.options.named_schedules]
     return plans
+
+
+def declared_tasks(app: App) -> list[DeclaredTask]:
+    return [DeclaredTask(task.name, task.queue, task.options.aliases or ()) for task in app.tasks.values()]
 
 
 def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:

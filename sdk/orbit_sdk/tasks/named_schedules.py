@@ -13,12 +13,12 @@ from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.wire import post
-from orbit_sdk.errors import ConfigError, InvalidRequest, NotFound
+from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, NotFound
 from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.schedules import TaskPlan
+from orbit_sdk.tasks.schedules import TaskPlan, is_unknown_field
 from orbit_sdk.tasks.submission_rules import check_submission
 
 
@@ -98,7 +98,7 @@ class ScheduleChange(NamedTuple):
         if self.task is not None:
             _set_plan(client, self.name, self.times, self.task)
         for name in self.deleted:
-            _delete_plan(client, name)
+            _delete_plan(client, name, renamed=self.task is None)
 
 
 def schedule_change(task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None) -> ScheduleChange:
@@ -129,5 +129,13 @@ def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: Submi
         client.call(call)
 
 
-def _delete_plan(client: OrbitClient, name: str) -> None:
+def _delete_plan(client: OrbitClient, name: str, *, renamed: bool) -> None:
+    """With `renamed`, old code can still delete a schedule that a newer worker has moved to the task's new name."""
+    if renamed:
+        try:
+            client.call(post("/v1/plans:delete", {"name": name, "renamed": True}, any_object))
+            return
+        except InvalidArgument as error:
+            if not is_unknown_field(error, "renamed"):
+                raise
     client.call(post("/v1/plans:delete", {"name": name}, any_object))

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_again
@@ -19,6 +20,7 @@ from orbit_sdk.errors import (
     MethodNotAllowed,
     NotFound,
     OrbitError,
+    PayloadTooLarge,
     PermissionDenied,
 )
 from orbit_sdk.models.plans import PlanSync
@@ -62,6 +64,14 @@ class TaskPlan:
         return client.plan_definition(self.run, **self.times)
 
 
+class DeclaredTask(NamedTuple):
+    """What the plans of `set_schedule` follow."""
+
+    handler: str
+    queue: str
+    aliases: Sequence[str]
+
+
 @contextmanager
 def task_name_in_errors(name: str) -> Iterator[None]:
     """Put the task's name into an error in its options. One such error keeps all schedules from being synced."""
@@ -77,10 +87,17 @@ class ScheduleSync:
     A program without schedules also syncs, because its last one may just have been deleted.
     """
 
-    def __init__(self, credentials: Credentials, source: str, find: Callable[[], Sequence[TaskPlan]]) -> None:
+    def __init__(
+        self,
+        credentials: Credentials,
+        source: str,
+        find: Callable[[], Sequence[TaskPlan]],
+        tasks: Sequence[DeclaredTask] = (),
+    ) -> None:
         self._credentials = credentials
         self._source = source
         self._find = find
+        self._tasks = _task_documents(tasks)
         self._schedules: Sequence[TaskPlan] | None = None
         self._problem: str | None = None  # the last one that was logged
 
@@ -116,16 +133,31 @@ class ScheduleSync:
             self._schedules = self._find()  # Only once: a set that changed would count as newer code.
         plans = {schedule.name: schedule.definition(client) for schedule in self._schedules}
         aliases = {one.name: [name for name in one.aliases if name not in plans] for one in self._schedules}
+        send = partial(client.sync_plans, self._source, plans, worker_id=worker_id)
         try:
-            return client.sync_plans(self._source, plans, worker_id=worker_id, aliases=aliases)
+            return self._send_what_is_supported(send, aliases)
         except NotFound as error:
             if not self._restore_queues(client, error):
                 raise
-            return client.sync_plans(self._source, plans, worker_id=worker_id, aliases=aliases)
+            return self._send_what_is_supported(send, aliases)
+
+    def _send_what_is_supported(self, send: Callable[..., PlanSync], aliases: dict[str, list[str]]) -> PlanSync:
+        """Declared schedules must also reach an older server, and must not depend on the list of tasks."""
+        if self._tasks:
+            try:
+                return send(aliases=aliases, tasks=self._tasks)
+            except (InvalidArgument, PayloadTooLarge) as error:
+                if not is_unknown_field(error, "tasks"):
+                    result = send(aliases=aliases)  # This raises the error again unless the tasks caused it.
+                    _log.warning("Schedules that were set at run time cannot follow their tasks: %s", error.message)
+                    self._tasks = []
+                    return result
+        try:
+            return send(aliases=aliases)
         except InvalidArgument as error:
-            if not _predates_aliases(error):
+            if not is_unknown_field(error, "aliases"):
                 raise
-        return client.sync_plans(self._source, plans, worker_id=worker_id)
+        return send()
 
     def _restore_queues(self, client: OrbitClient, error: NotFound) -> bool:
         """A credentials file can still list a deleted queue. A program that makes missing queues creates it again."""
@@ -170,9 +202,22 @@ def _is_unsupported(error: Exception) -> bool:
     return isinstance(error, MethodNotAllowed) or (isinstance(error, NotFound) and not error.details)
 
 
-def _predates_aliases(error: InvalidArgument) -> bool:
+def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
+    """The versions of a task share its name. If their queues differ, its schedules keep theirs."""
+    documents: dict[str, dict[str, Any]] = {}
+    for task in tasks:
+        document = documents.setdefault(task.handler, {"handler": task.handler, "queue": task.queue})
+        if document.get("queue") != task.queue:
+            document.pop("queue", None)
+        if task.aliases:
+            document["aliases"] = sorted({*document.get("aliases", ()), *task.aliases})
+    return list(documents.values())
+
+
+def is_unknown_field(error: ApiError, name: str) -> bool:
+    """Whether the server predates a field of the request."""
     return any(
-        str(detail.get("field")).endswith(".aliases") and detail.get("reason") == "is not a known field"
+        str(detail.get("field")).rpartition(".")[2] == name and detail.get("reason") == "is not a known field"
         for detail in error.details
     )
 

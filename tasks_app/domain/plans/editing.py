@@ -2,7 +2,7 @@
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.plans import firing, plans
+from tasks_app.domain.plans import firing, plans, task_history
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
@@ -30,7 +30,7 @@ def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revi
             raise FailedPrecondition(_DECLARED)
         if plan.revision != revision:
             raise RevisionConflict("the plan has changed since it was read")
-        _replace(tx, actor, plan, before, definition)
+        replace_definition(tx, actor, plan, before, definition)
         return plan
 
     _fire_due(principal, plan_id)
@@ -55,7 +55,7 @@ def set_by_name(principal: Principal, name: str, definition: PlanDefinition, *, 
             raise FailedPrecondition(_DECLARED)
         if plan.removed and not plan.paused:
             plans.require_below_plan_limit(caller.namespace_id, max_plans)
-        _replace(tx, actor, plan, before, definition)
+        replace_definition(tx, actor, plan, before, definition)
         return plan
 
     if (existing := id_of(principal, name)) is not None:
@@ -69,12 +69,25 @@ def id_of(principal: Principal, name: str) -> str | None:
     return Plan.objects.filter(namespace_id=principal.namespace_id, name=name).values_list("plan_id", flat=True).first()
 
 
+def ids_of(principal: Principal, name: str, *, renamed: bool) -> list[str]:
+    """With `renamed`, this also finds a schedule that has followed its task to another name."""
+    found = [plan_id] if (plan_id := id_of(principal, name)) else []
+    if renamed:
+        own = Plan.objects.filter(namespace_id=principal.namespace_id, source=None)
+        found += own.filter(name__in=task_history.later_names(principal.namespace_id, name)).values_list(
+            "pk", flat=True
+        )
+    return found
+
+
 def _fire_due(principal: Principal, plan_id: str) -> None:
     plans.find(principal, plan_id)  # Nothing may fire for a caller who cannot access the plan.
     firing.fire_plan(plan_id)  # Times that are already due belong to the current version.
 
 
-def _replace(tx: Tx, actor: Actor, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition) -> None:
+def replace_definition(
+    tx: Tx, actor: Actor, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition
+) -> None:
     """A plan that its source has removed starts again, and no longer belongs to that source."""
     if plan.removed or before is None or before.raw != definition.raw:
         changes = plans.switch_definition(tx, plan, before, definition) | {"source": None, "removed": False}

@@ -231,6 +231,21 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
     return run_transaction(run)
 
 
+def mark_deleted(tx: Tx, actor: Actor, plan: Plan, *, reason: str | None) -> None:
+    """Stops a locked plan permanently and frees its name."""
+    now = to_datetime(tx.now_us)
+    changes = {
+        "deleted_at": max(now, plan.last_fired_at or now),  # It may have fired while we waited for its lock.
+        "deleted_name": plan.name,
+        "name": f" deleted {plan.plan_id}",  # No valid name begins with a space.
+        "paused": True,
+        "note": None,
+        "next_fire_at": None,
+        "removed": plan.source is not None,  # A sync then ignores it.
+    }
+    write(tx, actor, "plan.delete", plan, changes, reason=reason, data={"name": plan.name})
+
+
 def require_queue(principal: Principal, definition: PlanDefinition) -> None:
     """Lock the namespace first if the definition becomes active, so that its queue cannot be deleted meanwhile."""
     queue_id, field = definition.task.queue_id, f"{definition.task.path}.queue_id"

@@ -13,8 +13,9 @@ from django.db.models import F
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.plans import firing, plans, renames, sources
+from tasks_app.domain.plans import firing, following, plans, renames, sources, task_history
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
+from tasks_app.domain.plans.task_history import DeclaredTask
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import InvalidArgument
@@ -22,6 +23,7 @@ from tasks_app.models import Plan
 from tasks_app.states import Action
 
 PLANS_MAX: Final = 1_000  # in one set
+TASKS_MAX: Final = 10_000  # in one set
 ALIASES_MAX: Final = 10_000  # in one set
 
 
@@ -51,6 +53,7 @@ def sync(
     *,
     aliases: renames.Aliases,
     actor: Actor,
+    tasks: Sequence[DeclaredTask] = (),
 ) -> Synced:
     """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
 
@@ -62,13 +65,18 @@ def sync(
         require_name("source", source)
         wanted = _checked(caller, declared)
         _check_aliases(wanted, aliases)
+        _check_tasks(tasks)
+        digest = _digest(wanted, tasks)
         max_plans = plans.lock_max_plans(caller.namespace_id)
         for definition in {definition.task.queue_id: definition for definition in wanted.values()}.values():
             plans.require_queue(caller, definition)
-        if not sources.declare(tx, caller.namespace_id, source, worker_id, _digest(wanted)):
+        if not sources.declare(tx, caller.namespace_id, source, worker_id, digest):
             return Synced(in_effect=False)
         synced = _apply(tx, caller, actor, source, wanted, aliases, max_plans=max_plans, fire_first=fire_first)
         renames.prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
+        if tasks:
+            history = task_history.record(caller.namespace_id, source, digest, tasks)
+            synced.updated += following.follow_tasks(tx, caller, actor, tasks, history)
         return synced
 
     try:
@@ -112,9 +120,22 @@ def _check_aliases(wanted: Mapping[str, PlanDefinition], aliases: renames.Aliase
                 raise InvalidArgument.field(path, "is the name of a plan in the list")
 
 
-def _digest(wanted: Mapping[str, PlanDefinition]) -> str:
+def _check_tasks(tasks: Sequence[DeclaredTask]) -> None:
+    seen: set[str] = set()
+    for index, task in enumerate(tasks):
+        require_name(f"tasks[{index}].handler", task.handler)
+        if task.handler in seen:
+            raise InvalidArgument.field(f"tasks[{index}].handler", "is listed twice")
+        seen.add(task.handler)
+        if task.queue is not None:
+            require_name(f"tasks[{index}].queue", task.queue)
+        for position, alias in enumerate(task.aliases):
+            require_name(f"tasks[{index}].aliases[{position}]", alias)
+
+
+def _digest(wanted: Mapping[str, PlanDefinition], tasks: Sequence[DeclaredTask]) -> str:
     texts = sorted((name, definition.raw) for name, definition in wanted.items())
-    return hashlib.sha256(json.dumps(texts).encode()).hexdigest()
+    return hashlib.sha256(json.dumps([*texts, *sorted(tasks)]).encode()).hexdigest()
 
 
 def _apply(

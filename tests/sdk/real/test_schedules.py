@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from orbit_sdk import App, Config, OrbitClient, Plan, SubmitTask
+from orbit_sdk.tasks.named_schedules import ScheduleChange
 from tests.support.fixtures import RunningOrbit
 from tests.support.waiting import eventually
 
@@ -139,8 +140,12 @@ def test_a_renamed_task_keeps_its_pause(tmp_path: Path, node: RunningOrbit, orbi
     definition = orbit.plan_definition(SubmitTask(queue, "shop.old", {}), cron="0 3 1 1 *", timezone="UTC")
     orbit.sync_plans(queue, {"shop.old": definition}, worker_id=secrets.token_hex(16))
     orbit.pause_plan(plan_of(orbit, queue).plan_id)
+    set_at_run_time = orbit.create_plan("shop.old:a", definition)
 
     with project.worker("worker.log"):
         eventually(lambda: plan_of(orbit, queue).removed, SECONDS, describe=lambda: project.read("worker.log"))
 
     assert [plan.paused for plan in orbit.list_plans() if plan.name == "shop.tasks.renamed"] == [True]
+    assert orbit.get_plan(set_at_run_time.plan_id).name == "shop.tasks.renamed:a"
+    ScheduleChange("shop.old:a", ["shop.old:a"], {}, None).send(orbit)
+    assert set_at_run_time.plan_id not in [plan.plan_id for plan in orbit.list_plans()]

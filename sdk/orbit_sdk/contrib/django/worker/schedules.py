@@ -6,7 +6,7 @@ from functools import partial
 
 from django.conf import settings
 
-from orbit_sdk.app.schedules import app_schedules
+from orbit_sdk.app.schedules import app_schedules, declared_tasks
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call
@@ -15,13 +15,13 @@ from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.schedules import ScheduleSync, TaskPlan, task_name_in_errors
+from orbit_sdk.tasks.schedules import DeclaredTask, ScheduleSync, TaskPlan, task_name_in_errors
 
 
 def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSync:
     """The sync that a worker of the project runs. Raises ConfigError."""
     find = partial(find_schedules, project, client.credentials.policy)
-    return ScheduleSync(client.credentials, _source(project), find)
+    return ScheduleSync(client.credentials, _source(project), find, _tasks(project))
 
 
 def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPlan]:
@@ -42,6 +42,16 @@ def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPla
     if project.backend.alias == next(iter(orbit_backends())):
         schedules += [schedule for app in project.apps for schedule in app_schedules(app, timezone)]
     return schedules
+
+
+def _tasks(project: ProjectTasks) -> list[DeclaredTask]:
+    tasks = [
+        DeclaredTask(path, task.queue_name, options_of(task, project.backend).aliases or ())
+        for path, task in project.tasks.items()
+    ]
+    if project.backend.alias == next(iter(orbit_backends())):
+        tasks += [task for app in project.apps for task in declared_tasks(app)]
+    return tasks
 
 
 def _source(project: ProjectTasks) -> str:

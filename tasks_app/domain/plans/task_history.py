@@ -1,0 +1,71 @@
+"""Remembers the names and queues that the tasks of a source have had, in the row of its latest set in effect.
+
+Former queues tell a schedule that has its task's queue from one that was given another. Former aliases reveal a
+rollback, whose code does not know the newer name.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from tasks_app.models import PlanSet
+
+QUEUES_KEPT: Final = 10  # of one task
+
+
+class DeclaredTask(NamedTuple):
+    handler: str
+    queue: str | None  # a name or an id
+    aliases: list[str]
+
+
+class Past(NamedTuple):
+    """What is known about one name of a task."""
+
+    handler: str  # the task's current name
+    queues: list[str]  # the latest first
+    aliases: list[str]  # as last declared under this name
+
+
+History = Mapping[str, Past]
+
+
+def record(namespace_id: str, source: str, digest: str, tasks: Sequence[DeclaredTask]) -> History:
+    """Adds the tasks of the set in effect. The caller holds the lock on the namespace's row."""
+    sets = PlanSet.objects.filter(namespace_id=namespace_id, source=source)
+    holder = sets.exclude(tasks=None)
+    stored = holder.values_list("digest", "tasks").first()
+    before = _read(stored[1]) if stored else {}
+    history = _with_tasks(before, tasks)
+    if stored is None or stored[0] != digest:
+        holder.update(tasks=None)
+        sets.filter(digest=digest).update(tasks=json.dumps(history))
+    return history
+
+
+def _with_tasks(before: History, tasks: Sequence[DeclaredTask]) -> History:
+    declared = {task.handler: task for task in tasks}
+    current = {name: alias for name, past in before.items() for alias in past.aliases if alias in declared}
+    current |= {alias: task.handler for task in tasks for alias in task.aliases}
+    current |= {name: name for name in declared}
+    queues = {task.handler: [task.queue] if task.queue else [] for task in tasks}
+    for name in sorted(current.keys() & before.keys()):
+        handler = current[name]
+        queues[handler] = list(dict.fromkeys(queues[handler] + before[name].queues))[:QUEUES_KEPT]
+    aliases = {name: past.aliases for name, past in before.items()} | {task.handler: task.aliases for task in tasks}
+    return {name: Past(handler, queues[handler], aliases.get(name, [])) for name, handler in current.items()}
+
+
+def later_names(namespace_id: str, plan_name: str) -> list[str]:
+    """The names that the plan may have got by following its task."""
+    texts = PlanSet.objects.filter(namespace_id=namespace_id).exclude(tasks=None).values_list("tasks", flat=True)
+    return [
+        past.handler + plan_name.removeprefix(name)
+        for text in texts
+        for name, past in _read(text).items()
+        if past.handler != name and plan_name.startswith(f"{name}:")
+    ]
+
+
+def _read(text: str | None) -> History:
+    return {name: Past(*past) for name, past in json.loads(text or "{}").items()}

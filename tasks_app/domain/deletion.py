@@ -13,7 +13,6 @@ from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import FailedPrecondition
-from tasks_app.instants import to_datetime
 from tasks_app.models import Plan, PlanVersion, Queue, Task
 from tasks_app.states import Action
 
@@ -36,17 +35,7 @@ def delete_plan(principal: Principal, plan_id: str, *, actor: Actor, reason: str
                 "a running worker declares the plan; remove it from the code, or stop the workers and wait a minute"
             )
             raise FailedPrecondition.about("plan_id", "is declared by a running worker", message, source=plan.source)
-        now = to_datetime(tx.now_us)
-        changes = {
-            "deleted_at": max(now, plan.last_fired_at or now),  # It may have fired while we waited for its lock.
-            "deleted_name": plan.name,
-            "name": f" deleted {plan_id}",  # No valid name begins with a space.
-            "paused": True,
-            "note": None,
-            "next_fire_at": None,
-            "removed": plan.source is not None,  # A sync then ignores it.
-        }
-        plans.write(tx, actor, "plan.delete", plan, changes, reason=reason, data={"name": plan.name})
+        plans.mark_deleted(tx, actor, plan, reason=reason)
 
     run_idempotent_transaction(run)
 

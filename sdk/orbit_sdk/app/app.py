@@ -13,7 +13,7 @@ from orbit_sdk import in_memory
 from orbit_sdk.app import sending
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.handles import TaskHandle
-from orbit_sdk.app.schedules import app_schedules, app_source
+from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorator, ContextTask, Decorator, TakesCtx
 from orbit_sdk.app.tasks import AppTask
@@ -281,7 +281,8 @@ class App:
             late_results=self.config.late_results,
         )
         self.register(worker.handlers)
-        schedules = ScheduleSync(self.credentials, app_source(self, self._module_name), lambda: app_schedules(self))
+        source = app_source(self, self._module_name)
+        schedules = ScheduleSync(self.credentials, source, lambda: app_schedules(self), declared_tasks(self))
         worker.background += [schedules.run, SettledAppTasks(self).run]
         return worker
 

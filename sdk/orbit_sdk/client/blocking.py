@@ -510,17 +510,21 @@ class OrbitClient(BaseClient[Transport]):
         worker_id: str,
         stopping: bool = False,
         aliases: Mapping[str, Sequence[str]] | None = None,
+        tasks: Sequence[Mapping[str, Any]] = (),
     ) -> PlanSync:
         """Make the plans of `source` equal to `plans`, which maps names to definitions. Workers call this for you.
 
         `worker_id` is 32 hex digits that identify the process. A request with `stopping` changes no plan.
         `aliases` maps a plan's name to its former names, whose pause it takes over.
+        `tasks` has the `handler`, `queue` and `aliases` of each task, which the plans of `set_schedule` follow.
         """
         items: list[dict[str, Any]] = [{"name": name, "definition": definition} for name, definition in plans.items()]
         for item in items:
             if aliases and (former := aliases.get(item["name"])):
                 item["aliases"] = list(former)
         document = {"source": source, "worker_id": worker_id, "plans": items, "stopping": stopping}
+        if tasks:
+            document["tasks"] = list(tasks)
         return self.call(post("/v1/plans:sync", document, one(PlanSync, "sync")))
 
     def list_plans(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Plan]:

@@ -20,6 +20,7 @@ from tasks_app.instants import US_PER_MS
 from tasks_app.rules.debounce import Debounce, OpenBurst, check_debounce, due_at, read_debounce
 from tasks_app.rules.restores import RAISED_TOKEN
 from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.shared import call_digests
 from tasks_app.shared.outbox.bursts import remaining_wait_ms
 from tasks_app.states import Policy, RetryMode
 from tasks_app.wire.json_fields import Faults, Fields, read_object
@@ -220,12 +221,28 @@ def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | N
 
 def digest(request: SubmitRequest, policy: Policy) -> bytes:
     """Returns the SHA-256 (32 bytes) of the request's canonical form. Equivalent requests have the same digest."""
+    normalized = _normalized(request, policy)
+    return hashlib.sha256(_DIGEST_FORM + json.dumps(normalized, sort_keys=True).encode("ascii")).digest()
+
+
+def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
+    """None unless the request is the call of a Django task or an App task."""
+    if not request.payload.startswith("{") or '"kwargs"' not in request.payload:
+        return None
+    members = parse_document(request.payload).members()
+    if not call_digests.is_call(members):
+        return None
+    payload = {name: canonical(node).decode() for name, node in members.items()}
+    return call_digests.call_digest(_normalized(request, policy), payload)
+
+
+def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
     retry, priority = request.retry, request.priority
     # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.
     if policy == Policy.AGED and request.parent_task_id is None:
         priority = priority or 0
-    normalized = {
+    normalized: dict[str, object] = {
         "queue_id": request.queue_id,
         "handler": request.handler,
         "handler_version": request.handler_version,
@@ -249,7 +266,7 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
         normalized["unique_key"] = request.unique_key
     if request.sensitive:
         normalized["sensitive"] = True
-    return hashlib.sha256(_DIGEST_FORM + json.dumps(normalized, sort_keys=True).encode("ascii")).digest()
+    return normalized
 
 
 def priority_range(policy: Policy) -> tuple[int, int]:

@@ -21,6 +21,7 @@ from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import wakeups
 from orbit_sdk.contrib.django.outbox.relay import relay
 from orbit_sdk.limits import BATCH_ITEMS_MAX
+from tasks_app.models import Task
 from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, outcomes
 from tests.support.sdk.relays import send as send
 from tests.support.waiting import eventually
@@ -85,6 +86,21 @@ def test_a_repeated_key_is_accepted_for_the_same_call_only(send: SendBatch, firs
 
     assert outcomes() == {"same": ("SENT", ""), "other": ("REFUSED", "IDEMPOTENCY_CONFLICT")}
     assert OutboxEntry.objects.get(key="same").task_id == first_task_id
+
+
+@pytest.mark.parametrize("more", [{}, {"id": outbox.reference_of("k"), "priority": 0}], ids=["app", "django"])
+def test_a_repeated_call_is_accepted_with_other_options_after_its_task_was_deleted(send: SendBatch, more: dict) -> None:
+    call = {"args": [1], "kwargs": {}, **more}
+    outbox.add("k", SubmitTask("work", "add", call))
+    send()
+    first_task_id = OutboxEntry.objects.get().task_id
+    OutboxEntry.objects.all().delete()
+    Task.objects.all().delete()
+    outbox.add("k", SubmitTask("main", "add", call, attempt_timeout_ms=5000))
+
+    send()
+
+    assert OutboxEntry.objects.values_list("state", "task_id").get() == ("SENT", first_task_id)
 
 
 def test_both_try_the_same_levels_for_every_django_priority() -> None:

@@ -10,6 +10,9 @@ from bisect import bisect_right
 from collections.abc import Mapping
 from typing import Final
 
+from tasks_app.domain.tasks.submission.values import Accepted, Receipt
+from tasks_app.errors import OrbitError
+from tasks_app.instants import parse_rfc3339
 from tasks_app.wire.strict_json import parse_document
 
 _PAYLOAD_MEMBERS: Final = {"id", "args", "kwargs", "priority"}
@@ -33,6 +36,15 @@ def equivalent_forms(request: str) -> list[str]:
         for shape in (without_id, payload)
         for level in possible_levels(priority)
     ]
+
+
+def same_call_of(conflict: OrbitError) -> Accepted | None:
+    """Return the task that holds the key, if it differs only in options, which a deploy can change."""
+    for detail in conflict.details:
+        if "different_options" in detail:
+            created_at = parse_rfc3339(detail["created_at"])
+            return Accepted(Receipt(detail["task_id"], detail["queue_id"], created_at, deduplicated=True), task=None)
+    return None
 
 
 def possible_levels(priority: int) -> list[int]:

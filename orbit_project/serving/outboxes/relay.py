@@ -24,7 +24,7 @@ from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.commands import LONGEST_DELAY_SECONDS, Commands
 from orbit_project.serving.outboxes.entries import BURST_INDEX, KEY_INDEX, Entry, EntryTable
-from orbit_project.serving.outboxes.forms import equivalent_forms
+from orbit_project.serving.outboxes.forms import equivalent_forms, same_call_of
 from orbit_project.serving.outboxes.updates import COMMAND_TABLE, Changes, by_index, delete, update_pending
 from orbit_project.serving.outboxes.updates import ENTRY_TABLE as TABLE
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
@@ -308,7 +308,7 @@ class Outbox:
 
     def _same_call(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Outcome | None:
         """After a key conflict, return the outcome if the key was used for the same call in another form, else None."""
-        for form in equivalent_forms(request):
+        for form in equivalent_forms(request) or [request]:
             try:
                 submission = submission_of(principal, known, key, form)
             except InvalidArgument:  # a priority that this namespace does not have
@@ -316,6 +316,8 @@ class Outbox:
             for outcome in accept_some(principal, [submission]):
                 if not isinstance(outcome, IdempotencyConflict | InvalidArgument):
                     return outcome
+                if (earlier := same_call_of(outcome)) is not None:
+                    return earlier
         return None
 
     def _read_newer_task(self, _entry_id: int, task_id: str) -> NewerTask:

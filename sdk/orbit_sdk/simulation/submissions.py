@@ -8,6 +8,7 @@ from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.call_digests import call_digest, is_call
 from orbit_sdk.shared.derived_keys import is_derived
 from orbit_sdk.states import PRIORITY_RANGES, Policy
 
@@ -76,6 +77,14 @@ def digest_of(submission: dict[str, Any]) -> bytes:
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
     return canonical({**submission, "available_at": available_at, "parent_fencing_token": None, "restore_token": None})
+
+
+def call_digest_of(submission: dict[str, Any]) -> str | None:
+    payload = submission["payload"]
+    if not isinstance(payload, dict) or not is_call(payload) or "parent_task_id" in submission:
+        return None
+    members = {name: canonical(value).decode() for name, value in payload.items()}
+    return call_digest({**submission, "available_at": str(submission["available_at"])}, members)
 
 
 def integers(

@@ -213,7 +213,7 @@ def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:
     """Raises IdempotencyConflict. The error names the existing task only if the credential may see it."""
     record = snapshot.records.get(submission.key)
     if record is not None:
-        details = {"task_id": record.task_id} if snapshot.principal.in_scope(record.queue_id) else {}
+        details = duplicates.conflict_details(snapshot.principal, record, submission)
         raise errors.IdempotencyConflict.about("idempotency_key", "was already used with different content", **details)
 
 

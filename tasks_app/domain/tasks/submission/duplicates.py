@@ -2,18 +2,24 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tasks_app.databases import dialect
+from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import idempotency_locks
 from tasks_app.domain.tasks.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.instants import format_rfc3339
 from tasks_app.models import IdempotencyRecord, Operation
 from tasks_app.rules import submission_request
+from tasks_app.shared.call_digests import different_options
 from tasks_app.shared.derived_keys import is_derived
-from tasks_app.states import Action
+from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key
+from tasks_app.states import Action, Policy
+
+INSERT_COLUMNS: Final = (*RECORD_COLUMNS, "call_digest")
 
 
 class Record(NamedTuple):
@@ -24,6 +30,7 @@ class Record(NamedTuple):
     task_id: str
     queue_id: str
     created_at: int
+    call_digest: str | None
 
 
 def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt | None:
@@ -42,6 +49,28 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
     if not is_derived(first_key):
         return submission.digest
     return submission_request.digest(replace(submission.request, unique_key=first_key), principal.policy)
+
+
+def call_digest_of(submission: Submission, policy: Policy) -> str | None:
+    """Only a key that the caller chose needs one."""
+    if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
+        return None
+    if is_outbox_key(submission.key) or is_direct_key(submission.key):
+        return None
+    return submission_request.call_digest(submission.request, policy)
+
+
+def conflict_details(principal: Principal, record: Record, submission: Submission) -> dict[str, Any]:
+    """Names the existing task if the credential may see it. If only options differ, this includes its receipt."""
+    if not principal.in_scope(record.queue_id):
+        return {}
+    details: dict[str, Any] = {"task_id": record.task_id}
+    options = different_options(record.call_digest, call_digest_of(submission, principal.policy))
+    if options is not None:
+        details.update(
+            queue_id=record.queue_id, created_at=format_rfc3339(record.created_at), different_options=options
+        )
+    return details
 
 
 def find_receipt(
@@ -63,7 +92,8 @@ def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequenc
     # Through any other index it would wait for unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (
-        f"SELECT idempotency_key, digest, task_id, queue_id, created_at FROM orbit_idempotency_record{index}"
+        "SELECT idempotency_key, digest, task_id, queue_id, created_at, call_digest"
+        f" FROM orbit_idempotency_record{index}"
         f" WHERE namespace_id = %s AND operation = %s AND idempotency_key IN ({dialect.placeholders(keys)})"
         f"{tx.dialect.for_update()}",
         [namespace_id, operation.value, *keys],

@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tasks_app import ids
-from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS, EventRow
+from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, TASK_INSERT_COLUMNS, EventRow
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
@@ -16,6 +16,7 @@ from tasks_app.domain.tasks.origins import child_origin, new_origin
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.rows import TaskRow, from_columns
+from tasks_app.domain.tasks.submission import duplicates
 from tasks_app.domain.tasks.submission.admission import Snapshot
 from tasks_app.domain.tasks.submission.immediate_claim import ImmediateClaim
 from tasks_app.domain.tasks.submission.registry import References, require_references
@@ -126,7 +127,7 @@ def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
     records = [(ids.new_id(tx.now_us), *row.record) for row in by_key]
     tasks = [[row.task[name] for name in _TASK_COLUMNS] for row in rows]
     return [
-        insert_statement("orbit_idempotency_record", RECORD_COLUMNS, records),
+        insert_statement("orbit_idempotency_record", duplicates.INSERT_COLUMNS, records),
         insert_statement("orbit_task", _TASK_COLUMNS, tasks),
     ]
 
@@ -174,7 +175,8 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
     namespace_id = principal.namespace_id
     operation = submission.operation.value
     actor, reason = submission.actor or principal.actor, submission.reason
-    record = (operation, submission.key, submission.digest, task.task_id, task.queue_id, now)
+    call_digest = duplicates.call_digest_of(submission, principal.policy)
+    record = (operation, submission.key, submission.digest, task.task_id, task.queue_id, now, call_digest)
     event = EventRow(
         event_id=ids.new_id(now),
         namespace_id=namespace_id,

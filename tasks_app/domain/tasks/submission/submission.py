@@ -60,7 +60,7 @@ def _accept_in(
     """The transaction: reads the idempotency keys and quotas, decides on each candidate, and inserts the new tasks."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
     outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
-    snapshot.unique_keys.store(tx, principal.namespace_id)
+    snapshot.unique_keys.store(tx, principal.namespace_id, principal.policy)
     if new_tasks:
         inserts.write_tasks(tx, snapshot, new_tasks, claim)
         crash_points.point("accept.before_commit")

@@ -13,17 +13,17 @@ from typing import Final, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases import dialect
-from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
+from tasks_app.domain.tasks.submission import duplicates
 from tasks_app.domain.tasks.submission.values import IfHeld, Receipt, Submission
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest
-from tasks_app.states import UNFINISHED
+from tasks_app.states import UNFINISHED, Policy
 
 MARK_DIGITS: Final = 8
 _IS_ENDING: Final = (
@@ -85,7 +85,7 @@ class UniqueKeys:
             self._newest[key_id] = receipt.task_id
             self._taken.add(key_id)
 
-    def store(self, tx: Tx, namespace_id: str) -> None:
+    def store(self, tx: Tx, namespace_id: str, policy: Policy) -> None:
         """Writes the keys that were taken, and the idempotency records and references of the joined submissions."""
         update = "UPDATE orbit_unique_key SET task_id = %s WHERE key_id = %s"
         statements: list[Query] = [(update, [self._newest[key_id], key_id]) for key_id in self._taken]
@@ -93,11 +93,12 @@ class UniqueKeys:
         for key, (submission, receipt) in sorted(self.joined.items()):
             identity = (ids.new_id(tx.now_us), namespace_id)
             content = (submission.operation.value, key, submission.digest)
-            records.append((*identity, *content, receipt.task_id, receipt.queue_id, receipt.created_at))
+            call_digest = duplicates.call_digest_of(submission, policy)
+            records.append((*identity, *content, receipt.task_id, receipt.queue_id, receipt.created_at, call_digest))
             if submission.operation is Operation.TASK_SUBMIT:
                 calls.append((*identity, reference_of(key), receipt.task_id))
         if records:
-            statements.append(insert_statement("orbit_idempotency_record", RECORD_COLUMNS, records))
+            statements.append(insert_statement("orbit_idempotency_record", duplicates.INSERT_COLUMNS, records))
         if calls:
             columns = ("call_id", "namespace_id", "reference", "task_id")
             statements.append(insert_statement("orbit_joined_call", columns, calls))

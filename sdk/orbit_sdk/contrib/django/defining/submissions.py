@@ -2,7 +2,7 @@
 
 Orbit and the outbox refuse a repeated key unless the content is equal. But one call has several forms: its payload has
 an `id` only if it went through the outbox, and its level depends on the release and on whether the process knew the
-namespace's policy.
+namespace's policy. A deploy can also change the task's name and options.
 """
 
 import hashlib
@@ -13,19 +13,22 @@ from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from django.conf import settings
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, read_payload
+from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, read_payload
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
 from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.shared.call_digests import is_call
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters, parameters_of
+from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
@@ -100,7 +103,29 @@ def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     return [form for form in forms if form != task]
 
 
-def find_same_call(client: OrbitClient, key: str, task: SubmitTask, *, deadline: float = 0.0) -> Accepted | None:
+def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
+    """`options` are those in effect for `task`, which may be a copy from `using()`."""
+    declared = declared_task(task.module_path) or task
+    own = options_of(declared, task.get_backend())
+    overridden = [name for name in CALL_NAMES if getattr(options, name) != getattr(own, name)]
+    if task.queue_name != declared.queue_name:
+        overridden.append("queue")
+    if task.priority != declared.priority:
+        overridden.append("priority")
+    return Definition(options.aliases or (), overridden)
+
+
+def _definition_of_entry(task: SubmitTask) -> Definition:
+    """An outbox entry does not say which options its call has set."""
+    declared = declared_task(task.handler)
+    if declared is None or declared.backend not in getattr(settings, "TASKS", {}):
+        return Definition()
+    return Definition(options_of(declared).aliases or ())
+
+
+def find_same_call(
+    client: OrbitClient, key: str, task: SubmitTask, definition: Definition | None = None, *, deadline: float = 0.0
+) -> Accepted | None:
     """After an IDEMPOTENCY_CONFLICT, the task that holds `key` if it is the same call in another form, else None.
 
     The key is taken, so none of these requests creates a task. Raises OrbitError if Orbit gives no certain answer
@@ -111,4 +136,6 @@ def find_same_call(client: OrbitClient, key: str, task: SubmitTask, *, deadline:
             return client.submit_task_until_known(key, form, deadline=deadline)
         except (IdempotencyConflict, InvalidArgument):  # not this form, or a level that the namespace does not have
             continue
-    return None
+    if not isinstance(task.payload, dict) or not is_call(task.payload):
+        return None
+    return find_earlier_call(client, key, task, definition or _definition_of_entry(task), deadline=deadline)

@@ -27,6 +27,7 @@ from orbit_sdk.tasks.batches import prefix_call_index
 from orbit_sdk.tasks.controls import Control, DirectControl
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.tasks.repeated_calls import Definition
 
 T = TypeVar("T")
 
@@ -50,14 +51,23 @@ class OutboxHandle(TaskHandle[Any]):
         self._prunable_at = datetime.now(UTC) + SHORTEST_PERIOD
 
     @classmethod
-    def write(cls, app: App, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
+    def write(
+        cls, app: App, key: str | None, task: SubmitTask, definition: Definition | None = None
+    ) -> TaskHandle[Any]:
         """Write the task to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
         entry_key = outbox.new_key() if key is None else check_key(key)
-        _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
+        try:
+            _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
+        except outbox.OutboxConflict as conflict:
+            if conflict.entry is None or not outbox.holds_one_of(conflict.entry, [task], definition):
+                raise
+            created = False
         return cls(app, outbox.reference_of(entry_key), deduplicated=not created)
 
     @classmethod
-    def write_many(cls, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm) -> list[TaskHandle[Any]]:
+    def write_many(
+        cls, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm, definition: Definition
+    ) -> list[TaskHandle[Any]]:
         """Like `write` for each submission, but all or none."""
         entries = []
         for index, (key, task) in enumerate(submissions):
@@ -69,7 +79,7 @@ class OutboxHandle(TaskHandle[Any]):
             priority = outbox.sending_priority(task)
             entries.append(NewEntry(key or outbox.new_key(), key is None, request, priority, keys_of(task)))
         tasks = [task for _key, task in submissions]
-        written = add_many(entries, lambda index: [legacy_form(tasks[index])])
+        written = add_many(entries, lambda index: [legacy_form(tasks[index])], definition)
         pairs = zip(entries, written.earlier, strict=True)
         return [cls(app, outbox.reference_of(entry.key), deduplicated=earlier is not None) for entry, earlier in pairs]
 

@@ -21,6 +21,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.outbox.bursts import superseded_columns
 from orbit_sdk.shared.outbox.erasures import is_sensitive
 from orbit_sdk.tasks.batches import prefix_call_index
+from orbit_sdk.tasks.repeated_calls import Definition
 
 ROWS_PER_STATEMENT = 1000
 STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a `max_allowed_packet` of 1 MiB.
@@ -69,7 +70,11 @@ def request_encoder(template: SubmitTask) -> Callable[[Any], str]:
 
 
 def add_many(
-    entries: Sequence[NewEntry], other_forms: Callable[[int], Sequence[SubmitTask]], *, backend: str | None = None
+    entries: Sequence[NewEntry],
+    other_forms: Callable[[int], Sequence[SubmitTask]],
+    definition: Definition | None = None,
+    *,
+    backend: str | None = None,
 ) -> Written:
     """Write the entries in the current transaction, or in one of their own. Raises OutboxConflict.
 
@@ -89,7 +94,7 @@ def add_many(
             if holder is None and first_with_key[entry.key] is not entry:
                 holder = _model(first_with_key[entry.key], destination, now)
             if holder is not None:
-                _require_same_call(holder, _model(entry, destination, now), index, other_forms)
+                _require_same_call(holder, _model(entry, destination, now), index, other_forms, definition)
             earlier.append(holder)
     if missing:
         wake_relay_on_commit(alias, destination)
@@ -109,12 +114,17 @@ def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> dateti
 
 
 def _require_same_call(
-    holder: OutboxEntry, entry: OutboxEntry, index: int, other_forms: Callable[[int], Sequence[SubmitTask]]
+    holder: OutboxEntry,
+    entry: OutboxEntry,
+    index: int,
+    other_forms: Callable[[int], Sequence[SubmitTask]],
+    definition: Definition | None,
 ) -> None:
     try:
         outbox.require_same(holder, entry)
     except outbox.OutboxConflict as conflict:
-        if conflict.entry is None or not outbox.holds_one_of(holder, other_forms(index)):
+        forms = [outbox.decode_request(entry.request), *other_forms(index)]
+        if conflict.entry is None or not outbox.holds_one_of(holder, forms, definition):
             prefix_call_index(conflict, index)
             raise
 

@@ -4,12 +4,14 @@ import hashlib
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 from django.db import IntegrityError, connections, router, transaction
 from django.db.models import QuerySet
 from django.utils import timezone
 
+from orbit_sdk.contrib.django.defining.priorities import possible_levels
 from orbit_sdk.contrib.django.destinations import alias_in, destination_of, main_policy
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.comparison import different_members, is_same_content
@@ -26,6 +28,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_outbox_key
 from orbit_sdk.shared.outbox import erasures
 from orbit_sdk.shared.sensitive import CHECK_SECONDS_MIN
+from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
 
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
@@ -147,9 +150,40 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
         raise conflict
 
 
-def holds_one_of(stored: OutboxEntry, tasks: Iterable[SubmitTask]) -> bool:
-    """Whether the entry has the same content as one of `tasks`."""
-    return any(is_same_content(stored.request, encode_request(task), stored.destination) for task in tasks)
+def holds_one_of(stored: OutboxEntry, tasks: Iterable[SubmitTask], definition: Definition | None = None) -> bool:
+    """Whether the entry has the same content as one of `tasks`, apart from what their `definition` has set."""
+    return any(
+        is_same_content(stored.request, encode_request(task), stored.destination)
+        or (definition is not None and _holds_same_call(stored, task, definition))
+        for task in tasks
+    )
+
+
+def _holds_same_call(stored: OutboxEntry, task: SubmitTask, definition: Definition) -> bool:
+    """Whether the entry differs from `task` only in what the task's definition has set."""
+    if stored.state == OutboxState.REFUSED and stored.error_code not in (CANCELING, CANCELED):
+        return False  # The deploy may have corrected the cause, and the caller must learn that nothing will run.
+    try:
+        first = decode_request(stored.request)
+    except InvalidRequest:  # A damaged entry equals no valid request.
+        return False
+    if first.handler in definition.aliases:
+        task = replace(task, handler=first.handler)
+    if definition.explains(["sensitive"]):  # It decides whether payloads are compared by their digests.
+        task = replace(task, sensitive=first.sensitive)
+    requests = map(encode_request, _with_priority_of(first, task, definition))
+    return any(definition.explains(different_members(stored.request, one, stored.destination)) for one in requests)
+
+
+def _with_priority_of(first: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
+    """A Django task's priority is also in its payload. If that was erased, the level narrows it down."""
+    if "priority" not in task.payload:
+        return [task]
+    priorities: Iterable[object] = [task.payload["priority"]]
+    if definition.explains(["priority"]):
+        of_level = (one for one in range(-100, 101) if first.priority in possible_levels(one))
+        priorities = [first.payload.get("priority")] if isinstance(first.payload, dict) else of_level
+    return [replace(task, priority=first.priority, payload={**task.payload, "priority": one}) for one in priorities]
 
 
 def sending_priority(task: SubmitTask) -> int:

@@ -153,3 +153,16 @@ def test_a_repeated_call_may_spell_out_a_default(enqueue: Enqueue) -> None:
     OutboxEntry.objects.update(request=outbox.encode_request(replace(stored, delay_ms=0)))
 
     assert enqueue(a=1, b=2).id == first.id
+
+
+@pytest.mark.smoke
+def test_options_from_before_a_deploy_are_no_conflict_unless_orbit_refused_them(enqueue: Enqueue) -> None:
+    first = enqueue(a=1, b=2)
+    stored = outbox.decode_request(OutboxEntry.objects.get().request)
+    OutboxEntry.objects.update(request=outbox.encode_request(replace(stored, retry=RetryPolicy.safe(7))))
+
+    assert enqueue(a=1, b=2).id == first.id
+
+    OutboxEntry.objects.update(state="REFUSED", error_code="INVALID_ARGUMENT")
+    with pytest.raises(outbox.OutboxConflict):
+        enqueue(a=1, b=2)

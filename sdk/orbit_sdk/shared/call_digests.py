@@ -1,0 +1,45 @@
+"""Tells whether two uses of an idempotency key differ only in options, after the first task has been deleted.
+
+A digest is a hash of the call, followed by a short hash of each option. Digests are stored, so the form cannot change.
+"""
+
+import hashlib
+import json
+from collections.abc import Collection, Mapping
+
+from .derived_keys import is_derived
+
+# The members of a submission that a task's definition can set.
+OPTIONS = (
+    "queue_id", "handler_version", "priority", "retry", "attempt_timeout_ms", "expires_in_ms", "resource_key",
+    "fairness_key", "debounce", "unique_key", "sensitive",
+)  # fmt: skip
+_CALL = ("handler", "payload_version", "available_at", "delay_ms", "parent_task_id")
+_CALL_DIGITS, _OPTION_DIGITS = 32, 8
+
+
+def is_call(payload_members: Collection[str]) -> bool:
+    """Whether the payload is that of a Django task or an App task."""
+    return set(payload_members) - {"id", "priority", "typed"} == {"args", "kwargs"}
+
+
+def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) -> str:
+    """`submission` has its defaults filled in, and `payload` has the canonical text of each member."""
+    call = [submission.get(name) for name in _CALL] + [payload.get(name) for name in ("args", "kwargs", "typed")]
+    options = {name: submission.get(name) for name in OPTIONS}
+    options["priority"] = payload.get("priority", options["priority"])  # One Django priority can have several levels.
+    if is_derived(options["unique_key"]):
+        options["unique_key"] = True
+    return _hash(call, _CALL_DIGITS) + "".join(_hash(value, _OPTION_DIGITS) for value in options.values())
+
+
+def different_options(first: str | None, second: str | None) -> list[str] | None:
+    """None unless both digests are of the same call."""
+    if first is None or second is None or first[:_CALL_DIGITS] != second[:_CALL_DIGITS]:
+        return None
+    parts = [slice(start, start + _OPTION_DIGITS) for start in range(_CALL_DIGITS, len(second), _OPTION_DIGITS)]
+    return [name for name, part in zip(OPTIONS, parts, strict=True) if first[part] != second[part]]
+
+
+def _hash(value: object, digits: int) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:digits]

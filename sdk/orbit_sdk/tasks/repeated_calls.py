@@ -1,0 +1,41 @@
+"""Recognizes a call that is repeated with its idempotency key after a deploy has changed the task's definition."""
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.typed_json import read
+from orbit_sdk.errors import IdempotencyConflict
+from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
+from orbit_sdk.shared.call_digests import OPTIONS
+
+_MEMBERS = {"queue": "queue_id", "timeout": "attempt_timeout_ms", "expires_in": "expires_in_ms", "unique": "unique_key"}
+
+
+class Definition(NamedTuple):
+    """A task's former names, and the options that a call has set itself. All others come from the definition."""
+
+    aliases: Sequence[str] = ()
+    overridden: Collection[str] = ()
+
+    def explains(self, different: Iterable[str]) -> bool:
+        """Whether all these members of a submission come from the definition."""
+        defined = set(OPTIONS) - {_MEMBERS.get(name, name) for name in self.overridden}
+        return all(_MEMBERS.get(name, name) in defined for name in different)
+
+
+def find_earlier_call(
+    client: OrbitClient, key: str, task: SubmitTask, definition: Definition, *, deadline: float
+) -> Accepted | None:
+    """After a conflict, the task that holds `key` if only its definition differs. The key is taken, so none is made."""
+    for name in (task.handler, *definition.aliases):
+        try:
+            return client.submit_task_until_known(key, replace(task, handler=name), deadline=deadline)
+        except IdempotencyConflict as conflict:
+            different = conflict.detail("different_options")
+            if different is not None and definition.explains(different):
+                members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}
+                receipt = read(Receipt, {**members, "revision": "1", "deduplicated": True}, "details")
+                return Accepted(receipt, None, conflict.request_id or "")
+    return None

@@ -17,6 +17,7 @@ from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import submit_many
 from orbit_sdk.tasks.named_schedules import ScheduleChange
+from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
 
@@ -32,10 +33,10 @@ LegacyForm = Callable[[SubmitTask], SubmitTask]
 class OutboxWriter(Protocol):
     """Writes tasks to an outbox and returns their handles."""
 
-    def write(self, app: App, key: str | None, task: SubmitTask) -> TaskHandle[Any]: ...
+    def write(self, app: App, key: str | None, task: SubmitTask, definition: Definition | None) -> TaskHandle[Any]: ...
 
     def write_many(
-        self, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm
+        self, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm, definition: Definition
     ) -> list[TaskHandle[Any]]: ...
 
     def find(self, app: App, result_id: str) -> Found: ...
@@ -64,16 +65,23 @@ def register_outbox(outbox: Outbox) -> None:
     _outbox = outbox
 
 
-def send(app: App, key: str | None, task: SubmitTask, *, legacy_form: Callable[[], SubmitTask]) -> TaskHandle[Any]:
+def send(
+    app: App,
+    key: str | None,
+    task: SubmitTask,
+    *,
+    legacy_form: Callable[[], SubmitTask],
+    definition: Definition | None = None,
+) -> TaskHandle[Any]:
     """Send `task`. `legacy_form` builds what earlier releases sent for the same call, possibly under `key`."""
     submit: Callable[[SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
     if app.config.outbox:
         check_before_sending(app, task)
         outbox = _registered_outbox()
-        submit, conflict = partial(outbox.writer.write, app, key), outbox.conflict
+        submit, conflict = partial(outbox.writer.write, app, key, definition=definition), outbox.conflict
     else:
-        submit, conflict = partial(app._submit, key), IdempotencyConflict
+        submit, conflict = partial(_submit, app, key, definition), IdempotencyConflict
     try:
         return submit(task)
     except conflict:
@@ -81,15 +89,31 @@ def send(app: App, key: str | None, task: SubmitTask, *, legacy_form: Callable[[
         return submit(legacy_form())
 
 
-def send_many(app: App, submissions: Sequence[Submission], *, legacy_form: LegacyForm) -> list[TaskHandle[Any]]:
+def _submit(app: App, key: str | None, definition: Definition | None, task: SubmitTask) -> TaskHandle[Any]:
+    try:
+        return app._submit(key, task)
+    except IdempotencyConflict:
+        if key is None or definition is None:
+            raise
+        earlier = find_earlier_call(app.client, key, task, definition, deadline=app.config.submit_seconds)
+        if earlier is None:
+            raise
+        return TaskHandle(app, earlier)
+
+
+def send_many(
+    app: App, submissions: Sequence[Submission], *, legacy_form: LegacyForm, definition: Definition
+) -> list[TaskHandle[Any]]:
     """Like `send` for each submission, with few statements or requests."""
     if app.config.outbox:
         for _, task in submissions[:1]:  # The others differ only in their arguments and keys, which are checked.
             check_before_sending(app, task)
-        return _registered_outbox().writer.write_many(app, submissions, legacy_form)
+        return _registered_outbox().writer.write_many(app, submissions, legacy_form, definition)
 
     def submit_one(item: BatchItem) -> Accepted:
-        return send(app, item.key, item.task, legacy_form=lambda: legacy_form(item.task)).accepted
+        return send(
+            app, item.key, item.task, legacy_form=lambda: legacy_form(item.task), definition=definition
+        ).accepted
 
     items = [BatchItem(key or new_direct_key(), task) for key, task in submissions]
     receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)

@@ -32,6 +32,7 @@ from orbit_sdk.tasks.database_waits import arun_or_wait, may_repeat_atomic, run_
 from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions, cleared_by
 from orbit_sdk.tasks.parameters import parameters_of
+from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context
@@ -173,7 +174,16 @@ class AppTask(Schedulable, Generic[P, R]):
                 args, kwargs, priority=priority, delay=delay, run_after=run_after, queue=queue, **options
             )
             key = self._options_for_call(options).key_for(args, kwargs or {}, self._parameters)
-            handle = send(self.app, key, task, legacy_form=lambda: replace(task, payload=unmarked(task.payload)))
+            given = {"priority": priority, "queue": queue, **options}
+            overridden = [name for name, value in given.items() if value is not None]
+            definition = Definition(self.options.aliases or (), [*overridden, *cleared_by(options)])
+            handle = send(
+                self.app,
+                key,
+                task,
+                definition=definition,
+                legacy_form=lambda: replace(task, payload=unmarked(task.payload)),
+            )
         handle._restore = self._restored_result
         return handle
 
@@ -197,7 +207,10 @@ class AppTask(Schedulable, Generic[P, R]):
         with masking_errors(calls, when=bool(self.options.sensitive)):
             submissions = for_each_call(calls, submission)
             handles = send_many(
-                self.app, submissions, legacy_form=lambda one: replace(one, payload=unmarked(one.payload))
+                self.app,
+                submissions,
+                definition=Definition(self.options.aliases or ()),
+                legacy_form=lambda one: replace(one, payload=unmarked(one.payload)),
             )
         for handle in handles:
             handle._restore = self._restored_result

@@ -17,11 +17,12 @@ from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
+from orbit_sdk.shared.call_digests import different_options
 from orbit_sdk.shared.gathers import unrecorded_parts
 from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
 from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
-from orbit_sdk.simulation.submissions import Refused, digest_of, invalid, read_submission
+from orbit_sdk.simulation.submissions import Refused, call_digest_of, digest_of, invalid, read_submission
 from orbit_sdk.states import ENDS, EventType, Policy, TaskState
 from orbit_sdk.worker.outcomes import Report
 
@@ -162,6 +163,7 @@ class Store:
         self.queues: dict[str, QueueRow] = {}
         self.tasks: dict[str, TaskRow] = {}  # in the order of acceptance
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}  # operation, key: digest, receipt
+        self._call_digests: dict[tuple[str, str], str | None] = {}  # of the records
         self.events: list[dict[str, Any]] = []
         self.standing_cancels: list[Callable[[TaskRow, datetime], bool]] = []  # given a task and its enqueue time
         self.clock_offset = timedelta(0)
@@ -229,11 +231,13 @@ class Store:
         """Returns the receipt."""
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
+        call_digest = call_digest_of(submission) if operation == "task.submit" else None
         if (operation, key) in self.records:
             digest, receipt = self.records[operation, key]
             if digest != digest_of(submission):
-                raise Refused("IDEMPOTENCY_CONFLICT", _KEY_REUSED, field="Idempotency-Key", task_id=receipt["task_id"])
+                raise _conflict(receipt, different_options(self._call_digests[operation, key], call_digest))
             return {**receipt, "deduplicated": True}
+        self._call_digests[operation, key] = call_digest
         self.require_not_deleted(queue.queue_id)
         holder = self._holder(document)
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
@@ -567,3 +571,10 @@ class Store:
                 task.parent_task_id = parent.task_id
             self.move(source, source.state, "REPLAYED")
         return receipt
+
+
+def _conflict(receipt: dict[str, Any], options: list[str] | None) -> Refused:
+    details = {"task_id": receipt["task_id"]}
+    if options is not None:
+        details.update(queue_id=receipt["queue_id"], created_at=receipt["created_at"], different_options=options)
+    return Refused("IDEMPOTENCY_CONFLICT", _KEY_REUSED, field="Idempotency-Key", **details)

@@ -290,7 +290,9 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             entry = entries.add(key, request, backend=self.alias)
         except entries.OutboxConflict as conflict:
             holder = conflict.entry
-            if holder is None or not entries.holds_one_of(holder, submissions.other_forms(key, request)):
+            forms = [request, *submissions.other_forms(key, request)]
+            definition = submissions.definition_of(result.task, options)
+            if holder is None or not entries.holds_one_of(holder, forms, definition):
                 raise
             entry = holder
         update_result(result, id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
@@ -305,7 +307,8 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         try:
             accepted = client.submit_task_until_known(key, request, deadline=deadline)
         except IdempotencyConflict:
-            holder = submissions.find_same_call(client, key, request, deadline=deadline)
+            definition = submissions.definition_of(result.task, options)
+            holder = submissions.find_same_call(client, key, request, definition, deadline=deadline)
             if holder is None:
                 raise
             accepted = holder

@@ -47,6 +47,7 @@ class _ManyCalls:
         self._backend = backend
         self._task = task
         self._options = options_of(task, backend)
+        self._definition = submissions.definition_of(task, self._options)
         self._policy = backend.known_policy()
         self._results: list[OrbitTaskResult] = []
 
@@ -70,7 +71,7 @@ class _ManyCalls:
             return submissions.other_forms(entries[index].key, outbox.decode_request(entries[index].request))
 
         entries = for_each_call(calls, new_entry)
-        written = batches.add_many(entries, other_forms, backend=self._backend.alias)
+        written = batches.add_many(entries, other_forms, self._definition, backend=self._backend.alias)
         for result, earlier in zip(self._results, written.earlier, strict=True):
             update_result(result, enqueued_at=written.created_at if earlier is None else earlier.created_at)
             result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)
@@ -89,7 +90,7 @@ class _ManyCalls:
             try:
                 return client.submit_task_until_known(item.key, item.task, deadline=seconds)
             except IdempotencyConflict:
-                holder = submissions.find_same_call(client, item.key, item.task, deadline=seconds)
+                holder = submissions.find_same_call(client, item.key, item.task, self._definition, deadline=seconds)
                 if holder is None:
                     raise
                 return holder

@@ -44,6 +44,7 @@ def used_tables(tenant):
 @pytest.fixture
 def large_tables(used_tables, monkeypatch):
     monkeypatch.setattr(online_indexes, "SMALL_TABLE_BYTES", 0)
+    monkeypatch.setattr("orbit_sdk.shared.online_indexes.SMALL_TABLE_BYTES", 0)
 
 
 def run(step):

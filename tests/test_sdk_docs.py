@@ -1,4 +1,4 @@
-"""Runs the examples of the tutorials, the steps guide and the command line reference."""
+"""Runs the examples of the tutorials and the command line reference."""
 
 import json
 import re
@@ -53,14 +53,6 @@ def test_the_http_tutorial_submits_a_task_and_reads_its_result(shell: Shell) -> 
         printed = shell.bash(submit + 'orbit task wait "$TASK" >&2\n' + read_result).stdout
 
     assert json.loads(printed) == {"state": "SUCCEEDED", "result": {"pdf": "invoices/4711.pdf"}}
-
-
-@pytest.mark.smoke
-def test_the_first_program_of_the_steps_guide_runs(shell: Shell) -> None:
-    lines = shell.python(shell.write("order.py", blocks("guides/steps.md", "python")[1])).splitlines()
-
-    expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
-    assert [line for line in lines if line in expected] == expected
 
 
 def normal(text: str) -> list[str]:

@@ -1,0 +1,50 @@
+"""Finds the examples of a guide, and records which of them this process has taken."""
+
+import re
+import textwrap
+from functools import cache
+from pathlib import Path
+
+GUIDES = Path(__file__).parents[2] / "docs/guides"
+_BLOCK = re.compile(r"```(\w*)\n(.*?)```", re.DOTALL)
+_INLINE_COMMAND = re.compile(r"`((?:python )?(?:manage\.py\s+orbit_cli|orbit)\s[^`]+)`")
+_DATA = ("text", "json", "http")
+
+
+class Guide:
+    """An example is a block of code, a line of a shell block, or a use of the command line within a sentence."""
+
+    def __init__(self, text):
+        self.blocks = [(language, textwrap.dedent(code)) for language, code in _BLOCK.findall(text)]
+        self.programs = [code for language, code in self.blocks if language not in (*_DATA, "sh")]
+        lines = [line for language, code in self.blocks if language == "sh" for line in code.splitlines()]
+        self.commands = [line for line in lines if line and not line.startswith("#")] + _INLINE_COMMAND.findall(text)
+        self.not_run = {*self.programs, *self.commands}
+
+    def code(self, part):
+        return self._take(self.programs, part)
+
+    def command(self, part):
+        return self._take(self.commands, part)
+
+    def shown_output(self):
+        (text,) = (code for language, code in self.blocks if language == "text")
+        return text
+
+    def _take(self, examples, part):
+        found = {example for example in examples if part in example}
+        assert len(found) == 1, f"{len(found)} examples contain {part!r}"
+        self.not_run -= found
+        return found.pop()
+
+
+@cache
+def guide(name):
+    return Guide((GUIDES / f"{name}.md").read_text())
+
+
+def define(names, page, *parts, until="\0"):
+    """Executes the examples that contain these parts, or only their beginnings, in a module's names."""
+    for part in parts:
+        exec(compile(guide(page).code(part).partition(until)[0], f"<{page}: {part}>", "exec"), names)
+    return names

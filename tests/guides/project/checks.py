@@ -1,0 +1,326 @@
+"""One function for each guide, which runs its examples and checks what the page promises."""
+
+import asyncio
+import json
+import logging
+import sys
+import traceback
+import unittest
+from contextlib import redirect_stdout, suppress
+from datetime import timedelta
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import mail
+import shop
+from django.conf import settings
+from django.core import mail as django_mail
+from django.test import RequestFactory, override_settings
+from django.utils import timezone, translation
+from reader import (
+    SECONDS,
+    Reader,
+    as_in_a_test_case,
+    contains,
+    ended,
+    equal,
+    orbit,
+    orbit_cli,
+    paused,
+    sent,
+    worker_lines,
+)
+from shop import tasks
+from shop.models import Account
+
+from orbit_sdk import StartRate, SubmitTask
+from orbit_sdk.testing import orbit_in_memory
+from tests.support.waiting import eventually
+
+TOMORROW = timezone.now() + timedelta(days=1)
+
+
+def main(pages):
+    """Prints a line for each guide, with the error of its check and the examples that did not run."""
+    for name in pages:
+        page, error = Reader(name), ""
+        try:
+            with redirect_stdout(sys.stderr):
+                globals()[name.replace("-", "_")](page)
+        except (Exception, SystemExit):
+            error = traceback.format_exc()
+        print(json.dumps([error, sorted(page.guide.not_run)]), flush=True)
+
+
+def delayed(task, *args):
+    result = task.using(run_after=TOMORROW).enqueue(*args)
+    sent(result)
+    return result
+
+
+def succeeded(task_id):
+    eventually(lambda: orbit.get_task(task_id).ended, SECONDS)
+    task = orbit.get_task(task_id)
+    assert task.state == "SUCCEEDED", task
+    return task
+
+
+def atomic_tasks(page):
+    account = Account.objects.create().pk
+    ended(tasks.credit.enqueue(account, 500))
+    ended(tasks.close_account.enqueue(account))
+    equal(worker_lines("receipt for") + worker_lines("paid out"), f"receipt for {account}\npaid out 500\n")
+
+
+def cancel_and_replay(page):
+    page.run("result.cancel", tomorrow=TOMORROW, user=page["order"])
+    equal(page["result"].wait(SECONDS).status, "FAILED")
+    ended(tasks.canceling.export.enqueue(2))
+    equal(worker_lines("wrote page", 2), "wrote page 0\nwrote page 1\n")
+    reminder = delayed(tasks.send_reminder, 1)
+    contains(page.command("task cancel ID", ID=reminder.id), "CANCELED")
+    contains(page.command("task replay", ID=reminder.id), "replayed as")
+    newsletter = delayed(tasks.send_newsletter, 1)
+    equal(page.command("--dry-run"), "1 task would be canceled\n")
+    page.command("Wrong audience", "--yes")
+    ended(newsletter, "CANCELED")
+
+    failed = tasks.bounce.enqueue()
+    ended(failed, "FAILED")
+    page.run("replay_task", result=failed)
+    letter = orbit.wait_task(page["accepted"].task_id, timeout=SECONDS).task_id
+    contains(page.command("dlq list"), letter)
+    for option in ("--limit 10", "--all"):
+        with paused("mail"):
+            page.command(option)
+            (replay,) = orbit.list_tasks(handler="shop.tasks.bounce", states=["READY"])
+        equal(orbit.wait_task(replay.task_id, timeout=SECONDS).state, "FAILED")
+    contains(page.command("task dismiss", ID=replay.task_id), "dismissed")
+
+
+def debounce(page):
+    with paused("default"):
+        page.run("Black tea")
+    equal(worker_lines("product "), "product 1: Black tea\n")
+    with paused("default"):
+        page.run("Coffee")
+    equal(sorted(worker_lines("product ", 3).splitlines()[1:]), page.guide.shown_output().splitlines())
+    with as_in_a_test_case():
+        equal(page.run("orbit_in_memory"), "product 1: Green tea\n")
+
+
+def defining_tasks(page):
+    equal(page.run("transaction.atomic"), "SUCCESSFUL\n")
+    equal(ended(tasks.check_link.enqueue("https://shop.example")).result, 204)
+    equal(ended(tasks.invoice.enqueue(99)).resource_key, "order-99")
+    ended(tasks.confirm_all.enqueue([page["order"].pk]))
+    equal(worker_lines("Total:", 2), "Total: 50\n" * 2)
+    equal(page.guide.command("worker"), "orbit worker mail:app")  # The test has started it.
+    equal(page.run("from mail import"), "sent Hello to a@example.com\n")
+    contains(page.run("Worker.from_env"), "{'pdf': 'invoices/4711.pdf'}\n")
+    page.run("TaskContext", since="invoice.enqueue", invoice=tasks.typed.invoice)
+    equal(ended(page["invoice"].enqueue(2)).result, "invoices/2.pdf")
+    queued = SubmitTask("default", "shop.tasks.send_confirmation", {"args": [1], "kwargs": {}})
+    succeeded(orbit.submit_task("renamed", queued).task_id)
+    equal(ended(tasks.use_clients.enqueue()).result, ["mail", "mail"])
+    equal(ended(tasks.use_async_client.enqueue()).result, "mail")
+    contains(orbit_cli("doctor"), "derived from the project's secret key")
+
+
+def fairness(page):
+    with paused("imports"):
+        page.run("import_row.enqueue")
+    equal(worker_lines(r"customer \d", 4), page.guide.shown_output())
+    page.command("queue limits")
+    page.command("set-key")
+    contains(page.command("queue keys"), "customer:42\tno\t3\t6\t100/1m (queue)")
+    contains(page.run("from_env"), "customer:42 3 0 0 None\n")
+    page.command("pause-key")
+    held = tasks.import_row.enqueue(42, 0)
+    sent(held)
+    page.command("cancel-all")
+    ended(held, "CANCELED")
+    page.command("resume-key")
+    contains(page.command("queue keys"), "customer:42\tno\t3\t6\t100/1m (queue)")
+
+
+def idempotency(page):
+    page.run("first =", confirm=tasks.keyed.confirm)
+    equal(tasks.keyed.confirm.enqueue(4711).id, page["first"].id)
+    with paused("default"):
+        results = [tasks.keyed.sync_account.enqueue(account) for account in (1, 1, 2)]
+    equal([result.wait(SECONDS).status for result in results], ["SUCCESSFUL"] * 3)
+    equal(len(list(orbit.list_tasks(handler="shop.keyed.sync_account"))), 2)
+    first = page.run("submit_task_until_known")
+    equal((len(first.strip()), page.run("submit_task_until_known")), (32, first))
+    equal(page.run("BatchItem"), "ACCEPTED\n" * 3)
+
+
+def middleware(page):
+    page.run("sentry_sdk.init", SENTRY_DSN="")  # Sentry then sends nothing.
+    backend = settings.TASKS["default"] | {"BACKEND": "shop.backend.CallerBackend"}
+    with override_settings(TASKS=settings.TASKS | {"default": backend}), translation.override("de"):
+        results = [tasks.language.enqueue(), *tasks.language.enqueue_many([((), {})])]
+    equal([ended(result).result for result in results], ["de", "de"])
+    eventually(lambda: "shop.tasks.language took" in orbit_cli("task", "logs", results[0].id), SECONDS)
+
+
+def priorities(page):
+    page.run("priority=50", send_email=mail.send_email)
+    contains([task.priority for task in orbit.list_tasks(handler="mail.send_email")], 5)
+    eventually(lambda: len({task.priority for task in orbit.list_tasks(handler="shop.tasks.confirm")}) > 1, SECONDS)
+    with override_settings(TASKS={"default": settings.TASKS["strict"]}):
+        page.run("QueueConfig")
+        equal(page["app"].client.get_queue("email").weight, 3)
+        handle = shop.ping.delay()
+    shop.app.close()
+    contains(page.command("--by-priority", "--backend", "strict"), "work")
+    page.command("worker shop:app", "--backend", "strict", "--burst")
+    logging.disable(logging.INFO)  # The worker has turned on logging in this process.
+    equal(handle.get(timeout=SECONDS), "pong")
+
+
+def queues_and_limits(page):
+    equal(ended(tasks.sync_account.enqueue(1)).resource_key, "account-1")
+    equal(orbit.get_queue("mail").start_rate, StartRate(100, per_ms=60_000))
+    page.command("--max-running")
+    page.command("--start-rate none")
+    equal((orbit.get_queue("mail").max_running, orbit.get_queue("mail").start_rate), (10, None))
+    page.command("queue pause")
+    waiting = tasks.send_newsletter.enqueue(1)
+    sent(waiting)
+    contains(page.command("task show", ID=waiting.id).lower(), "paused")
+    contains(page.command(" status").lower(), "paused")
+    page.command("queue resume")
+    equal(ended(waiting).queue_id, orbit.get_queue("mail").queue_id)
+    page.command("queue create", "--backend", "strict")  # No worker serves it there.
+    contains(page.command("queue delete", "--backend", "strict"), "is deleted")
+
+
+def results(page):
+    contains(("READY\n", "RUNNING\n"), page.run("order.result_id"))
+    equal(ended(page["result"]).result["approved_by"], "ada")
+    page.run("transaction.atomic")
+    equal(ended(page["result"]).result["approved_by"], "policy")
+    equal(page.run("result.refusals"), "")
+    page.run("enqueue_many", subscribers=[page["order"]])
+    ended(*page["results"])
+    page.run("def export_now")
+    equal(json.loads(asyncio.run(page["export_now"](None)).content), {"status": "SUCCESSFUL"})
+    ended(export := tasks.export.enqueue([4]))
+    finished = {"finished": True, "percent": 100, "message": "1 of 1"}
+    eventually(lambda: json.loads(tasks.export_status(None, export.id).content) == finished, SECONDS)
+    page.run("def job_status", app=mail.app)
+    (handle := mail.send_email.delay("ada")).get(timeout=SECONDS)
+    equal(asyncio.run(page["job_status"](handle.id))["result"], "sent Hello to ada")
+
+
+def retries(page):
+    guide = tasks.retried
+    for task in (guide.fetch_rates, guide.sync_customer, guide.notify_partner, guide.send_login_code):
+        ended(task.enqueue(200))
+    equal(ended(guide.fetch_rates.enqueue(404), "FAILED").error.code, "NO_SUCH_CURRENCY")
+    equal(guide.send_receipt.enqueue(500).wait(SECONDS).attempts, 1)
+    later = [task.enqueue(429) for task in (guide.fetch_rates, guide.send_receipt)]
+    eventually(lambda: all(sent(result).state == "SCHEDULED" for result in later), SECONDS)
+
+
+def schedules(page):
+    name, customer = "shop.tasks.purge_sessions", SimpleNamespace(pk=1, timezone="Europe/Berlin")
+    tasks.subscribe(customer)
+    declared = (name, "refresh_prices", "sync_stock:eu", "sync_stock:us", "build_report:customer-1")
+    eventually(lambda: all(one in page.command("plan list") for one in declared), SECONDS)
+    tasks.unsubscribe(customer)
+    eventually(lambda: "customer-1" not in page.command("plan list"), SECONDS)
+    contains(page.command("plan show", NAME=name), ":default")
+    page.command("plan pause")
+    page.command("plan resume")
+    triggered = succeeded(page.command("plan trigger").split()[-1])
+    contains(page.command("plan firings"), triggered.task_id)
+    page.run("create_plan(")
+    page.run("activate_plan")
+    equal(orbit.get_plan(page["plan"].plan_id).active_version, 2)
+    succeeded(orbit.trigger_plan("now", page["plan"].plan_id).task_id)
+    contains(page.command("plan delete", NAME="report-42"), "is deleted")
+    page.run("orbit_in_memory")
+    with as_in_a_test_case():
+        page["test_sessions_are_purged"]()
+
+
+def sensitive_tasks(page):
+    shown = page.command("task show", delayed(tasks.send_reminder.using(sensitive=True), "a secret").id)
+    contains(shown, "send_reminder")
+    assert "a secret" not in shown
+
+
+def steps(page):
+    page.run("def fulfil(context", since="result_id =")
+    done = ended(tasks.fulfil.get_result(page["result_id"]))
+    equal(done.result, {"payment": "paid", "labels": ["label 1", "label 2"], "approved_by": "ada"})
+    equal(ended(tasks.pay.enqueue(tasks.ORDER_WITH_BAD_CARD)).result, "wallet")
+    unknown = ended(tasks.fulfil.enqueue(tasks.ORDER_WITHOUT_ANSWER), "UNKNOWN")
+    contains(page.command("task show", ID=unknown.task_id), "python manage.py orbit_cli task reconcile")
+    page.command("task reconcile", ID=unknown.task_id, replacing={"3": unknown.revision})
+    page.command("task signal", unknown.task_id, "approved", "--payload", '{"by": "bob"}')
+    equal(succeeded(unknown.task_id).result["payment"], {"id": "R-77"})
+    page.run("chord(", price=mail.price, total=mail.total)
+    equal(page["handle"].get(timeout=SECONDS), 30)
+    expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
+    equal([line for line in page.run("Worker.from_env").splitlines() if line in expected], expected)
+
+
+def testing(page):
+    with as_in_a_test_case():
+        page.run("die_before_report", orbit_in_memory=orbit_in_memory)
+        page.run("def flaky")
+        page["test_succeeds_after_a_retry"]()
+    page.run("run_handler")
+    page["test_render"]()
+    page.run("class ConfirmTests")
+    django_mail.outbox = []
+    with override_settings(EMAIL_BACKEND="django.core.mail.backends.locmem.EmailBackend"):
+        done = unittest.defaultTestLoader.loadTestsFromTestCase(page["ConfirmTests"]).run(unittest.TestResult())
+    equal((done.testsRun, done.errors, done.failures), (1, [], []))
+
+
+def unknown_outcomes(page):
+    asked = [task.enqueue(tasks.ORDER_WITHOUT_ANSWER) for task in (tasks.charge, tasks.ask)]
+    equal([succeeded(sent(result).task_id).result for result in asked], ["R-77"] * 2)
+    ended(tasks.charge_settled.enqueue(page["order"].pk, "SUCCEEDED", "R-77"))
+    page["order"].refresh_from_db()
+    equal((page["order"].payment, page["order"].receipt), ("PAID", "R-77"))
+
+    first, second = (ended(tasks.undecided.enqueue(), "UNKNOWN") for _ in range(2))
+    contains(page.command("task list"), first.task_id)
+    contains(page.command("task attempts", ID=first.task_id), "UNKNOWN")
+    contains(page.command("task show", ID=first.task_id), "revision")
+    page.command("task reconcile ID", ID=first.task_id, replacing={"3": first.revision})
+    equal(succeeded(first.task_id).result, "R-77")
+    (incident,) = (line.split()[0] for line in page.command("task unknown").splitlines() if "undecided" in line)
+    page.command("reconcile-all", "--yes", ID=incident, replacing={"shop.tasks.charge": "shop.tasks.undecided"})
+    succeeded(second.task_id)
+
+
+def webhooks(page):
+    library = sys.modules["standardwebhooks"] = Mock(WebhookVerificationError=ValueError)
+    message = {"type": "task.unknown", "data": {"task_id": "1", "result_id": "1"}}
+    library.Webhook.return_value.verify.side_effect = [message, ValueError]
+    page.run("def orbit_webhook", notify_operator=Mock())
+    with override_settings(ORBIT_WEBHOOK_SECRET="whsec_c2VjcmV0"):
+        equal([page["orbit_webhook"](RequestFactory().post("/")).status_code for _ in range(2)], [204, 401])
+    page["notify_operator"].assert_called_once_with("1")
+
+    ended(tasks.bounce.enqueue(), "FAILED")
+    with suppress(KeyboardInterrupt):  # The reader stops the program after its first line.
+        page.run("follow_events", print=Mock(side_effect=KeyboardInterrupt))
+    equal(orbit.get_task(page["print"].call_args.args[0].split()[1]).state, "FAILED")
+
+
+def workflow_patterns(page):
+    equal(ended(tasks.book.enqueue(1, "Hotel A")).result, {"booked": False})
+    (undecided := tasks.decide.enqueue("Hotel B")).signal("decision", "withdrawn")
+    equal(ended(undecided).result, {"booked": False})
+    equal(worker_lines("canceled Hotel", 2), "canceled Hotel A\ncanceled Hotel B\n")
+    polling = tasks.poll.enqueue(1)
+    eventually(lambda: sent(polling).state == "SCHEDULED", SECONDS)
+    contains([step.name for step in orbit.task_steps(polling.id)], "poll 0")

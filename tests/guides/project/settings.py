@@ -1,0 +1,28 @@
+"""The settings of a project with `NODE`, together with those that the guides show."""
+
+import os
+
+from base_settings import *  # noqa: F403
+from base_settings import OPTIONS, TASKS
+
+from tests.guides.examples import GUIDES, define, guide
+
+INSTALLED_APPS = ["orbit_sdk.contrib.django", "shop"]
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+TASKS["strict"] = TASKS["default"] | {
+    "OPTIONS": {
+        "NODE": OPTIONS["NODE"] | {"NAMESPACE": "strict", "BIND": os.environ["STRICT_BIND"]},
+        "POLICY": "STRICT",
+    }
+}
+
+queues, middleware = {"default", "imports", "work"}, ["shop.caller.restore_caller"]
+for path in sorted(GUIDES.glob("*.md")):
+    for code in guide(path.stem).programs:
+        if code.startswith("TASKS = "):
+            shown = define({}, path.stem, code)["TASKS"]["default"]
+            queues.update(shown.get("QUEUES", ()))
+            middleware += shown.get("OPTIONS", {}).get("MIDDLEWARE", ())
+            OPTIONS.update(shown.get("OPTIONS", {}) | {"NODE": OPTIONS["NODE"], "MIDDLEWARE": middleware})
+TASKS["default"]["QUEUES"] = sorted(queues)

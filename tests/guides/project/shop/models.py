@@ -1,0 +1,21 @@
+"""The models that the examples assume."""
+
+from django.db import models
+
+
+class Order(models.Model):
+    email = models.TextField(default="a@example.com")
+    total = models.IntegerField(default=50)
+    result_id = models.TextField()
+    payment = models.TextField()
+    receipt = models.TextField()
+
+    def __str__(self):
+        return self.email
+
+
+class Account(models.Model):
+    balance = models.IntegerField(default=0)
+
+    def __str__(self):
+        return str(self.balance)

@@ -21,10 +21,10 @@ Replies = list[dict[str, Any]]
 _REVOKING = ("revoke", "terminate", "revoke_by_stamped_headers")
 _RESTART = "Restart the worker with another {}"
 _ADVICE = {
-    "rate_limit": "Change the task's rate_limit, or run `orbit queue limits --start-rate`",
+    "rate_limit": "Change the task's rate_limit, or run `manage.py orbit_cli queue limits --start-rate`",
     "time_limit": "Change the task's time_limit, and restart the worker",
     "add_consumer": _RESTART.format("list of queues"),
-    "cancel_consumer": "Run `orbit queue pause`",
+    "cancel_consumer": "Run `manage.py orbit_cli queue pause`",
     **dict.fromkeys(("pool_grow", "pool_shrink", "autoscale"), _RESTART.format("--concurrency")),
     **dict.fromkeys(("shutdown", "pool_restart"), "Send SIGTERM to the worker"),
     "revoked": "Read AsyncResult(id).state, or search Orbit's admin site for the ID",

@@ -62,7 +62,11 @@ def check_ignored(app: Celery) -> Iterator[Warning]:
     for queue in configured_queues(app) if app.conf.task_queues else ():
         limits = [name for name in ("expires", "message_ttl", "max_length", "max_length_bytes") if getattr(queue, name)]
         for name in (*limits, *(queue.queue_arguments or ()), *(queue.consumer_arguments or ())):
-            hint = _HAS_PRIORITIES if name == "x-max-priority" else "Use a task's `expires`, or `orbit queue limits`."
+            hint = (
+                _HAS_PRIORITIES
+                if name == "x-max-priority"
+                else "Use a task's `expires`, or `manage.py orbit_cli queue limits`."
+            )
             yield _ignored(f"the argument {name!r} of the queue {queue.name!r}", _BROKER, hint)
     for name, hint in _UNSENT_SIGNALS.items():
         if getattr(signals, name).receivers:

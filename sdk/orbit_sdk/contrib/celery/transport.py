@@ -85,7 +85,9 @@ class Channel(virtual.Channel):
         return outside_event_loop(partial(reconnection.reconnecting, partial(revocations.purge, queue)))
 
     def queue_delete(self, queue: str, *args: object, **options: object) -> NoReturn:
-        raise unsupported("queue_delete()", f"To discard its tasks, run `orbit task cancel-all --queue {queue}`")
+        raise unsupported(
+            "queue_delete()", f"To discard its tasks, run `manage.py orbit_cli task cancel-all --queue {queue}`"
+        )
 
     def basic_consume(self, *args: object, **options: object) -> NoReturn:
         advice = "Run tasks with `celery worker`, and use Orbit's admin site instead of a monitor"

@@ -40,8 +40,9 @@ _ADVICE = (
     "its aliases. Otherwise, start a worker for it."
 )
 _REMOVAL = (
-    "If the task was deleted from the code, list its remaining runs with `orbit task list --state ready --handler "
-    "{handler}`, and cancel each with `orbit task cancel ID` or in Orbit's admin site."
+    "If the task was deleted from the code, list its remaining runs with `manage.py orbit_cli task list "
+    "--state ready --handler {handler}`, and cancel each with `manage.py orbit_cli task cancel ID` or in "
+    "Orbit's admin site."
 )
 
 _Kind = tuple[str, str, str]  # handler, version, queue id

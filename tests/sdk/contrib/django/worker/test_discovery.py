@@ -48,7 +48,7 @@ def test_a_worker_imports_only_what_the_outbox_names_also_if_another_process_sen
     with project.worker("--no-relay"):
         project.wait(lambda: "shop.billing.charge is UNKNOWN" in project.log())
     assert project.log().count("No worker runs shop.foreign.run in queue default") == 1
-    assert "`orbit task list --state ready --handler shop.foreign.run`" in project.log()
+    assert "`manage.py orbit_cli task list --state ready --handler shop.foreign.run`" in project.log()
     assert len(list(project.client.list_tasks())) == 3
 
     with project.worker():

@@ -17,7 +17,8 @@ TASKS["strict"] = TASKS["default"] | {
     }
 }
 
-queues, middleware = {"default", "imports", "work"}, ["shop.caller.restore_caller"]
+queues = {"default", "imports", "work"}
+middleware = ["orbit_sdk.contrib.sentry.report_to_sentry", "shop.caller.restore_caller"]
 for path in sorted(GUIDES.glob("*.md")):
     for code in guide(path.stem).programs:
         if code.startswith("TASKS = "):

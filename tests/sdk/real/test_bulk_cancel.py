@@ -84,3 +84,16 @@ def test_the_command_cancels_only_what_was_confirmed(node, orbit: OrbitClient, q
     assert capsys.readouterr().out == "2 tasks matched: 2 canceled\n"
     assert run(["--json", *command, "--yes"]) == 0
     assert json.loads(capsys.readouterr().out)["canceled"] == 1
+
+
+def test_a_dry_run_states_the_effects_that_its_count_leaves_out(node, orbit, queue: str, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("ORBIT_URL", node.url)
+    monkeypatch.setenv("ORBIT_CREDENTIALS_FILE", str(node.aged.path))
+    for options, expected in {
+        "--all --children": {"descendants", "outbox", "running"},
+        "--state READY": {"outbox"},
+        "--state RUNNING": {"running"},
+        f"--parent {submit(orbit, queue)}": {"running"},
+    }.items():
+        assert run(["task", "cancel-all", "--dry-run", *options.split()]) == 0
+        assert {"descendants", "outbox", "running"}.intersection(capsys.readouterr().err.split()) == expected

@@ -4,6 +4,7 @@ import asyncio
 import json
 import secrets
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -127,3 +128,20 @@ def test_a_task_that_resolves_itself_is_decided_only_on_request(undecided, capsy
     assert run([*FAIL_ALL, "--all", "--include-automatic"]) == 0
     assert undecided.get_task(task.task_id).state == "FAILED"
     assert run([*FAIL_ALL, "--all"]) == 0
+
+
+def test_the_question_leaves_out_the_tasks_that_will_be_skipped(node, orbit, queue, make_unknown, monkeypatch, capsys):
+    monkeypatch.setenv("ORBIT_URL", node.url)
+    monkeypatch.setenv("ORBIT_CREDENTIALS_FILE", str(node.aged.path))
+    make_unknown(orbit, queue, 3)
+    plain, interrupted, automatic = orbit.list_unknown_tasks(queue=queue)
+    listed, questions = [plain, replace(interrupted, has_open_step=True), replace(automatic, needs_operator=False)], []
+    monkeypatch.setattr(OrbitClient, "list_unknown_tasks", lambda self, **filters: listed)
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr(unknown, "confirm", lambda question, err: questions.append(question))
+
+    assert run(["task", "reconcile-all", "--all", "--decision", "succeeded", "--reason", "checked"]) == 1
+
+    assert questions == ["Resolve 1 task as SUCCEEDED?"]
+    assert f"{automatic.task_id} would be skipped" in capsys.readouterr().err
+    orbit.reconcile_tasks({task.task_id: task.revision for task in listed}, "SUCCEEDED", "other tests share the node")

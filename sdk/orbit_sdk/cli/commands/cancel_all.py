@@ -1,6 +1,7 @@
 """`orbit task cancel-all`: cancel every unfinished task that matches a filter."""
 
 import sys
+from collections.abc import Iterator
 from dataclasses import asdict
 from datetime import datetime
 from typing import Annotated, Any
@@ -60,11 +61,12 @@ def cancel_all(
     if dry_run or not yes:
         with session.spinner("counting"):
             counted = session.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
+        for effect in _other_effects(state, children=children, has_parent=parent is not None):
+            session.warn(effect)
         if dry_run:
             session.show(f"{_tasks(counted.matched)} would be canceled", data=_as_json(counted))
             return
-        descendants = ", including descendants" if children else ""
-        if not confirm(f"Cancel {_tasks(counted.matched)}{descendants}, and any still in an outbox?", err=True):
+        if not confirm(f"Cancel {_tasks(counted.matched)}?", err=True):
             session.warn("nothing was canceled")
             raise Exit(ExitCode.REFUSED)
         filters["created_to"] = counted.created_to  # tasks accepted during the prompt were not confirmed
@@ -79,6 +81,17 @@ def cancel_all(
     for task_id in result.refused:
         session.warn(f"{task_id} was not canceled: a descendant is in a queue that the credential cannot access")
     raise Exit(ExitCode.REFUSED if result.refused else ExitCode.OK)
+
+
+def _other_effects(states: list[TaskState] | None, *, children: bool, has_parent: bool) -> Iterator[str]:
+    """What the count of matching tasks does not tell."""
+    if children:
+        yield "descendants would be canceled too, and are not counted unless they match"
+    # Children do not pass through an outbox, and no task arrives in a later state than READY.
+    if not has_parent and (not states or {TaskState.SCHEDULED, TaskState.READY}.intersection(states)):
+        yield "matching tasks that are still in an outbox would be canceled too, and are not counted"
+    if not states or TaskState.RUNNING in states:
+        yield "running tasks would be asked to stop, and may still finish"
 
 
 def _can_ask() -> bool:

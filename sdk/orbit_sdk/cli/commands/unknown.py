@@ -61,10 +61,11 @@ def reconcile_all(
     if open_steps := sum(task.has_open_step for task in tasks):
         effects = {Decision.SUCCEEDED: "they are skipped", Decision.RETRY: "that step runs again"}
         session.warn(f"tasks with an open step: {open_steps}; {effects.get(decision, 'a replay runs that step again')}")
-    if dry_run:
-        _show_groups(tasks)
+    if dry_run or (tasks and not yes):
         for task in left_out:
             session.warn(f"{task.task_id} would be skipped: {task.message}")
+    if dry_run:
+        _show_groups(tasks)
         return
     if tasks and not yes:
         _confirm(tasks, decision)
@@ -109,7 +110,11 @@ def _select(
 def _confirm(tasks: Sequence[UnknownTask], decision: Decision) -> None:
     if not session.json:
         _show_groups(tasks)
-    count = "1 task" if len(tasks) == 1 else f"{len(tasks)} tasks"
+    resolvable = sum(decision != Decision.SUCCEEDED or not task.has_open_step for task in tasks)
+    count = "1 task" if resolvable == 1 else f"{resolvable} tasks"
+    if decision != Decision.SUCCEEDED:
+        canceled = ", or possibly if its cancellation was requested" if decision == Decision.RETRY else ""
+        session.warn(f"a task is skipped if its worker has since reported success{canceled}")
     if not confirm(f"Resolve {count} as {decision}?", err=True):
         session.warn("nothing was resolved")
         raise Exit(ExitCode.REFUSED)

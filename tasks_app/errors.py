@@ -26,7 +26,16 @@ class OrbitError(Exception):
         self.message = message or self.default_message
         self.details: list[Detail] = list(details)
         self.retry_after_ms = self.default_retry_after_ms if retry_after_ms is None else retry_after_ms
+        self.parts: Sequence[OrbitError] = ()  # the errors that `combined` has joined
         super().__init__(self.message)
+
+    @classmethod
+    def combined(cls, errors: Sequence[Self]) -> Self:
+        """One error with the messages and the details of all these."""
+        details = [detail for error in errors for detail in error.details]
+        whole = cls(". Also, ".join(error.message for error in errors), details=details)
+        whole.parts = errors
+        return whole
 
     @classmethod
     def about(cls, field: str, reason: str, message: str | None = None, **variables: Any) -> Self:

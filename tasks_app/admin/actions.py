@@ -77,10 +77,11 @@ class ActionForm(forms.Form):
 
     def add_domain_error(self, error: OrbitError) -> None:
         """Shows the error at the visible field that it names, or above the form."""
-        named = str(error.details[0].get("field", "")) if error.details else ""
-        name = self.domain_fields.get(named, named)
-        is_visible = name in self.fields and not self[name].is_hidden
-        self.add_error(name if is_visible else None, error_messages.explain(error))
+        for part in error.parts or [error]:
+            named = str(part.details[0].get("field", "")) if part.details else ""
+            name = self.domain_fields.get(named, named)
+            is_visible = name in self.fields and not self[name].is_hidden
+            self.add_error(name if is_visible else None, error_messages.explain(part))
 
 
 class ReasonForm(ActionForm):

@@ -23,6 +23,7 @@ MESSAGES: Final = (
     gettext_noop("a running worker declares the plan; remove it from the code, or stop the workers and wait a minute"),
     gettext_noop("a connected worker serves the queue; stop it, or restart it without the queue"),
     gettext_noop("the plan %(name)s submits to the queue; delete the plan or change its queue"),
+    gettext_noop("other plans submit to the queue too (%(count)s)"),
     gettext_noop("the queue has unfinished tasks; wait for them, or cancel or resolve them"),
     gettext_noop("the queue has dead letters; replay or dismiss them"),
     gettext_noop("a plan with this name already exists"),

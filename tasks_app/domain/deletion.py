@@ -3,6 +3,8 @@
 Both lock the namespace first, as does every change to the queue that a plan submits to.
 """
 
+from collections.abc import Iterator
+
 from django.db.models import F
 
 from tasks_app.databases.index_hints import using_index
@@ -51,35 +53,43 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
         queue = queues.get(caller, queue_id)
         if queue.deleted_at is not None:
             return queue
-        _require_no_plan(caller, queue)
+        objections = list(_plans_in_the_way(caller, queue))
         queue = queues.get(caller, queue_id, lock=True)
-        _require_empty(queue)
+        objections += _tasks_in_the_way(queue)
         if has_worker:
             message = "a connected worker serves the queue; stop it, or restart it without the queue"
-            raise FailedPrecondition.about("queue_id", "has a connected worker", message)
+            objections.append(FailedPrecondition.about("queue_id", "has a connected worker", message))
+        if objections:
+            raise FailedPrecondition.combined(objections)
         return queues.mark_deleted(tx, queue, actor=actor, reason=reason)
 
     return run_idempotent_transaction(run)
 
 
-def _require_no_plan(caller: Principal, queue: Queue) -> None:
+def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecondition]:
     """A paused plan counts, because it can be resumed. The sync that brings back a removed one checks its queue."""
     in_use = Plan.objects.filter(namespace_id=queue.namespace_id, deleted_at=None, removed=False)
     active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
+    submitting = []
     for plan_id, name, raw in active.values_list("plan_id", "plan__name", "definition"):
         definition = plans.read_stored(raw)
         if definition is not None and definition.task.queue_id == queue.queue_id:
-            shown = name if caller.may(Action.PLANS_READ) else plan_id
-            message = f"the plan {shown} submits to the queue; delete the plan or change its queue"
-            raise FailedPrecondition.about("queue_id", "is used by a plan", message, plan_id=plan_id)
+            submitting.append((plan_id, name))
+    if submitting:
+        plan_id, name = min(submitting)
+        shown = name if caller.may(Action.PLANS_READ) else plan_id
+        message = f"the plan {shown} submits to the queue; delete the plan or change its queue"
+        yield FailedPrecondition.about("queue_id", "is used by a plan", message, plan_id=plan_id)
+    if len(submitting) > 1:  # There may be thousands, so they are only counted.
+        yield FailedPrecondition(f"other plans submit to the queue too ({len(submitting) - 1})")
 
 
-def _require_empty(queue: Queue) -> None:
+def _tasks_in_the_way(queue: Queue) -> Iterator[FailedPrecondition]:
     """The queue must be locked. A transaction that adds or ends a task updates the queue's counter under that lock."""
     if queue.unfinished:
         message = "the queue has unfinished tasks; wait for them, or cancel or resolve them"
-        raise FailedPrecondition.about("queue_id", "has unfinished tasks", message, current=queue.unfinished)
+        yield FailedPrecondition.about("queue_id", "has unfinished tasks", message, current=queue.unfinished)
     dead_letters = Task.objects.filter(namespace_id=queue.namespace_id, attention="DEAD", queue_id=queue.queue_id)
     if using_index(dead_letters, "task_needing_attention").exists():
         message = "the queue has dead letters; replay or dismiss them"
-        raise FailedPrecondition.about("queue_id", "has dead letters", message)
+        yield FailedPrecondition.about("queue_id", "has dead letters", message)

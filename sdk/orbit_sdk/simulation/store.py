@@ -208,10 +208,13 @@ class Store:
         queue = self.queue(queue_id)
         self.run_maintenance()
         tasks = [task for task in self.tasks.values() if task.queue_id == queue_id]
+        objections = []
         if any(task.state not in ENDS for task in tasks):
-            raise Refused("FAILED_PRECONDITION", "the queue has unfinished tasks", field="queue_id")
+            objections.append("the queue has unfinished tasks")
         if any(map(self.is_dead, tasks)):
-            raise Refused("FAILED_PRECONDITION", "the queue has dead letters", field="queue_id")
+            objections.append("the queue has dead letters")
+        if objections:
+            raise Refused("FAILED_PRECONDITION", ". Also, ".join(objections), field="queue_id")
         if queue.deleted_at is None:
             queue.deleted_at = queue.updated_at = self.now()
             queue.revision += 1

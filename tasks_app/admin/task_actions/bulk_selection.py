@@ -25,7 +25,7 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.labels import state_label
 from tasks_app.admin.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
-from tasks_app.admin.task_actions.outbox_selection import cancel_on_arrival
+from tasks_app.admin.task_actions.outbox_selection import cancel_on_arrival, covers_outboxes
 from tasks_app.admin.tenant_scope import application_ids, namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
@@ -36,13 +36,14 @@ from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime
 from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN
 from tasks_app.models import BulkVerb, Child, Handler, Queue, Task
-from tasks_app.states import REPLAYABLE, Steps, TaskState
+from tasks_app.states import REPLAYABLE, RetryMode, Steps, TaskState
 
 FORM_TASKS_MAX: Final = 5000  # the most task IDs that a form carries
 FORM_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
 SALT: Final = "orbit.admin.bulk"
 SAMPLES_SHOWN: Final = 25
 GROUPS_SHOWN_MAX: Final = 20
+_RISK_COLUMNS: Final = ("steps", "retry_mode", "attempts")
 _CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
 
 
@@ -214,7 +215,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection
     ) -> HttpResponse:
         is_cancel = form.verb is BulkVerb.CANCEL
-        columns = ("queue_id", "handler_id", "state", *(() if is_cancel else ("error_code", "steps")))
+        columns = ("queue_id", "handler_id", "state", *(() if is_cancel else ("error_code", *_RISK_COLUMNS)))
         task_ids = [task_id for task_id, _revision in selection.revisions]
         rows, samples = read_selected(request, task_ids, *columns)
         if selection.query is None:
@@ -223,7 +224,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             # The time limit is left out here, so that an index alone can count a backlog.
             counted = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
             counts = Counter({tuple(group): tasks for *group, tasks in counted})
-        groups, interrupted = (counts, 0) if is_cancel else _without_steps(counts)
+        groups, interrupted, unsafe = (counts, 0, 0) if is_cancel else _without_risks(counts)
         shown = groups.most_common(GROUPS_SHOWN_MAX)
         context = {
             "form": form,
@@ -236,6 +237,8 @@ class BulkSelectionPages(OrbitModelAdmin):
             "samples": samples,
             "other_children": _count_other_children(task_ids) if is_cancel else 0,
             "interrupted": interrupted if form.verb is BulkVerb.REPLAY else 0,
+            "unsafe": unsafe if form.verb is BulkVerb.REPLAY else 0,
+            "covers_outboxes": is_cancel and covers_outboxes(request),
             "listing": listing,
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
         }
@@ -263,12 +266,20 @@ def _queue_ids(request: HttpRequest) -> list[str]:
     return list(Queue.objects.filter(namespace_id__in=namespace_ids(request)).values_list("queue_id", flat=True))
 
 
-def _without_steps(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any, ...]], int]:
-    """Merges groups that differ only in their last column, `steps`. Also counts the tasks with an interrupted step."""
+def _without_risks(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any, ...]], int, int]:
+    """Merges groups that differ only in `_RISK_COLUMNS`.
+
+    Also counts the tasks with an interrupted step, and those that have run without being safe to retry.
+    """
     groups: Counter[tuple[Any, ...]] = Counter()
-    for (*group, _steps), tasks in counts.items():
+    interrupted = unsafe = 0
+    for (*group, steps, retry_mode, attempts), tasks in counts.items():
         groups[tuple(group)] += tasks
-    return groups, sum(tasks for (*_group, steps), tasks in counts.items() if steps == Steps.OPEN)
+        if steps == Steps.OPEN:
+            interrupted += tasks
+        elif attempts and retry_mode != RetryMode.SAFE and steps < Steps.RECORDED:
+            unsafe += tasks
+    return groups, interrupted, unsafe
 
 
 def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:

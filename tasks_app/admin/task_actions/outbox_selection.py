@@ -13,15 +13,29 @@ from tasks_app.domain.tasks.standing_cancels import Criteria, Order
 from tasks_app.instants import US_PER_SECOND
 
 _NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}
+_ARRIVAL_FILTERS: Final = {
+    "namespace__namespace_id__exact",
+    "queue__queue_id__exact",
+    "state__exact",
+    "urgency",
+    "made",
+    "created_from",
+    "created_before",
+    "handler_name",
+    "fairness_key",
+}
+
+
+def covers_outboxes(request: HttpRequest) -> bool:
+    """False if one of the task list's filters, such as a search, applies only to accepted tasks."""
+    return _filters(request).keys() <= _ARRIVAL_FILTERS
 
 
 def cancel_on_arrival(request: HttpRequest, *, before: int, actor: Actor, reason: str) -> None:
-    """Stores the task list's filters, unless one of them, such as a search, applies only to accepted tasks."""
-    given = {
-        name: list(filter(None, values))
-        for name, values in request.GET.lists()
-        if any(values) and name not in _NOT_FILTERS
-    }
+    """Stores the task list's filters, if they cover outboxes."""
+    if not covers_outboxes(request):
+        return
+    given = _filters(request)
     chosen_namespaces = given.pop("namespace__namespace_id__exact", None)
     queue_ids = given.pop("queue__queue_id__exact", None)
     states, priorities, periods = (given.pop(name, None) for name in ("state__exact", "urgency", "made"))
@@ -37,7 +51,13 @@ def cancel_on_arrival(request: HttpRequest, *, before: int, actor: Actor, reason
         fairness_key=filters.pop("fairness_key", None),
         enqueued_from=start,
     )
-    if filters:
-        return
     namespaces = [one for one in namespace_ids(request) if chosen_namespaces is None or one in chosen_namespaces]
     standing_cancels.store(namespaces, Order(before if end is None else min(before, end), criteria, actor, reason))
+
+
+def _filters(request: HttpRequest) -> dict[str, list[str]]:
+    return {
+        name: list(filter(None, values))
+        for name, values in request.GET.lists()
+        if any(values) and name not in _NOT_FILTERS
+    }

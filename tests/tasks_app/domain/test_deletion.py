@@ -118,6 +118,19 @@ def test_a_dead_letter_keeps_its_queue_until_it_is_dismissed(tenant: Tenant):
     assert delete_queue(tenant).deleted_at
 
 
+def test_a_refusal_states_everything_that_keeps_the_queue(tenant: Tenant):
+    f.in_state(tenant, TaskState.FAILED)
+    f.submit(tenant)
+    for name in "abc":
+        make(tenant, name)
+    open_session(tenant)
+
+    with f.refused(FailedPrecondition, r"the plan .*other plans .*\(2\).*unfinished.*dead letters.*worker") as refusal:
+        delete_queue(tenant)
+
+    assert len(refusal.value.details) == 4
+
+
 def test_no_plan_can_submit_to_a_deleted_queue(tenant: Tenant):
     plan = make(tenant)
     plans.pause(tenant.principal, plan.pk, note=None, actor=SYSTEM)

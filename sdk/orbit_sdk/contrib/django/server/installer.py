@@ -30,8 +30,8 @@ LINKED_NAMES = ("bin", "lib", "lib64", "pyvenv.cfg")
 
 def install_server(python: Path, requirement: str) -> None:
     """Make `python` run the server that `requirement` names, or leave it as it is. Raises ConfigError and OSError."""
-    if python.parent.name != "bin" or python.name not in ("python", "python3"):
-        raise ConfigError(f'NODE["PYTHON"] must end with /bin/python to be created, but it is {python}')
+    if objection := objection_to_python(python):
+        raise ConfigError(objection)
     folder = python.parents[1].resolve()
     with _owning(folder):
         current, build = folder / "current", folder / f"build-{uuid.uuid4().hex[:8]}"
@@ -46,17 +46,25 @@ def install_server(python: Path, requirement: str) -> None:
             shutil.rmtree(unused)
 
 
-@contextmanager
-def _owning(folder: Path) -> Iterator[None]:
-    """Wait for any other installation in the folder. Refuses a folder with somebody else's files."""
-    import fcntl  # Windows lacks it, and imports this module too.
-
-    folder.mkdir(parents=True, exist_ok=True)
-    if any(folder.iterdir()) and not (folder / LOCK_FILE).exists():
-        raise ConfigError(
+def objection_to_python(python: Path) -> str:
+    """Why this Python cannot be created, or an empty string. Raises OSError."""
+    if python.parent.name != "bin" or python.name not in ("python", "python3"):
+        return f'NODE["PYTHON"] must end with /bin/python to be created, but it is {python}'
+    folder = python.parents[1].resolve()
+    if folder.is_dir() and any(folder.iterdir()) and not (folder / LOCK_FILE).exists():
+        return (
             f'{folder} contains files that orbit_install did not create. Choose a new directory for NODE["PYTHON"], '
             f"or install version {VERSION} of the server there yourself"
         )
+    return ""
+
+
+@contextmanager
+def _owning(folder: Path) -> Iterator[None]:
+    """Wait for any other installation in the folder."""
+    import fcntl  # Windows lacks it, and imports this module too.
+
+    folder.mkdir(parents=True, exist_ok=True)
     with (folder / LOCK_FILE).open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         (folder / ".gitignore").write_text("*\n")

@@ -2,14 +2,15 @@
 
 import sys
 from argparse import ArgumentParser
+from collections.abc import Iterator
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import derived_database
-from orbit_sdk.contrib.django.server.installer import install_server
-from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.server.installer import install_server, objection_to_python
+from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.package_source import (
     NoServerSource,
     find_server_source,
@@ -40,9 +41,6 @@ class Command(BaseCommand):
         try:
             with exit_on_stop_signal():
                 self._install(backend, source, extra)
-        except NoServerSource as reason:
-            advice = "Give this command the server's wheel, a checkout or a git URL. Orbit is not on a package index"
-            raise CommandError(f"cannot find Orbit's server: {reason}. {advice}", returncode=2) from None
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
         except OSError as error:
@@ -53,16 +51,28 @@ class Command(BaseCommand):
         if backend is None:
             raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
         node = node_options(backend.options)
-        if node is None or node.python is None:
-            raise ConfigError(
-                f'TASKS[{alias!r}] has no NODE["PYTHON"] in its OPTIONS. Set it to the Python to create, such as '
-                '".orbit-server/bin/python". Without NODE, `manage.py orbit` installs a development server itself'
-            )
-        if not node.is_embedded:
-            raise ConfigError(f'TASKS[{alias!r}] runs no server: it has NODE["URL"] but no NODE["DATABASE_URL"]')
-        source = find_server_source() if location is None else given_server_source(location)
+        objections = list(_objections_to_node(alias, node))
+        try:
+            source = find_server_source() if location is None else given_server_source(location)
+        except NoServerSource as reason:
+            advice = "Give this command the server's wheel, a checkout or a git URL. Orbit is not on a package index"
+            objections.append(f"cannot find Orbit's server: {reason}. {advice}")
+        if objections or node is None or node.python is None:
+            raise ConfigError(".\nAlso, ".join(objections))
         requirement = source.requirement(server_extras(node.database_url or derived_database().vendor, *extras))
         self.stdout.write(f"orbit: installing {requirement}")
         self.stdout.flush()
         install_server(node.python, requirement)
         self.stdout.write(f"orbit: {node.python} has version {VERSION} of the server; (re)start `manage.py orbit`")
+
+
+def _objections_to_node(alias: str, node: NodeOptions | None) -> Iterator[str]:
+    if node is None or node.python is None:
+        yield (
+            f'TASKS[{alias!r}] has no NODE["PYTHON"] in its OPTIONS. Set it to the Python to create, such as '
+            '".orbit-server/bin/python". Without NODE, `manage.py orbit` installs a development server itself'
+        )
+    elif objection := objection_to_python(node.python):
+        yield objection
+    if node is not None and not node.is_embedded:
+        yield f'TASKS[{alias!r}] runs no server: it has NODE["URL"] but no NODE["DATABASE_URL"]'

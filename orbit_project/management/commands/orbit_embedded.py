@@ -16,15 +16,17 @@ the parent sends one line of JSON:
     old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
     burst       whether the node must catch up on its maintenance before it stops
     last_sent   the id of the newest task in the outbox, if the parent understands the line `restored`
+    obstacles   whether the parent understands the lines `obstacle` and `restored-copy`
 
 The node sends these lines. It stops when the socket is shut down or the parent dies.
 
     alive         every second; once the node serves, only if its event loop responds
     migrating …   before each migration, with its number, the total and its name
     migrated N    after the last of N migrations
+    obstacle …    a JSON string for each reason why the node cannot serve; the parent adds its own, and refuses it
     database ID   after migrating; the node does nothing more until the parent answers with an empty line
     copy ID       in its place, if the database is a copy; the answer confirms it
-    restored ID   in its place, if the database has lost the task `last_sent`
+    restored ID   in its place, if the database has lost the task `last_sent`; `restored-copy ID` for such a copy
     ready         when it accepts requests
     login_refused with the database's message as JSON, if it keeps refusing the login; the parent should exit
 """
@@ -61,9 +63,9 @@ from tasks_app.databases.login_watch import lasting_refusal, watch_login
 from tasks_app.databases.pool import pooling
 from tasks_app.domain import audit
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
-from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, require_own_namespace
-from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.domain.tenants.project_credentials import objections_to_project, renewal, set_up_project
+from tasks_app.domain.tenants.project_outboxes import ProjectOutbox
+from tasks_app.domain.upkeep.copies import UNFINISHED_RECOVERY, CopyGuard, is_recovering
 from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
 from tasks_app.models import Application
@@ -122,18 +124,21 @@ def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
     guard = CopyGuard(setup.get("old_keys", ()), adopts="tenant" in setup)
     own_id = database_id()
     is_copy = guard.is_copy()
-    if not is_copy and (outbox := _outbox(setup)):  # This comes first, or the project would record the database.
-        tenant = setup["tenant"]
-        with as_command_errors():
-            require_own_namespace(tenant["application"], tenant["namespace"], outbox, tenant["tokens"])
+    is_restored = bool(setup.get("last_sent")) and has_lost(setup["last_sent"])
+    obstacles = _obstacles(setup, is_copy=is_copy)  # These come first, or the project would record the database.
+    if obstacles and not setup.get("obstacles"):
+        raise CommandError("\n".join(obstacles))
+    for obstacle in obstacles:
+        parent.report_obstacle(obstacle)
     if is_copy:
         if "old_keys" not in setup:
             raise CommandError(
                 f"the database is a copy; to use it, run `manage.py orbit_server orbit_confirm_copy {own_id}`"
             )
-        parent.wait_for_admission(f"copy {own_id}")
+        kind = "restored-copy" if is_restored and setup.get("obstacles") else "copy"
+        parent.wait_for_admission(f"{kind} {own_id}")
         guard.confirm(own_id)
-    elif setup.get("last_sent") and has_lost(setup["last_sent"]):
+    elif is_restored:
         parent.wait_for_admission(f"restored {own_id}")
     elif setup.get("reports"):
         parent.wait_for_admission(f"database {own_id}")
@@ -153,6 +158,19 @@ def _explaining_failure(parent: "Parent", *, is_restart: bool) -> Iterator[None]
         if isinstance(error, OperationalError):
             raise CommandError(f"the database cannot be used: {safe_message(error)}") from None
         raise
+
+
+def _obstacles(setup: dict[str, Any], *, is_copy: bool) -> list[str]:
+    """What would stop a production node even if its database were confirmed."""
+    if "tenant" not in setup:
+        return []
+    tenant = setup["tenant"]
+    outbox = None if is_copy else _outbox(setup)  # Confirming a copy releases its namespaces.
+    with as_command_errors():
+        found = objections_to_project(
+            tenant["application"], tenant["namespace"], tenant["policy"], tenant["tokens"], outbox
+        )
+        return [*found, UNFINISHED_RECOVERY] if is_recovering() else found
 
 
 def _outbox(setup: dict[str, Any]) -> ProjectOutbox | None:
@@ -196,6 +214,9 @@ class Parent:
     def wait_for_admission(self, report: str) -> None:
         self._send(report)
         self._admitted.wait()
+
+    def report_obstacle(self, obstacle: str) -> None:
+        self._send(f"obstacle {json.dumps(obstacle)}")
 
     def report_progress(self, line: str) -> None:
         if self._shows_progress:

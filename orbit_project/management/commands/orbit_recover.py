@@ -19,7 +19,7 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.lost_tasks import Entry
 from tasks_app.domain.recovery.period import Fate
-from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, require_own_namespace
+from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, objection_to_outbox
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.instants import format_rfc3339, from_datetime, parse_rfc3339
 from tasks_app.management import arguments
@@ -72,17 +72,30 @@ class Command(BaseCommand):
         if options["resume"] and (again or stopped_at is not None or options["outbox"]):
             raise CommandError("--resume cannot be combined with --again, --stopped-at or --outbox", returncode=2)
         with arguments.as_command_errors():
-            _require_backup()
-            _require_database_of_project(options["database_id"], options["project_copy_id"])
+            objections = list(_objections_to_backup(options["database_id"]))
+            if objections:  # The other checks would describe the wrong database, or cannot read it.
+                _refuse([*objections, *_objections_to_stop(stopped_at, last=None)])
+            is_copy = CopyGuard().is_copy()
+            if not is_copy:
+                objections += _objections_to_project(options["project_copy_id"])
             if options["resume"]:
+                _refuse(objections)
                 self.stdout.write(f"Queues resumed: {recovery.resume()}")
                 return
-            if stopped_at is not None:
-                _require_possible_stop(stopped_at)
+            objections += _objections_to_stop(stopped_at, last=Attempt.objects.order_by("pk").last())
             outboxes = [(config.namespace, Outbox(config).export()) for config in settings.ORBIT.outboxes]
             outboxes += [(namespace, _read_file(path)) for namespace, path in options["outbox"]]
-            lost = [entry for outbox in outboxes for entry in lost_tasks.missing(_entries(*outbox))]
+            lost: list[Entry] = []
+            for outbox in outboxes:
+                try:
+                    lost += lost_tasks.missing(_entries(*outbox))
+                except CommandError as objection:
+                    objections.append(objection)
+            _refuse(objections)
             report = recovery.recover(lost, stopped_at=stopped_at, again=again, dry_run=dry_run)
+        if is_copy:
+            copies = "Orbit's database and the project's" if options["project_copy_id"] else "Orbit's database"
+            self.stdout.write(f"Copies that the recovery confirms: {copies}. The original must no longer be in use.")
         self.stdout.write("\n".join(_lines(report, [namespace for namespace, _ in outboxes], dry_run=dry_run)))
         if report.failures:
             raise CommandError("\n  ".join(["these cannot be recovered:", *report.failures]), returncode=3)
@@ -107,38 +120,49 @@ def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -
         yield "The queues are paused. Start Orbit, repeat those changes, and then run `orbit_recover --resume`."
 
 
-def _require_backup() -> None:
+def _refuse(objections: Sequence[CommandError]) -> None:
+    """Raises the objections, if there are any, as one error with the exit status of the first."""
+    if objections:
+        raise CommandError(".\nAlso, ".join(map(str, objections)), returncode=objections[0].returncode)
+
+
+def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
     executor = MigrationExecutor(connection)
     is_migrated = not executor.migration_plan(executor.loader.graph.leaf_nodes())
     if executor.loader.applied_migrations and not is_migrated:
         advice = "run the server's manage.py migrate (in a Django project, manage.py orbit_server migrate)"
-        raise CommandError(f"the backup is from an earlier release; {advice}", returncode=2)
-    if not is_migrated or not Namespace.objects.exists():
-        raise CommandError("the database is empty; load the backup first", returncode=2)
-
-
-def _require_database_of_project(database_id: str | None, project_copy_id: str | None) -> None:
-    if database_id is not None and not DatabaseIdentity.objects.filter(database_id=database_id).exists():
+        yield CommandError(f"the backup is from an earlier release; {advice}", returncode=2)
+    elif not is_migrated or not Namespace.objects.exists():
+        yield CommandError("the database is empty; load the backup first", returncode=2)
+        return
+    has_id = is_migrated or DatabaseIdentity._meta.db_table in connection.introspection.table_names()
+    if database_id is not None and has_id and not DatabaseIdentity.objects.filter(database_id=database_id).exists():
         message = f"this is not the project's Orbit database {database_id}; check NODE and the backup that you loaded"
-        raise CommandError(message, returncode=2)
-    if project_copy_id is not None and not CopyGuard().is_copy():
-        raise CommandError(
+        yield CommandError(message, returncode=2)
+
+
+def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError]:
+    """These protect an original of Orbit's database from a project in another environment."""
+    if project_copy_id is not None:
+        yield CommandError(
             "the project's database is a copy, but Orbit's is not. Check that NODE does not lead to the original's "
             f"Orbit database, run `manage.py orbit_confirm_database {project_copy_id}`, and repeat this command",
             returncode=2,
         )
-    if OUTBOX_VARIABLE in os.environ and not CopyGuard().is_copy():
+    if OUTBOX_VARIABLE in os.environ:
         application, namespace, fingerprint = json.loads(os.environ[OUTBOX_VARIABLE])
-        require_own_namespace(application, namespace, ProjectOutbox(fingerprint))
+        if objection := objection_to_outbox(application, namespace, ProjectOutbox(fingerprint)):
+            yield CommandError(objection)
 
 
-def _require_possible_stop(stopped_at: int) -> None:
+def _objections_to_stop(stopped_at: int | None, last: Attempt | None) -> Iterator[CommandError]:
+    if stopped_at is None:
+        return
     if stopped_at > (now_us := database_now_us()):
-        raise CommandError(f"--stopped-at must not be in the future: it is {format_rfc3339(now_us)}", returncode=2)
-    last = Attempt.objects.order_by("pk").last()
-    if last is not None and from_datetime(last.started_at) > stopped_at:
+        yield CommandError(f"--stopped-at must not be in the future: it is {format_rfc3339(now_us)}", returncode=2)
+    elif last is not None and from_datetime(last.started_at) > stopped_at:
         message = f"--stopped-at is too early: a task started at {format_rfc3339(last.started_at)}"
-        raise CommandError(message, returncode=2)
+        yield CommandError(message, returncode=2)
 
 
 def _entries(name: str, exported: Iterable[ExportedEntry]) -> Iterator[Entry]:

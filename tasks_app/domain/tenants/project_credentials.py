@@ -24,7 +24,7 @@ from tasks_app.domain.tenants.credentials import (
     issue_credential,
     token_digest,
 )
-from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, require_own_namespace
+from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, objection_to_outbox
 from tasks_app.errors import FailedPrecondition
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import Application, Credential, Namespace
@@ -55,23 +55,35 @@ def set_up_project(
         application_id, _ = applications.ensure_application(tx, application, actor=actor)
         settings = NamespaceSettings(environment="production", policy=Policy(policy))
         namespace_id = applications.ensure_namespace(tx, application_id, namespace, settings, actor=actor)
+        if objections := objections_to_project(application, namespace, policy, tokens, outbox):
+            raise FailedPrecondition("\n".join(objections))
         if outbox is not None:
-            require_own_namespace(application, namespace, outbox, tokens)
             Namespace.objects.filter(namespace_id=namespace_id).update(outbox=outbox.fingerprint)
-        actual = Namespace.objects.get(namespace_id=namespace_id).policy
-        if actual != policy:
-            advice = 'set OPTIONS["POLICY"] to it, or name a new namespace in NODE["NAMESPACE"]'
-            raise FailedPrecondition(f"the namespace {namespace} has the policy {actual}; {advice}")
-        listed = [_credential(tx, namespace_id, token, actor) for token in tokens]
-        current = listed[0]
-        if current.revoked_at is not None or current.rotated_to is not None:
-            raise FailedPrecondition(
-                f"the project's credential {current.credential_id} was revoked or rotated. "
-                'To get a new one, change SECRET_KEY or set a new NODE["SECRET_KEY"]'
-            )
+        for token in tokens:
+            _ensure_credential(tx, namespace_id, token, actor)
         _keep_only(tx, namespace_id, tokens, actor)
 
     run_creating(run)
+
+
+def objections_to_project(
+    application: str, namespace: str, policy: str, tokens: Sequence[str], outbox: ProjectOutbox | None
+) -> list[str]:
+    """Every reason for which `set_up_project` would refuse. Changes nothing."""
+    found = []
+    if outbox is not None and (objection := objection_to_outbox(application, namespace, outbox, tokens)):
+        found.append(objection)
+    row = Namespace.objects.filter(application__name=application, name=namespace).first()
+    if row is not None and row.policy != policy:
+        advice = 'set OPTIONS["POLICY"] to it, or name a new namespace in NODE["NAMESPACE"]'
+        found.append(f"the namespace {namespace} has the policy {row.policy}; {advice}")
+    current = Credential.objects.filter(token_digest=token_digest(tokens[0])).first()
+    if current is not None and (current.revoked_at is not None or current.rotated_to is not None):
+        found.append(
+            f"the project's credential {current.credential_id} was revoked or rotated. "
+            'To get a new one, change SECRET_KEY or set a new NODE["SECRET_KEY"]'
+        )
+    return found
 
 
 def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:
@@ -90,9 +102,8 @@ def is_in_use_by_project(credential: Credential) -> bool:
     return credential.expires_at is None and is_derived(credential)
 
 
-def _credential(tx: Tx, namespace_id: str, token: str, actor: Actor) -> Credential:
-    rows = Credential.objects.filter(token_digest=token_digest(token))
-    if not rows.exists():
+def _ensure_credential(tx: Tx, namespace_id: str, token: str, actor: Actor) -> None:
+    if not Credential.objects.filter(token_digest=token_digest(token)).exists():
         issue_credential(
             tx,
             namespace_id=namespace_id,
@@ -102,7 +113,6 @@ def _credential(tx: Tx, namespace_id: str, token: str, actor: Actor) -> Credenti
             name=DERIVED_NAME,
             token=token,
         )
-    return rows.get()
 
 
 def _keep_only(tx: Tx, namespace_id: str, tokens: Sequence[str], actor: Actor) -> None:

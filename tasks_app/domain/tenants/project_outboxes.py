@@ -11,7 +11,6 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.credentials import derived_credentials, token_digest
-from tasks_app.errors import FailedPrecondition
 from tasks_app.models import Namespace
 from tasks_app.shared.fingerprints import Fingerprint
 
@@ -24,16 +23,17 @@ class ProjectOutbox:
     is_new: bool = False  # whether the project has no record of having used the namespace
 
 
-def require_own_namespace(application: str, namespace: str, outbox: ProjectOutbox, tokens: Sequence[str] = ()) -> None:
-    """Raises FailedPrecondition if the namespace belongs to another outbox."""
+def objection_to_outbox(application: str, namespace: str, outbox: ProjectOutbox, tokens: Sequence[str] = ()) -> str:
+    """What to say if the namespace belongs to another outbox, or else an empty string."""
     row = Namespace.objects.filter(application__name=application, name=namespace).first()
     if row is not None and _belongs_to_another(row, outbox, tokens):
-        raise FailedPrecondition(
+        return (
             f"the namespace {application}/{namespace} belongs to another outbox, whose tasks must not run on this "
             'project\'s tables. Give each environment its own NODE["NAMESPACE"] or NODE["DATABASE_URL"]. If the '
             "project's database has only moved, stop every process that uses the old one, and run "
             f"`manage.py orbit_server orbit_release_namespace {application}/{namespace}`"
         )
+    return ""
 
 
 def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[str]) -> bool:

@@ -22,6 +22,7 @@ from tasks_app.runtime.readiness import DatabaseHeld
 from tasks_app.shared.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
 
 logger = logging.getLogger(__name__)
+UNFINISHED_RECOVERY = "a recovery is unfinished: wait for orbit_recover, or run it again"
 
 
 class CopyGuard:
@@ -66,7 +67,7 @@ class CopyGuard:
     def _compare(self) -> None:
         identity = _stored()
         if identity.recovering_since is not None:
-            raise DatabaseHeld("a recovery is unfinished: wait for orbit_recover, or run it again")
+            raise DatabaseHeld(UNFINISHED_RECOVERY)
         text = identity.fingerprint
         if text is None:
             self._adopt()
@@ -99,6 +100,10 @@ class CopyGuard:
             )
             logger.error("the database is a copy, so nothing runs", extra={"detail": advice})
             self._has_logged = True
+
+
+def is_recovering() -> bool:
+    return _stored().recovering_since is not None
 
 
 def _stored() -> DatabaseIdentity:

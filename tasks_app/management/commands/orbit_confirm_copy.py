@@ -4,7 +4,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.domain.upkeep.copies import UNFINISHED_RECOVERY, CopyGuard, is_recovering
 from tasks_app.ids import is_id
 from tasks_app.management import arguments
 
@@ -19,4 +19,5 @@ class Command(BaseCommand):
         with arguments.as_command_errors():
             if not is_id(database_id) or not CopyGuard().confirm(database_id):
                 raise CommandError(f"ID must be the one that a node logged, not {database_id!r}", returncode=2)
-        self.stdout.write(f"the database {database_id} is confirmed")
+            remaining = f", but {UNFINISHED_RECOVERY}" if is_recovering() else ""
+        self.stdout.write(f"the database {database_id} is confirmed{remaining}")

@@ -28,7 +28,7 @@ from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Reply, Respondent
 from tasks_app.runtime.readiness import DatabaseHeld
-from tasks_app.shared.fingerprints import Fingerprint
+from tasks_app.shared.fingerprints import OUTBOX_VARIABLE, Fingerprint
 from tasks_app.shared.outbox.exports import ExportedEntry, write_export
 from tasks_app.states import UNFINISHED, Finding
 from tasks_app.states import TaskState as S
@@ -414,6 +414,34 @@ def test_bad_input_is_refused_before_any_change(tenant, outbox, tmp_path):
     }.items():
         with f.refused(CommandError, message):
             recover(option)
+
+
+def test_a_refusal_states_every_objection(tenant, outbox, monkeypatch):
+    namespace = Namespace.objects.get(pk=tenant.namespace_id)
+    Namespace.objects.update(outbox=Fingerprint(["elsewhere"], []).to_json())
+    project = [namespace.application.name, namespace.name, Fingerprint(["here"], []).to_json()]
+    monkeypatch.setenv(OUTBOX_VARIABLE, json.dumps(project))
+    options = [f"--project-copy-id={'0' * 32}", "--stopped-at=2100-01-01T00:00:00Z", f"{outbox()}.missing"]
+
+    with f.refused(CommandError, "(?s)is a copy.*another outbox.*in the future.*cannot be read.*no namespace no/such"):
+        recover(*options, "--outbox=no/such=file")
+
+
+def test_a_dry_run_names_the_copies_that_the_recovery_confirms(tenant):
+    assert "confirms" not in recover()
+    DatabaseIdentity.objects.update(fingerprint=Fingerprint(["elsewhere"], []).to_json())
+
+    assert "confirms: Orbit's database." in recover("--dry-run")
+    assert "confirms: Orbit's database and the project's." in recover("--dry-run", f"--project-copy-id={'0' * 32}")
+
+
+def test_a_confirmation_says_that_an_unfinished_recovery_still_holds_the_database(tenant, capsys):
+    recover()
+    DatabaseIdentity.objects.update(recovering_since=f.now())
+
+    call_command("orbit_confirm_copy", DatabaseIdentity.objects.get().database_id)
+
+    assert "but a recovery is unfinished" in capsys.readouterr().out
 
 
 def test_an_empty_database_is_refused(database):

@@ -149,3 +149,11 @@ def test_the_command_warns_only_about_a_credential_that_the_project_still_uses(c
         warned[token] = "deploy a new SECRET_KEY" in capsys.readouterr().err
 
     assert warned == {"old": False, "new": True}
+
+
+def test_another_policy_and_a_revoked_credential_are_refused_together():
+    start_node("key", policy="STRICT")
+    run_transaction(lambda tx: revoke_credential(tx, Credential.objects.get().pk, actor=ACTOR))
+
+    with pytest.raises(FailedPrecondition, match=r"(?s)has the policy STRICT.*was revoked"):
+        start_node("key")

@@ -54,10 +54,15 @@ class ProjectGuard:
         return self.refusal() if self.is_copy() else ""
 
     def refusal(self) -> str:
-        return (
-            "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To send the "
-            f"copied outbox from here, run `manage.py {self._confirmation()}`"
+        refusal = (
+            "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To allow "
+            f"sending the copied outbox from here, run `manage.py {self._confirmation()}`"
         )
+        if apps.get_model("orbit_outbox", "NodeDatabase").objects.using(self._using).exists():
+            refusal += (
+                ".\nThat does not confirm Orbit's database. With NODE, start `manage.py orbit`, which checks both"
+            )
+        return f"{refusal}.\nIf you have restored a backup, use `manage.py orbit_recover` before any task runs"
 
     def confirm(self) -> None:
         """Make a copy an original of its own, without the addresses of the original's nodes."""

@@ -96,10 +96,14 @@ class DevelopmentGuard(ProjectGuard):
             return "the development server's part of the outbox has changed; restart this command"
         if not self._is_shared() or (self._destination.endswith(DEVELOPMENT) and not self.is_copy()):
             return super().objection()
-        restart = "" if self.is_copy() else "Restart `manage.py orbit` with DEBUG, and it takes only its own. "
+        if self.is_copy():
+            detail = "The project's database is also a copy, so they may repeat the work of the original"
+        else:
+            detail = "Restart `manage.py orbit` with DEBUG, and it takes only its own"
         return (
             "another Orbit server has used the project's outbox, so the development server would take its tasks. "
-            f"{restart}If this database is only for development, run `manage.py {self._confirmation()}`"
+            f"{detail}. If this database is only for development, run `manage.py {self._confirmation()}` to take "
+            "every pending entry"
         )
 
     def confirm(self) -> None:

@@ -5,7 +5,7 @@ A second database would fire every schedule again, and would not know the tasks 
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from django.db import Error as DatabaseError
 from django.db import connections, router
@@ -25,8 +25,13 @@ _log = logging.getLogger("orbit_sdk.node")
 RECENT_ENTRIES = 1000  # Entries are not sent strictly in order, and the calls of a unique task share an older id.
 _RESTORED = (
     "Orbit's database does not know a task that the outbox has sent. Either the task went to another server, such as "
-    "the development server, or this is a restored backup, which repeats the work done since. To use it as it is"
+    "the development server, or this is a restored backup, which repeats the work done since"
 )
+_PROJECT_COPY = (
+    "the project's database is a copy, so its outbox may repeat the work of the original. Check that NODE does not "
+    "lead to the original's Orbit database"
+)
+_ORBIT_COPY = "Orbit's database is a copy, and may repeat the work of the original"
 
 
 class DatabaseGuard:
@@ -35,6 +40,7 @@ class DatabaseGuard:
     def __init__(self, alias: str, namespace: str, stop: Callable[[], None]) -> None:
         self.refusal = ""  # why `stop` was called
         self._alias = alias
+        self._backend_option = "" if alias == "default" else f" --backend {alias}"
         self._namespace = namespace
         self._stop = stop
         self._admitted_id = ""
@@ -69,18 +75,26 @@ class DatabaseGuard:
             release_connections()
 
     @own_statements()
-    def admit(self, database_id: str, is_copy: bool = False, is_restored: bool = False) -> None:
-        """Raises ConfigError unless a starting node may serve this database. A project adopts its first one."""
+    def admit(
+        self, database_id: str, is_copy: bool = False, is_restored: bool = False, obstacles: Sequence[str] = ()
+    ) -> None:
+        """Raises ConfigError unless a starting node may serve this database. A project adopts its first one.
+
+        `obstacles` are the node's own objections, which no confirmation overrides.
+        """
         if database_id == self._admitted_id and not is_copy:
+            if obstacles:  # The worker can use another node meanwhile, so the command keeps running.
+                raise ConfigError(self._listed(obstacles))
             return  # The node was restarted, which must also work while the project's database is down.
-        objection = self._record(database_id, is_copy, is_restored)
-        if not objection:
+        try:
+            refusal = self._record(database_id, is_copy, is_restored, obstacles)
+        except DatabaseError as error:
+            raise _not_ready(error) from None
+        finally:
+            connections.close_all()  # The node's thread would otherwise keep a connection of the project's pool.
+        if not refusal:
             self._admitted_id = database_id
             return
-        backend = "" if self._alias == "default" else f" --backend {self._alias}"
-        refusal = f"{objection}, run `manage.py orbit_confirm_database{backend} {database_id}`"
-        if is_copy or objection == _RESTORED:
-            refusal += f". If you have restored a backup, run `manage.py orbit_recover{backend}` instead"
         if self._admitted_id:
             self._refuse(refusal)
         raise ConfigError(refusal)
@@ -107,19 +121,42 @@ class DatabaseGuard:
         finally:
             release_connections()
 
-    def _record(self, database_id: str, is_copy: bool, is_restored: bool) -> str:
-        """Record the database as adopted or as refused, and return the reason for a refusal."""
-        try:
-            row, _ = _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
-            if objection := _objection(row, database_id, is_copy, is_restored):
-                _databases().filter(pk=row.pk).update(refused_id=database_id)
-            else:
-                ProjectGuard().require_original()
-        except DatabaseError as error:
-            raise _not_ready(error) from None
-        finally:
-            connections.close_all()  # The node's thread would otherwise keep a connection of the project's pool.
-        return objection
+    def _record(self, database_id: str, is_copy: bool, is_restored: bool, obstacles: Sequence[str]) -> str:
+        """Record the database as adopted or as refused, and return the refusal."""
+        project, rows = ProjectGuard(), _databases().filter(namespace=self._namespace)
+        is_project_copy = project.is_copy()
+        # A refused project adopts nothing, unless the confirmation needs the row.
+        if is_copy or is_restored or not (obstacles or is_project_copy):
+            _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
+        row = rows.first()
+        objections = {_PROJECT_COPY: "send the copied outbox"} if is_project_copy else {}
+        if row is not None:
+            objections |= _objections(row, database_id, is_copy, is_restored)
+        if not objections:
+            if not obstacles:
+                project.require_original()
+            return self._listed(obstacles)
+
+        rows.update(refused_id=database_id)
+        confirm = f"manage.py orbit_confirm_database{self._backend_option}"
+        confirmed_id = project.copy_id() if row is None else database_id
+        lines = [
+            self._listed(list(objections)),
+            f"To {', and '.join(objections.values())}, run `{confirm} {confirmed_id}`",
+        ]
+        if (is_copy or is_restored) and row is not None and row.database_id == database_id:
+            first = f"`{confirm} {project.copy_id()}` and then " if is_project_copy and not is_copy else ""
+            lines.append(
+                f"If you have restored a backup, run {first}`manage.py orbit_recover{self._backend_option}` instead"
+            )
+        if obstacles:
+            lines.append(f"A confirmation is not enough: {self._listed(obstacles)}")
+        return ".\n".join(lines)
+
+    def _listed(self, objections: Sequence[str]) -> str:
+        """Adds the backend to the commands that the node suggests, because the node does not know its alias."""
+        command = "`manage.py orbit_server"
+        return ".\nAlso, ".join(objections).replace(command, command + self._backend_option)
 
     def _refuse(self, refusal: str) -> None:
         with self._lock:
@@ -129,24 +166,22 @@ class DatabaseGuard:
                 self._stop()
 
 
-def _objection(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: bool) -> str:
-    if ProjectGuard().is_copy():
-        return (
-            "the project's database is a copy, and may repeat the work of the original. Check that NODE does not lead "
-            "to the original's Orbit database. To run the copied tasks, schedules and webhooks here"
+def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: bool) -> dict[str, str]:
+    """Each objection to Orbit's database, with what happens if a confirmation overrides it."""
+    found = {}
+    is_another = row.database_id != database_id
+    if is_another:
+        moved = (
+            f"NODE leads to the Orbit database {database_id}, but the tasks of {row.namespace} are in "
+            f'{row.database_id}. Check NODE["DATABASE_URL"]. An SQLite file must be on a persistent volume that every '
+            "process shares"
         )
-    if row.database_id != database_id:
-        return (
-            f"NODE leads to the Orbit database {database_id}{', which is a copy' if is_copy else ''}, but the tasks of "
-            f'{row.namespace} are in {row.database_id}. Check NODE["DATABASE_URL"]. An SQLite file must be on a '
-            "persistent volume that every process shares. To use this database and leave the other one's tasks behind"
-        )
-    if is_copy and not row.accepts_copy:
-        return (
-            "Orbit's database is a copy, and may repeat the work of the original. "
-            "To run the copied tasks, schedules and webhooks here"
-        )
-    return _RESTORED if is_restored and not row.accepts_copy else ""
+        found[moved] = f"leave the tasks in {row.database_id} behind"
+    if is_copy and (is_another or not row.accepts_copy):
+        found[_ORBIT_COPY] = "run the copied tasks, schedules and webhooks here"
+    if is_restored and not is_another and not row.accepts_copy:  # Another database cannot know the sent tasks.
+        found[_RESTORED] = "continue without the missing tasks"
+    return found
 
 
 def confirm_database(namespace: str | None, database_id: str, project: ProjectGuard | None = None) -> None:

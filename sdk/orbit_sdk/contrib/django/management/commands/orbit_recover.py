@@ -58,7 +58,9 @@ class Command(BaseCommand):
             if export is None:
                 self._run_server(backend, using, flags)
             elif flags:
-                raise ConfigError(f"--export cannot be combined with {flags[0]}; pass that to the server's command")
+                raise ConfigError(
+                    f"--export cannot be combined with {', '.join(flags)}, which the server's command takes"
+                )
             else:
                 _export(export, using, destination_of(backend if backend in orbit_backends() else None))
                 self.stdout.write(f"Next, run the server's `orbit_recover --outbox APPLICATION/NAMESPACE={export}`.")

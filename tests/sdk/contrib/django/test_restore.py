@@ -127,6 +127,7 @@ def test_no_unsafe_work_runs_twice_and_no_committed_enqueue_is_lost(tmp_path, wi
         refused = project.start("unrecovered")
         assert refused.process.wait(SECONDS) == 2, refused.output()
         assert "orbit_recover" in refused.output()
+        assert with_project or "does not know a task" in refused.output()
         assert "Revoked credentials" in project.manage("orbit_recover")
         project.manage("orbit_recover", "--resume")
         service = project.start("after")

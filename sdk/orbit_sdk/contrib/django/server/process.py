@@ -47,8 +47,9 @@ class NodeProcess:
     """A supervised node. Entering the `with` block waits until it is ready, and raises NodeDidNotStart.
 
     `server` is the command that runs the server. The node writes to `log`, by default this process's standard error.
-    Before a node serves, `admit` gets the id of its database, whether that is a copy, and whether it was restored in
-    place. It runs in another thread, and raises ConfigError to refuse it. `report` gets the progress of migrations.
+    Before a node serves, `admit` gets the id of its database, whether that is a copy, whether it has lost a task, and
+    the node's own objections. It runs in another thread, and raises ConfigError to refuse the node.
+    `report` gets the progress of migrations.
     `on_login_refused` gets the message of a database that keeps refusing a node that has been ready.
     """
 
@@ -60,7 +61,7 @@ class NodeProcess:
         setup: Mapping[str, Any],
         log: IO[bytes] | None = None,
         *,
-        admit: Callable[[str, bool, bool], None] = lambda database_id, is_copy, is_restored: None,
+        admit: Callable[[str, bool, bool, list[str]], None] = lambda *findings: None,
         report: Callable[[str], None] = lambda message: None,
         on_login_refused: Callable[[str], None] = lambda reason: None,
     ) -> None:
@@ -68,6 +69,7 @@ class NodeProcess:
         self._environ = environ
         self._listener = listener
         self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid(), "reports": True, "progress": True}
+        self._setup["obstacles"] = True
         self._admit = admit
         self._report = report
         self._on_login_refused = on_login_refused
@@ -148,13 +150,16 @@ class NodeProcess:
 
     def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
         progress = MigrationProgress(self._report)
+        obstacles: list[str] = []
         with suppress(ConnectionError):  # The child has exited, and its status is reported.
             channel.sendall(json.dumps({**self._setup, "restart": self._has_been_ready}).encode() + b"\n")
             for report in self._reports(child, channel):
                 progress.follow(report)
                 match report.split():
-                    case ["database" | "copy" | "restored" as kind, database_id]:
-                        self._admit(database_id, kind == "copy", kind == "restored")
+                    case ["obstacle", *_]:
+                        obstacles.append(json.loads(report.removeprefix("obstacle ")))
+                    case ["database" | "copy" | "restored" | "restored-copy" as kind, database_id]:
+                        self._admit(database_id, "copy" in kind, "restored" in kind, obstacles)
                         channel.sendall(b"\n")
                     case ["ready"]:
                         self._has_been_ready = True

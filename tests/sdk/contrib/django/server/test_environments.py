@@ -25,6 +25,7 @@ from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.reloading import run_reloading
+from orbit_sdk.shared.fingerprints import Fingerprint
 from orbit_sdk.worker.databases.guard import _is_own
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.project_credentials import set_up_project
@@ -121,7 +122,7 @@ def test_the_development_server_refuses_a_copied_outbox_until_it_is_confirmed(de
     load_dump()
 
     for command in (["orbit"], ["orbit_tasks_worker", "--no-relay"], RELAY):
-        with pytest.raises(CommandError, match="another Orbit server has used") as refusal:
+        with pytest.raises(CommandError, match=r"another Orbit server has used.*also a copy") as refusal:
             call_command(*command)
         assert refusal.value.returncode == 2
 
@@ -142,7 +143,7 @@ def test_a_worker_does_not_run_the_originals_tasks_on_a_copy(development, settin
     settings.TASKS = {"default": {**BACKEND, "OPTIONS": {"NODE": {"URL": f"http://127.0.0.1:{free_port()}"}}}}
     load_dump()
 
-    with pytest.raises(CommandError, match="is a copy"):
+    with pytest.raises(CommandError, match=r"(?s)is a copy.*does not confirm Orbit's database.*orbit_recover"):
         call_command("orbit_tasks_worker", "--no-relay")
 
 
@@ -246,3 +247,33 @@ def test_staging_in_a_second_schema_needs_its_own_namespace(tmp_path, stack):
     for service in (original, separate):
         service.process.terminate()
         assert service.process.wait(SECONDS) == 0, service.output()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.postgresql_only("shares the project's database")
+def test_one_refusal_has_every_step_for_a_project_whose_database_has_moved(tmp_path, stack):
+    def start_and_stop(name: str) -> None:
+        service = project.start(name, "orbit", "--skip-checks")
+        service.wait_until_ready()
+        service.process.terminate()
+        assert service.process.wait(SECONDS) == 0, service.output()
+
+    url = stack.enter_context(private_database("moved"))
+    copy_schema(url)
+    project = project_on(url, tmp_path, stack)
+    project.manage("migrate", "--skip-checks")
+    start_and_stop("before")
+    elsewhere = Fingerprint(["elsewhere"], []).to_json()
+    execute(
+        url,
+        f"UPDATE public.orbit_outbox_projectdatabase SET fingerprint = '{elsewhere}'",
+        f"UPDATE orbit_namespace SET outbox = '{elsewhere}'",
+    )
+
+    refusal = project.manage("orbit", "--skip-checks", status=2)
+
+    assert "is a copy" in refusal and "belongs to another outbox" in refusal
+    for command in re.findall(r"`manage.py (.*?)`", refusal):
+        project.manage(*command.split())
+    start_and_stop("after")

@@ -45,7 +45,9 @@ def reconcile_all(
 ) -> None:
     """Resolve many UNKNOWN tasks with one decision. Tasks that change meanwhile are skipped."""
     if decision not in DECISIONS:
-        raise BadParameter("CONTINUE needs each step's result; use `orbit task reconcile`", param_hint="--decision")
+        raise BadParameter(
+            f"CONTINUE needs each step's result; use `{session.program} task reconcile`", param_hint="--decision"
+        )
     if not (all_ or task_ids) and (incident, handler, queue) == (None, None, None):
         raise BadParameter("pass task IDs, a filter such as --incident, or --all to resolve every UNKNOWN task")
     if not (yes or dry_run or sys.stdin.isatty()):
@@ -86,7 +88,7 @@ def _matching(incident: str | None, handler: str | None, queue: str | None) -> l
 def _explain_no_match() -> None:
     counts = Counter(task.handler for task in _matching(None, None, None))
     handlers = ", ".join(f"{handler} ({count})" for handler, count in sorted(counts.items()))
-    others = f"Handlers with UNKNOWN tasks: {handlers}. `orbit task unknown` lists their incidents."
+    others = f"Handlers with UNKNOWN tasks: {handlers}. `{session.program} task unknown` lists their incidents."
     session.warn(f"nothing matched the filters. {others if counts else 'There are no UNKNOWN tasks.'}")
 
 
@@ -126,7 +128,7 @@ def _reconcile(tasks: Iterable[UnknownTask], decision: Decision, reason: str) ->
             return session.client.reconcile_tasks({task.task_id: task.revision for task in tasks}, decision, reason)
     except (OrbitError, KeyboardInterrupt) as error:
         if not isinstance(error, _REJECTED_AT_ONCE):
-            session.warn("some tasks may already be resolved; `orbit task unknown` lists the rest")
+            session.warn(f"some tasks may already be resolved; `{session.program} task unknown` lists the rest")
         raise
 
 

@@ -94,7 +94,7 @@ class IdempotencyRecordAdmin(_TaskRecordAdmin):
     search_fields = ("=idempotency_key", "=record_id", "=task_id")
     search_help_text = _("Idempotency key or task ID")
     unindexed_search = ("=task_id",)
-    hidden_fields = ("digest",)
+    hidden_fields = ("digest", "call_digest")
 
     key = columns.text_column("idempotency_key", _("idempotency key"))
 

@@ -4,7 +4,7 @@
 
 No setup is needed. The script starts its own Orbit node and database, a fake upstream service (which is not idempotent)
 and a fake storage node, and cleans up afterwards. It exits with a nonzero status on any unexpected result. See
-`docs/guides/operation-intents.md` for the rules.
+`docs/lifecycle/operation-intents.md` for the rules.
 """
 
 import contextlib

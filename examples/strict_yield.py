@@ -3,7 +3,7 @@
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/shop.json
     .venv/bin/python examples/strict_yield.py
 
-To create such a namespace and var/shop.json, follow docs/start/python.md.
+To create such a namespace and var/shop.json, follow docs/without-django/python.md.
 
 A worker runs one task of priority 0 and has reserved three more. When a task of priority 9 arrives, exactly one
 reservation is released. The urgent task runs as soon as the slot is free. The displaced task runs later, without using
@@ -26,7 +26,7 @@ def main() -> None:
     signal.alarm(SCENE_SECONDS)
     credentials = Credentials.from_env()
     assert credentials.policy is Policy.STRICT, (
-        "this example needs a STRICT namespace; docs/start/python.md shows how to create one"
+        "this example needs a STRICT namespace; docs/without-django/python.md shows how to create one"
     )
     run = secrets.token_hex(4)
     order: list[int] = []

@@ -165,7 +165,7 @@ def test_the_example_of_an_environment_file_is_a_valid_configuration():
 
 
 @pytest.mark.parametrize(
-    "name", ["compose.yaml", "kubernetes.yaml", "orbit.service", "Dockerfile", "../production/deployment.md"]
+    "name", ["compose.yaml", "kubernetes.yaml", "orbit.service", "Dockerfile", "../server/deployment.md"]
 )
 def test_the_files_for_deployment_name_only_settings_that_there_are(name: str):
     text = (DEPLOY / name).read_text()

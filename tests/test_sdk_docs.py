@@ -22,19 +22,19 @@ def shell(orbit_server: RunningOrbit, tmp_path: Path) -> Shell:
 
 @pytest.mark.smoke
 def test_the_app_of_the_python_tutorial_prints_what_the_page_shows(shell: Shell) -> None:
-    shop, submit, _, _ = blocks("start/python.md", "python")
+    shop, submit, _, _ = blocks("without-django/python.md", "python")
     shell.write("shop.py", shop)
     shell.write("submit.py", submit)
 
     with shell.in_background(*ORBIT, "worker", "shop:app"):
         printed = shell.bash("python submit.py").stdout
 
-    assert [printed] == blocks("start/python.md", "text")
+    assert [printed] == blocks("without-django/python.md", "text")
 
 
 @pytest.mark.smoke
 def test_the_client_of_the_python_tutorial_gets_its_workers_result(shell: Shell) -> None:
-    _, _, worker, client = blocks("start/python.md", "python")
+    _, _, worker, client = blocks("without-django/python.md", "python")
 
     with shell.in_background(shell.write("worker.py", worker)):
         printed = shell.python(shell.write("client.py", client))
@@ -45,8 +45,8 @@ def test_the_client_of_the_python_tutorial_gets_its_workers_result(shell: Shell)
 @pytest.mark.smoke
 @pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="needs curl and jq")
 def test_the_http_tutorial_submits_a_task_and_reads_its_result(shell: Shell) -> None:
-    _, submit, read_state, _, read_result = blocks("start/http.md", "sh")
-    _, _, worker, _ = blocks("start/python.md", "python")
+    _, submit, read_state, _, read_result = blocks("without-django/http.md", "sh")
+    _, _, worker, _ = blocks("without-django/python.md", "python")
 
     assert shell.bash(submit + read_state).stdout == "READY\n"
     with shell.in_background(shell.write("worker.py", worker)):

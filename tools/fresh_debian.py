@@ -1,4 +1,4 @@
-"""`make deploy-test`: tries docs/production/deployment.md on a minimal Debian 12, as root.
+"""`make deploy-test`: tries docs/server/deployment.md on a minimal Debian 12, as root.
 
 Makes an empty system with debootstrap in a temporary directory, puts this checkout where the page wants it, and runs
 there the commands that the page shows: each `sh` block of "One machine, step by step", as it stands. The database is a
@@ -21,7 +21,7 @@ from pathlib import Path
 from tests.support.mariadb import start_private_mariadb
 from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, run_main, run_program
 
-PAGE = ROOT / "docs" / "production" / "deployment.md"
+PAGE = ROOT / "docs" / "server" / "deployment.md"
 SECTION = re.compile(r"^## One machine, step by step\n(.*?)^## ", re.MULTILINE | re.DOTALL)
 SHELL_BLOCK = re.compile(r"^ *```sh\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 LOG = LOGS / "deploy.txt"

@@ -2,7 +2,7 @@
 # Set ORBIT_SECRET_KEY and MARIADB_PASSWORD in the environment, or in an .env file in this directory. The password
 # becomes part of a URL, so use only letters and digits. `openssl rand -hex 32` generates a good value for each.
 # Put a load balancer with TLS in front of ports 8081 and 8082.
-# docs/production/deployment.md shows how to create an admin user.
+# docs/server/deployment.md shows how to create an admin user.
 
 x-orbit: &orbit
   # The migrate service builds this image. It is not published, so it must never be pulled.

@@ -1,4 +1,4 @@
-# Two nodes with stable names, probes and graceful shutdown. docs/production/deployment.md shows how to create an
+# Two nodes with stable names, probes and graceful shutdown. docs/server/deployment.md shows how to create an
 # admin user. Before you apply this file:
 # - Build the Dockerfile, push the image to your registry, and replace registry.example.com below.
 # - Create the Secret. The secret key needs at least 32 characters, the metrics token at least 16:

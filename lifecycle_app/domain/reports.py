@@ -1,4 +1,4 @@
-"""Decides the effect of one entry of a storage node's report, by the rules in docs/reference/node-protocol.md.
+"""Decides the effect of one entry of a storage node's report, by the rules in docs/lifecycle/node-protocol.md.
 
 Two rules take precedence over the others. An uncertain generation (RESERVED, SUBMITTING, UNKNOWN) shows no progress,
 because every download must be metered. A revision that is not newer changes nothing, whichever node sends it.

@@ -1,6 +1,6 @@
 """Defines the state of overload that a node's throttle shares with the code below it.
 
-docs/production/isolation.md says what tenants notice.
+docs/server/isolation.md says what tenants notice.
 """
 
 from collections import deque

@@ -57,7 +57,7 @@ def tls(tmp_path: Path) -> IssuedCertificate:
 
 @pytest.fixture
 def origin(world: World, tls: IssuedCertificate, tmp_path: Path) -> Iterator[str]:
-    (location,) = blocks("production/deployment.md", "nginx")
+    (location,) = blocks("server/deployment.md", "nginx")
     config, log = tmp_path / "nginx.conf", tmp_path / "nginx.log"
     with ServerProcess(os.environ["ORBIT_DATABASE_URL"], ORBIT_TRUSTED_PROXIES="127.0.0.1") as node:
         port = free_port()

@@ -6,7 +6,7 @@ import textwrap
 from tests.support.server import ROOT
 
 DEPLOY = ROOT / "docs" / "deploy"
-GUIDE = (DEPLOY.parent / "production" / "deployment.md").read_text()
+GUIDE = (DEPLOY.parent / "server" / "deployment.md").read_text()
 
 
 def shell_blocks(heading: str) -> list[str]:

@@ -14,7 +14,6 @@ from tests.support.fixtures import copy_schema
 from tests.support.sdk.node_project import SECONDS, project_on
 from tests.support.server import free_port
 
-OTHER_AUDIENCE = {"operation-intents"}  # The lifecycle app runs only on a separate server.
 # These lines start a program that uses neither Django nor Orbit. tests/test_webhook_receiver.py runs it.
 NOT_RUN = ("export WEBHOOK_SECRET=", "python3 examples/webhook_receiver.py")
 
@@ -31,7 +30,7 @@ def start(project, stack, name, *arguments):
 @pytest.mark.timeout(900)
 @pytest.mark.postgresql_only("is what most projects use")
 def test_every_example_does_what_its_guide_says(tmp_path, subtests):
-    pages = sorted({path.stem for path in GUIDES.glob("*.md")} - OTHER_AUDIENCE)
+    pages = sorted(path.stem for path in GUIDES.glob("*.md"))
     with ExitStack() as stack:
         url = stack.enter_context(private_database("guides"))
         copy_schema(url)

@@ -1,4 +1,4 @@
-"""What one entry of a report does, row by row of the table in docs/reference/node-protocol.md."""
+"""What one entry of a report does, row by row of the table in docs/lifecycle/node-protocol.md."""
 
 import pytest
 from hypothesis import given

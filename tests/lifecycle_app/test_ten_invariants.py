@@ -1,4 +1,4 @@
-"""The ten invariants of docs/guides/operation-intents.md and what follows from them, each by name.
+"""The ten invariants of docs/lifecycle/operation-intents.md and what follows from them, each by name.
 
 Here the domain runs in this process, with real transactions and a real upstream
 over sockets; `test_lifecycle_over_sockets.py` shows the same through a server and a storage node, `test_crashes.py`

@@ -1,4 +1,4 @@
-"""An application moves to another installation step by step, as docs/production/moving-a-tenant.md says."""
+"""An application moves to another installation step by step, as docs/server/moving-a-tenant.md says."""
 
 from collections.abc import Callable
 

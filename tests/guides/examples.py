@@ -5,9 +5,11 @@ import textwrap
 from functools import cache
 from pathlib import Path
 
-GUIDES = Path(__file__).parents[2] / "docs/guides"
+_DOCS = Path(__file__).parents[2] / "docs"
+PAGES = {path.stem: path for path in sorted(_DOCS.glob("guides/*.md"))}
+PAGES |= {name: _DOCS / f"without-django/{name}.md" for name in ("handlers", "client", "app")}
 _BLOCK = re.compile(r"```(\w*)\n(.*?)```", re.DOTALL)
-_INLINE_COMMAND = re.compile(r"`((?:python )?(?:manage\.py\s+orbit_cli|orbit)\s[^`]+)`")
+_INLINE_COMMAND = re.compile(r"`((?:python )?(?:manage\.py\s+orbit_(?:cli|server)|orbit)\s[^`]+)`")
 _DATA = ("text", "json", "http")
 
 
@@ -40,7 +42,7 @@ class Guide:
 
 @cache
 def guide(name):
-    return Guide((GUIDES / f"{name}.md").read_text())
+    return Guide(PAGES[name].read_text())
 
 
 def define(names, page, *parts, until="\0"):

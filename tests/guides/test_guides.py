@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.guides.examples import GUIDES, Guide
+from tests.guides.examples import PAGES, Guide
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
 from tests.support.sdk.node_project import SECONDS, project_on
@@ -30,7 +30,7 @@ def start(project, stack, name, *arguments):
 @pytest.mark.timeout(900)
 @pytest.mark.postgresql_only("is what most projects use")
 def test_every_example_does_what_its_guide_says(tmp_path, subtests):
-    pages = sorted(path.stem for path in GUIDES.glob("*.md"))
+    pages = list(PAGES)
     with ExitStack() as stack:
         url = stack.enter_context(private_database("guides"))
         copy_schema(url)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+import subprocess
 import sys
 import traceback
 import unittest
@@ -85,10 +86,7 @@ def cancel_and_replay(page):
     page.command("Wrong audience", "--yes")
     ended(newsletter, "CANCELED")
 
-    failed = tasks.bounce.enqueue()
-    ended(failed, "FAILED")
-    page.run("replay_task", result=failed)
-    letter = orbit.wait_task(page["accepted"].task_id, timeout=SECONDS).task_id
+    letter = ended(tasks.bounce.enqueue(), "FAILED").task_id
     contains(page.command("dlq list"), letter)
     for option in ("--limit 10", "--all"):
         with paused("mail"):
@@ -105,8 +103,6 @@ def debounce(page):
     with paused("default"):
         page.run("Coffee")
     equal(sorted(worker_lines("product ", 3).splitlines()[1:]), page.guide.shown_output().splitlines())
-    with as_in_a_test_case():
-        equal(page.run("orbit_in_memory"), "product 1: Green tea\n")
 
 
 def defining_tasks(page):
@@ -115,15 +111,10 @@ def defining_tasks(page):
     equal(ended(tasks.invoice.enqueue(99)).resource_key, "order-99")
     ended(tasks.confirm_all.enqueue([page["order"].pk]))
     equal(worker_lines("Total:", 2), "Total: 50\n" * 2)
-    equal(page.guide.command("worker"), "orbit worker mail:app")  # The test has started it.
-    equal(page.run("from mail import"), "sent Hello to a@example.com\n")
-    contains(page.run("Worker.from_env"), "{'pdf': 'invoices/4711.pdf'}\n")
     page.run("TaskContext", since="invoice.enqueue", invoice=tasks.typed.invoice)
     equal(ended(page["invoice"].enqueue(2)).result, "invoices/2.pdf")
     queued = SubmitTask("default", "shop.tasks.send_confirmation", {"args": [1], "kwargs": {}})
     succeeded(orbit.submit_task("renamed", queued).task_id)
-    equal(ended(tasks.use_clients.enqueue()).result, ["mail", "mail"])
-    equal(ended(tasks.use_async_client.enqueue()).result, "mail")
     contains(orbit_cli("doctor"), "derived from the project's secret key")
 
 
@@ -134,7 +125,6 @@ def fairness(page):
     page.command("queue limits")
     page.command("set-key")
     contains(page.command("queue keys"), "customer:42\tno\t3\t6\t100/1m (queue)")
-    contains(page.run("from_env"), "customer:42 3 0 0 None\n")
     page.command("pause-key")
     held = tasks.import_row.enqueue(42, 0)
     sent(held)
@@ -151,9 +141,6 @@ def idempotency(page):
         results = [tasks.keyed.sync_account.enqueue(account) for account in (1, 1, 2)]
     equal([result.wait(SECONDS).status for result in results], ["SUCCESSFUL"] * 3)
     equal(len(list(orbit.list_tasks(handler="shop.keyed.sync_account"))), 2)
-    first = page.run("submit_task_until_known")
-    equal((len(first.strip()), page.run("submit_task_until_known")), (32, first))
-    equal(page.run("BatchItem"), "ACCEPTED\n" * 3)
 
 
 def middleware(page):
@@ -166,23 +153,18 @@ def middleware(page):
 
 
 def priorities(page):
-    page.run("priority=50", send_email=mail.send_email)
-    contains([task.priority for task in orbit.list_tasks(handler="mail.send_email")], 5)
+    page.run("priority=50")
     eventually(lambda: len({task.priority for task in orbit.list_tasks(handler="shop.tasks.confirm")}) > 1, SECONDS)
-    with override_settings(TASKS={"default": settings.TASKS["strict"]}):
-        page.run("QueueConfig")
-        equal(page["app"].client.get_queue("email").weight, 3)
-        handle = shop.ping.delay()
-    shop.app.close()
-    contains(page.command("--by-priority", "--backend", "strict"), "work")
-    page.command("worker shop:app", "--backend", "strict", "--burst")
-    logging.disable(logging.INFO)  # The worker has turned on logging in this process.
-    equal(handle.get(timeout=SECONDS), "pong")
+    with paused("mail"):
+        sent(tasks.send_newsletter.using(priority=50).enqueue(1))
+        eventually(lambda: "mail: P7=1" in page.command("--by-priority"), SECONDS)
 
 
 def queues_and_limits(page):
     equal(ended(tasks.sync_account.enqueue(1)).resource_key, "account-1")
     equal(orbit.get_queue("mail").start_rate, StartRate(100, per_ms=60_000))
+    changed = subprocess.check_output([sys.executable, *page.guide.command("orbit_server").split(), "--json"])
+    equal(json.loads(changed)["resource_limit"], 3)
     page.command("--max-running")
     page.command("--start-rate none")
     equal((orbit.get_queue("mail").max_running, orbit.get_queue("mail").start_rate), (10, None))
@@ -193,7 +175,7 @@ def queues_and_limits(page):
     contains(page.command(" status").lower(), "paused")
     page.command("queue resume")
     equal(ended(waiting).queue_id, orbit.get_queue("mail").queue_id)
-    page.command("queue create", "--backend", "strict")  # No worker serves it there.
+    orbit_cli("queue", "create", "mail", "--backend", "strict")  # No worker serves it there.
     contains(page.command("queue delete", "--backend", "strict"), "is deleted")
 
 
@@ -210,9 +192,6 @@ def results(page):
     ended(export := tasks.export.enqueue([4]))
     finished = {"finished": True, "percent": 100, "message": "1 of 1"}
     eventually(lambda: json.loads(tasks.export_status(None, export.id).content) == finished, SECONDS)
-    page.run("def job_status", app=mail.app)
-    (handle := mail.send_email.delay("ada")).get(timeout=SECONDS)
-    equal(asyncio.run(page["job_status"](handle.id))["result"], "sent Hello to ada")
 
 
 def retries(page):
@@ -237,14 +216,9 @@ def schedules(page):
     page.command("plan resume")
     triggered = succeeded(page.command("plan trigger").split()[-1])
     contains(page.command("plan firings"), triggered.task_id)
-    page.run("create_plan(")
-    page.run("activate_plan")
-    equal(orbit.get_plan(page["plan"].plan_id).active_version, 2)
-    succeeded(orbit.trigger_plan("now", page["plan"].plan_id).task_id)
-    contains(page.command("plan delete", NAME="report-42"), "is deleted")
-    page.run("orbit_in_memory")
-    with as_in_a_test_case():
-        page["test_sessions_are_purged"]()
+    tasks.subscribe(customer)
+    eventually(lambda: "customer-1" in page.command("plan list"), SECONDS)
+    contains(page.command("plan delete", NAME="shop.tasks.build_report:customer-1"), "is deleted")
 
 
 def sensitive_tasks(page):
@@ -263,19 +237,16 @@ def steps(page):
     page.command("task reconcile", ID=unknown.task_id, replacing={"3": unknown.revision})
     page.command("task signal", unknown.task_id, "approved", "--payload", '{"by": "bob"}')
     equal(succeeded(unknown.task_id).result["payment"], {"id": "R-77"})
-    page.run("chord(", price=mail.price, total=mail.total)
-    equal(page["handle"].get(timeout=SECONDS), 30)
-    expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
-    equal([line for line in page.run("Worker.from_env").splitlines() if line in expected], expected)
 
 
 def testing(page):
     with as_in_a_test_case():
         page.run("die_before_report", orbit_in_memory=orbit_in_memory)
-        page.run("def flaky")
-        page["test_succeeds_after_a_retry"]()
-    page.run("run_handler")
-    page["test_render"]()
+    with as_in_a_test_case():
+        equal(page.run("reindex"), "product 1: Green tea\n")
+    page.run("test_sessions_are_purged")
+    with as_in_a_test_case():
+        page["test_sessions_are_purged"]()
     page.run("class ConfirmTests")
     django_mail.outbox = []
     with override_settings(EMAIL_BACKEND="django.core.mail.backends.locmem.EmailBackend"):
@@ -310,11 +281,6 @@ def webhooks(page):
         equal([page["orbit_webhook"](RequestFactory().post("/")).status_code for _ in range(2)], [204, 401])
     page["notify_operator"].assert_called_once_with("1")
 
-    ended(tasks.bounce.enqueue(), "FAILED")
-    with suppress(KeyboardInterrupt):  # The reader stops the program after its first line.
-        page.run("follow_events", print=Mock(side_effect=KeyboardInterrupt))
-    equal(orbit.get_task(page["print"].call_args.args[0].split()[1]).state, "FAILED")
-
 
 def workflow_patterns(page):
     equal(ended(tasks.book.enqueue(1, "Hotel A")).result, {"booked": False})
@@ -324,3 +290,57 @@ def workflow_patterns(page):
     polling = tasks.poll.enqueue(1)
     eventually(lambda: sent(polling).state == "SCHEDULED", SECONDS)
     contains([step.name for step in orbit.task_steps(polling.id)], "poll 0")
+
+
+def handlers(page):
+    contains(page.run("invoice.render"), "{'pdf': 'invoices/4711.pdf'}\n")
+    expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
+    equal([line for line in page.run("order.fulfil").splitlines() if line in expected], expected)
+    page.run("run_handler")
+    page["test_render"]()
+
+
+def client(page):
+    first = page.run("submit_task_until_known")
+    equal((len(first.strip()), page.run("submit_task_until_known")), (32, first))
+    equal(page.run("BatchItem"), "ACCEPTED\n" * 3)
+    contains(page.run("update_queue"), "customer:42 3 0 0 None\n")
+    page.run("create_plan(")
+    page.run("activate_plan")
+    equal(orbit.get_plan(page["plan"].plan_id).active_version, 2)
+    succeeded(orbit.trigger_plan("now", page["plan"].plan_id).task_id)
+
+    ended(failed := tasks.bounce.enqueue(), "FAILED")
+    page.run("replay_task", result=failed)
+    equal(orbit.wait_task(page["accepted"].task_id, timeout=SECONDS).replayed_from, sent(failed).task_id)
+    with suppress(KeyboardInterrupt):  # The reader stops the program after its first line.
+        page.run("follow_events", print=Mock(side_effect=KeyboardInterrupt))
+    equal(orbit.get_task(page["print"].call_args.args[0].split()[1]).state, "FAILED")
+    equal(ended(tasks.use_clients.enqueue()).result, ["mail", "mail"])
+    equal(ended(tasks.use_async_client.enqueue()).result, "mail")
+
+
+def app(page):
+    equal(page.guide.command("worker mail"), "orbit worker mail:app")  # The test has started it.
+    equal(page.run("from mail import"), "sent Hello to a@example.com\n")
+    page.run("def job_status", app=mail.app)
+    (handle := mail.send_email.delay("ada")).get(timeout=SECONDS)
+    equal(asyncio.run(page["job_status"](handle.id))["result"], "sent Hello to ada")
+    page.run("chord(", price=mail.price, total=mail.total)
+    equal(page["handle"].get(timeout=SECONDS), 30)
+    with as_in_a_test_case():
+        page.run("def flaky")
+        page["test_succeeds_after_a_retry"]()
+
+    page.run("priority=5", send_email=mail.send_email)
+    contains([task.priority for task in orbit.list_tasks(handler="mail.send_email")], 5)
+    with override_settings(TASKS={"default": settings.TASKS["strict"]}):
+        page.run("QueueConfig")
+        equal(page["app"].client.get_queue("email").weight, 3)
+        handle = shop.ping.delay()
+    shop.app.close()
+    page.command("worker shop:app", "--backend", "strict", "--burst")
+    logging.disable(logging.INFO)  # The worker has turned on logging in this process.
+    equal(handle.get(timeout=SECONDS), "pong")
+    page.command("queue create", "--backend", "strict")
+    contains(orbit_cli("queue", "list", "--backend", "strict"), "\nmail\t")

@@ -2,7 +2,7 @@
 
 from tests.guides.examples import define
 
-app = define(globals(), "defining-tasks", "def send_email")["app"]
+app = define(globals(), "app", "def send_email")["app"]
 
 
 @app.task

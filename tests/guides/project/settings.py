@@ -5,7 +5,7 @@ import os
 from base_settings import *  # noqa: F403
 from base_settings import OPTIONS, TASKS
 
-from tests.guides.examples import GUIDES, define, guide
+from tests.guides.examples import PAGES, define, guide
 
 INSTALLED_APPS = ["orbit_sdk.contrib.django", "shop"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
@@ -19,11 +19,12 @@ TASKS["strict"] = TASKS["default"] | {
 
 queues = {"default", "imports", "work"}
 middleware = ["orbit_sdk.contrib.sentry.report_to_sentry", "shop.caller.restore_caller"]
-for path in sorted(GUIDES.glob("*.md")):
-    for code in guide(path.stem).programs:
+for page in PAGES:
+    for code in guide(page).programs:
         if code.startswith("TASKS = "):
-            shown = define({}, path.stem, code)["TASKS"]["default"]
+            shown = define({}, page, code)["TASKS"]["default"]
+            assert "NODE" in shown["OPTIONS"], page
             queues.update(shown.get("QUEUES", ()))
-            middleware += shown.get("OPTIONS", {}).get("MIDDLEWARE", ())
-            OPTIONS.update(shown.get("OPTIONS", {}) | {"NODE": OPTIONS["NODE"], "MIDDLEWARE": middleware})
+            middleware += shown["OPTIONS"].get("MIDDLEWARE", ())
+            OPTIONS.update(shown["OPTIONS"] | {"NODE": OPTIONS["NODE"], "MIDDLEWARE": middleware})
 TASKS["default"]["QUEUES"] = sorted(queues)

@@ -1,8 +1,8 @@
-"""`shop:app`, the App of the guide to priorities."""
+"""`shop:app`, the App with queue weights."""
 
 from tests.guides.examples import define
 
-app = define(globals(), "priorities", "QueueConfig", until="app.ensure_queues")["app"]
+app = define(globals(), "app", "QueueConfig", until="app.ensure_queues")["app"]
 
 
 @app.task

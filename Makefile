@@ -22,7 +22,8 @@ help:
 	@echo "make test-django  test Django projects and the server on Django 5.2, 6.0 and 6.1 (needs Python 3.12)"
 	@echo "make torture      inject crashes, freezes and network faults under load, then audit (ARGS='--minutes 10 --seed 1')"
 	@echo "make compare      measure Orbit and seven other task queues under light and sustained load (ARGS=--help lists the options)"
-	@echo "make check        check lint, types, import layers, migrations and published schemas"
+	@echo "make check        check lint, types, import layers, migrations, published schemas and the manual's links"
+	@echo "make docs         build the manual as a site with search, in var/site"
 	@echo "make doctor       report missing prerequisites and how to fix them"
 	@echo "make format       format the code"
 	@echo "make dist         build the packages and test installing them from wheels and from git (ARGS=wheels or ARGS=git)"
@@ -61,8 +62,11 @@ format: env
 pins:
 	@.venv/bin/python -m tools.pins
 
-docs settings-page:
-	@$(PYTHON) -m tools.pages
+docs:
+	@$(PYTHON) -m tools.manual
+
+settings-page: env
+	@.venv/bin/python -m tools.pages
 
 schemas: env
 	@ORBIT_DEBUG=1 .venv/bin/python -m tools.schemas --write

@@ -1,4 +1,4 @@
-"""Run the examples in the documentation, check its links and compare its tables with the code."""
+"""Run the examples in the documentation, and compare its tables with the code."""
 
 import json
 import os
@@ -30,34 +30,6 @@ def _rows(text: str, heading: str) -> list[list[str]]:
     section = text.split(f"\n## {heading}\n", 1)[1].split("\n## ", 1)[0]
     lines = [line for line in section.splitlines() if line.startswith("|")]
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
-
-
-@pytest.mark.smoke
-def test_documentation_has_no_broken_links():
-    broken = [
-        f"{page.relative_to(ROOT)}: {link}"
-        for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))
-        for link in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", page.read_text())
-        if "://" not in link and not (page.parent / link).exists()
-    ]
-
-    assert broken == []
-
-
-@pytest.mark.smoke
-def test_links_to_sections_name_a_heading():
-    def anchors(page: Path) -> set[str]:
-        headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
-        return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-    broken = [
-        f"{page.relative_to(ROOT)}: {path}#{anchor}"
-        for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))
-        for path, anchor in re.findall(r"\]\(([^):#]*)#([^)]+)\)", page.read_text())
-        if anchor not in anchors(page.parent / (path or page.name))
-    ]
-
-    assert broken == []
 
 
 def test_the_manual_cites_only_versions_that_the_changelog_has():

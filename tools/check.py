@@ -1,4 +1,4 @@
-"""`make check`: lint, types, import rules, migrations and published schemas."""
+"""`make check`: the manual's links, lint, types, import rules, migrations and published schemas."""
 
 import sys
 from dataclasses import dataclass, field
@@ -30,6 +30,7 @@ DEPLOYED = {
 }
 
 CHECKS = (
+    Check("links", (PYTHON, "-m", "tools.manual.check"), "fix the links, and list new pages in docs/README.md"),
     Check("lint", (RUFF, "check", "."), "make format, then fix the remaining errors by hand"),
     Check("layout", (RUFF, "format", "--check", "."), "make format"),
     Check("layers", (LINT_IMPORTS,), "fix the import, or change the contract in pyproject.toml and say why"),

@@ -19,6 +19,7 @@ from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, relative
 VENV = ROOT / ".venv"
 PYTHON = VENV / "bin" / "python"
 STAMP = VENV / "orbit-groups.json"
+DOCS_VENV = ROOT / "var" / "docs" / "venv"
 INSTALL_LOG = LOGS / "install.txt"
 PYTHON_MIN = (3, 11)
 
@@ -62,13 +63,23 @@ def ensure(groups: Iterable[str]) -> bool:
     LOGS.mkdir(parents=True, exist_ok=True)
     wanted = {group: _fingerprint(group) for group in groups}
     if not _works():
-        _make()
+        _make(VENV)
     installed = _stamp()
     missing = [group for group, fingerprint in wanted.items() if installed.get(group) != fingerprint]
     if missing:
-        _install(missing)
+        _install(PYTHON, missing)
         STAMP.write_text(json.dumps(installed | wanted, indent=1))
     return bool(missing)
+
+
+def ensure_separate(venv: Path, group: str) -> None:
+    """Gives one group an environment of its own, which is rebuilt when the pins change. Raises StepFailed."""
+    require_python()
+    python, stamp = venv / "bin" / "python", venv / "orbit-fingerprint"
+    if not (python.exists() and stamp.exists() and stamp.read_text() == _fingerprint(group)):
+        _make(venv)
+        _install(python, [group])
+        stamp.write_text(_fingerprint(group))
 
 
 def is_installed(group: str) -> bool:
@@ -105,20 +116,20 @@ def _works() -> bool:
     return subprocess.run([PYTHON, "-c", probe, str(VENV)], capture_output=True, check=False).returncode == 0
 
 
-def _make() -> None:
+def _make(venv: Path) -> None:
     emptied(INSTALL_LOG)
     without_pip = ["--without-pip"]
     for options in ([], without_pip) if importlib.util.find_spec("ensurepip") else (without_pip,):
-        shutil.rmtree(VENV, ignore_errors=True)  # `venv --clear` would follow a link and empty another environment
-        if _logged([sys.executable, "-m", "venv", *options, str(VENV)]):
+        shutil.rmtree(venv, ignore_errors=True)  # `venv --clear` would follow a link and empty another environment
+        if _logged([sys.executable, "-m", "venv", *options, str(venv)]):
             return
     raise StepFailed(
         "Python could not create a virtual environment", next_command="apt-get install python3-venv", log=INSTALL_LOG
     )
 
 
-def _install(groups: list[str]) -> None:
-    install = [*_pip(), "install", "--no-input", "--disable-pip-version-check"]
+def _install(python: Path, groups: list[str]) -> None:
+    install = [*_pip(python), "install", "--no-input", "--disable-pip-version-check"]
     requirements = [argument for group in groups for argument in ("-r", str(_requirements(group)))]
     if not _logged([*install, *requirements]):
         raise StepFailed(
@@ -131,12 +142,12 @@ def _install(groups: list[str]) -> None:
         raise StepFailed("pip could not install the SDK from sdk/", log=INSTALL_LOG)
 
 
-def _pip() -> list[str]:
-    if _logged([str(PYTHON), "-m", "pip", "--version"]):
-        return [str(PYTHON), "-m", "pip"]
+def _pip(python: Path) -> list[str]:
+    if _logged([str(python), "-m", "pip", "--version"]):
+        return [str(python), "-m", "pip"]
     if importlib.util.find_spec("pip") is None:
         raise StepFailed("this Python has no pip", next_command="apt-get install python3-pip python3-venv")
-    return [sys.executable, "-m", "pip", "--python", str(PYTHON)]
+    return [sys.executable, "-m", "pip", "--python", str(python)]
 
 
 def _logged(command: list[str]) -> bool:

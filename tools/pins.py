@@ -4,17 +4,19 @@ Each file lists all transitive dependencies of one group, so that pip never has 
 packages are not installed is skipped and reported.
 """
 
+import sys
 import tomllib
 from importlib import metadata
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tools.environment import DOCS_VENV
 from tools.steps import ROOT
 
 
-def closure(requirements: list[str]) -> dict[str, str]:
-    """Every installed distribution that the requirements pull in: canonical name -> version."""
+def closure(requirements: list[str], path: list[str]) -> dict[str, str]:
+    """Every distribution on `path` that the requirements pull in: canonical name -> version."""
     pins: dict[str, str] = {}
     pending = [Requirement(line) for line in requirements]
     seen: set[tuple[str, frozenset[str]]] = set()
@@ -24,7 +26,9 @@ def closure(requirements: list[str]) -> dict[str, str]:
         if (name, extras) in seen:
             continue
         seen.add((name, extras))
-        distribution = metadata.distribution(name)
+        distribution = next(iter(metadata.distributions(name=name, path=path)), None)
+        if distribution is None:
+            raise metadata.PackageNotFoundError(name)
         pins[name] = distribution.version
         for child in map(Requirement, distribution.requires or []):
             if child.marker is None or any(child.marker.evaluate({"extra": extra}) for extra in extras or [""]):
@@ -33,11 +37,14 @@ def closure(requirements: list[str]) -> dict[str, str]:
 
 
 def main() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    for group, ranges in {"server": project["dependencies"], **project["optional-dependencies"]}.items():
+    document = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    project = document["project"]
+    groups = {"server": project["dependencies"], **project["optional-dependencies"], **document["dependency-groups"]}
+    docs_path = [str(folder) for folder in DOCS_VENV.glob("lib/python3*/site-packages")]
+    for group, ranges in groups.items():
         target = ROOT / "requirements" / f"{group}.txt"
         try:
-            pins = closure(ranges)
+            pins = closure(ranges, docs_path if group == "docs" else sys.path)
         except metadata.PackageNotFoundError as missing:
             print(f"{target.relative_to(ROOT)}: unchanged ({missing.name} is not installed)")
             continue

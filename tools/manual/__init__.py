@@ -1,0 +1,1 @@
+"""Checks the manual, and builds it as a site."""

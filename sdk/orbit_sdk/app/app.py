@@ -118,6 +118,7 @@ class App:
         return self.config.credentials is not None or self._has_given_client
 
     def close(self) -> None:
+        """Close the client."""
         with self._lock:
             client, self._client = self._client, None
             self._has_given_client = False
@@ -207,6 +208,8 @@ class App:
         """Return the handle of one of this app's tasks, or of any flow, given the `id` of an earlier handle.
 
         Raises NotFound if there is no such task, or if it is a task that this app does not define.
+
+        The lookup is not retried. For a flow, this handle returns tuples as lists, and enum members as their values.
         """
         if is_id(result_id):
             handle, name, version = sending.find(self, result_id)

@@ -72,16 +72,23 @@ class TaskHandle(Controls, Generic[R]):
 
     @property
     def id(self) -> str:
-        """An ID that the client, the CLI and the admin site accept. It is known as soon as the handle exists."""
+        """An ID that the client, the CLI and the admin site accept. It is known as soon as the handle exists.
+
+        A handle cannot be pickled, so store this instead.
+        """
         return self.task_id
 
     @property
     def task_id(self) -> str:
+        """The server's ID for the task. Without the outbox, it equals `id`."""
         return self.accepted.task_id
 
     @property
     def deduplicated(self) -> bool:
-        """Whether the idempotency key or the unique key was in use, so this handle refers to the earlier task."""
+        """Whether the idempotency key or the unique key was in use, so this handle refers to the earlier task.
+
+        With the outbox, only the idempotency key counts.
+        """
         return self.accepted.deduplicated
 
     def task(self) -> Task:
@@ -90,6 +97,7 @@ class TaskHandle(Controls, Generic[R]):
 
     @property
     def state(self) -> TaskState:
+        """The task's current state."""
         return self._reader().task(self.task_id).state
 
     async def atask(self) -> Task:
@@ -105,6 +113,9 @@ class TaskHandle(Controls, Generic[R]):
 
         Raises WaitTimeout, TaskFailed, TaskCanceled, TaskExpired or TaskOutcomeUnknown. For a debounced task that was
         replaced, the TaskCanceled is a TaskSuperseded.
+
+        An unreachable server is retried until the timeout, or for a minute without one. The call can overrun the
+        timeout by 5 seconds.
         """
         task = self._reader().wait(self.task_id, timeout)
         if task.state is TaskState.SUCCEEDED:

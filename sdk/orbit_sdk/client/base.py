@@ -48,6 +48,7 @@ class BaseClient(Generic[TransportT]):
         decimals: bool = False,
         transport: TransportT | None = None,
     ) -> Self:
+        """Create a client from loaded credentials."""
         return cls(credentials=credentials, timeout=timeout, decimals=decimals, transport=transport)
 
     @classmethod
@@ -104,7 +105,11 @@ class BaseClient(Generic[TransportT]):
         catch_up_limit: int | None = None,
         overlap: str = "ALLOW",
     ) -> dict[str, Any]:
-        """The document of a plan: `cron` (five fields) with `timezone`, or `interval_ms` (at least 1000)."""
+        """The document of a plan: `cron` (five fields) with `timezone`, or `interval_ms` (at least 1000).
+
+        In `AsyncOrbitClient` this is not a coroutine, so first await `get_queue(name)` if the credentials file does not
+        list the queue.
+        """
         if not hasattr(task, "as_json"):
             advice = "For an App task, pass task.request(args)"
             raise InvalidRequest("definition.task", f"must be a SubmitTask, not {type(task).__name__}. {advice}")

@@ -73,6 +73,7 @@ class OrbitClient(BaseClient[Transport]):
         return nodes.transport()
 
     def close(self) -> None:
+        """Close the client's connections."""
         self._times_closed += 1
         self._transport.close()
 
@@ -182,8 +183,8 @@ class OrbitClient(BaseClient[Transport]):
     ) -> Iterator[TaskSummary]:
         """Iterate over all matching tasks, newest first, fetching pages as needed.
 
-        `dead` selects dead letters: FAILED tasks that were neither replayed nor dismissed. With `results`, each task
-        includes its result in `raw`. `cursor` resumes after an earlier page.
+        `dead` selects dead letters: FAILED tasks that were neither replayed nor dismissed. With `parent_task_id`,
+        `results=True` adds each child's result to its `raw`. `cursor` resumes after an earlier page.
         """
         query = query_of(
             queue_id=None if queue is None else self.credentials.queue_id(queue),
@@ -294,7 +295,8 @@ class OrbitClient(BaseClient[Transport]):
     def signal_task(self, key: str, task_id: str, name: str, payload: Any = None) -> Task:
         """Send the signal that `ctx.wait_for(name)` waits for.
 
-        A task accepts each signal name once. Retrying with the same key has no further effect.
+        A task accepts each signal name once, and a second signal raises AlreadyExists. Retrying with the same key has
+        no further effect.
         """
         document = {"name": name, "payload": payload}
         return self.call(post(_task_path(task_id, ":signal"), document, one(Task, "task", task_id=task_id), key=key))
@@ -403,10 +405,12 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(post("/v1/queues", without_none(document), remember, _CREATED))
 
     def list_queues(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Queue]:
+        """Iterate over the queues."""
         return self._items(page("/v1/queues", Queue, page_size, cursor))
 
     @looks_up_queues
     def get_queue(self, queue: str) -> Queue:
+        """Fetch a queue by name or ID."""
         queue_id = self.credentials.queue_id(queue)
         return self.call(get(f"/v1/queues/{queue_id}", one(Queue, "queue", queue_id=queue_id)))
 
@@ -447,16 +451,21 @@ class OrbitClient(BaseClient[Transport]):
 
     @looks_up_queues
     def resume_queue(self, queue: str) -> Queue:
+        """Let a paused queue start tasks again."""
         return self.call(_queue_action(self.credentials.queue_id(queue), ":resume", {}))
 
     @looks_up_queues
     def delete_queue(self, queue: str) -> Queue:
-        """Delete a queue that has no unfinished tasks, dead letters, plans or connected workers. Safe to retry."""
+        """Delete a queue that has no unfinished tasks, dead letters, plans or connected workers. Safe to retry.
+
+        The result has `deleted_at`.
+        """
         queue_id = self.credentials.queue_id(queue)
         return self.call(Call(Request("DELETE", f"/v1/queues/{queue_id}"), one(Queue, "queue", queue_id=queue_id)))
 
     @looks_up_queues
     def queue_stats(self, queue: str) -> QueueStats:
+        """Fetch a queue's task counts and waiting times."""
         return self.call(get(f"/v1/queues/{self.credentials.queue_id(queue)}/stats", one(QueueStats, "stats")))
 
     @looks_up_queues
@@ -499,6 +508,7 @@ class OrbitClient(BaseClient[Transport]):
     plan_definition = looks_up_queues(BaseClient.plan_definition)
 
     def create_plan(self, name: str, definition: Mapping[str, Any]) -> Plan:
+        """Create an active plan from a `plan_definition`. Raises AlreadyExists if the name is taken."""
         document = {"name": name, "definition": definition}
         return self.call(post("/v1/plans", document, one(Plan, "plan", name=name), _CREATED))
 
@@ -514,7 +524,8 @@ class OrbitClient(BaseClient[Transport]):
     ) -> PlanSync:
         """Make the plans of `source` equal to `plans`, which maps names to definitions. Workers call this for you.
 
-        `worker_id` is 32 hex digits that identify the process. A request with `stopping` changes no plan.
+        `worker_id` is 32 hex digits that identify the process. A request with `stopping` changes no plan, and only
+        reports that the process is stopping.
         `aliases` maps a plan's name to its former names, whose pause it takes over.
         `tasks` has the `handler`, `queue` and `aliases` of each task, which the plans of `set_schedule` follow.
         """
@@ -528,9 +539,11 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(post("/v1/plans:sync", document, one(PlanSync, "sync")))
 
     def list_plans(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Plan]:
+        """Iterate over the plans."""
         return self._items(page("/v1/plans", Plan, page_size, cursor))
 
     def get_plan(self, plan_id: str) -> Plan:
+        """Fetch a plan."""
         return self.call(get(_plan_path(plan_id), one(Plan, "plan", plan_id=plan_id)))
 
     def create_plan_version(self, plan_id: str, definition: Mapping[str, Any]) -> PlanVersion:
@@ -541,24 +554,32 @@ class OrbitClient(BaseClient[Transport]):
     def list_plan_versions(
         self, plan_id: str, *, page_size: int | None = None, cursor: str | None = None
     ) -> Iterator[PlanVersion]:
+        """Iterate over a plan's versions."""
         return self._items(page(_plan_path(plan_id, "/versions"), PlanVersion, page_size, cursor))
 
     def list_plan_firings(
         self, plan_id: str, *, page_size: int | None = None, cursor: str | None = None
     ) -> Iterator[Firing]:
+        """Iterate over a plan's firings."""
         return self._items(page(_plan_path(plan_id, "/firings"), Firing, page_size, cursor))
 
     def activate_plan(self, plan_id: str, version: int, revision: str) -> Plan:
+        """Activate a version, if the plan is still at `revision`."""
         return self.call(_plan_action(plan_id, ":activate", version=version, revision=revision))
 
     def pause_plan(self, plan_id: str, *, note: str | None = None) -> Plan:
+        """Stop a plan from firing."""
         return self.call(_plan_action(plan_id, ":pause", note=note))
 
     def resume_plan(self, plan_id: str, *, note: str | None = None) -> Plan:
+        """Let a paused plan fire again."""
         return self.call(_plan_action(plan_id, ":resume", note=note))
 
     def delete_plan(self, plan_id: str) -> Plan:
-        """Delete a plan that no running worker declares. Its tasks and firings stay. Safe to retry."""
+        """Delete a plan that no running worker declares. Its tasks and firings stay. Safe to retry.
+
+        The result has `deleted_at`.
+        """
         return self.call(Call(Request("DELETE", _plan_path(plan_id)), one(Plan, "plan", plan_id=plan_id)))
 
     def trigger_plan(self, key: str, plan_id: str) -> Accepted:
@@ -576,10 +597,12 @@ class OrbitClient(BaseClient[Transport]):
     def list_operations(
         self, *, state: OperationState | str | None = None, requester: str | None = None, page_size: int | None = None
     ) -> Iterator[Operation]:
+        """Iterate over the matching operations."""
         query = query_of(state=state, requester=requester)
         return self._items(page("/v1/operations", Operation, page_size, query=query))
 
     def get_operation(self, gid: int) -> Operation:
+        """Fetch an operation."""
         return self.call(get(_operation_path(gid), one(Operation, "operation", gid=gid)))
 
     def delete_operation(self, gid: int) -> Operation:
@@ -587,15 +610,20 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(Call(Request("DELETE", _operation_path(gid)), one(Operation, "operation", gid=gid), (202,)))
 
     def add_favorite(self, gid: int, requester: str) -> None:
+        """Mark an operation as a favorite of `requester`. The mark has no other effect."""
         return self.call(post(_favorite_path(gid, requester), {}, answers.any_object, _OK_OR_CREATED))
 
     def remove_favorite(self, gid: int, requester: str) -> None:
+        """Remove the mark that `add_favorite` set."""
         return self.call(Call(Request("DELETE", _favorite_path(gid, requester)), answers.any_object, _OK_OR_CREATED))
 
     def reconcile_operation(
         self, gid: int, operation_id: str, state: OperationState | str, decision: OperationDecision | str, reason: str
     ) -> Reconciliation:
-        """Resolve an operation intent, provided that its `operation_id` and `state` still match."""
+        """Resolve an operation intent, provided that its `operation_id` and `state` still match.
+
+        Raises RevisionConflict if either has changed.
+        """
         check_id(operation_id, place="operation_id")
         document = {"operation_id": operation_id, "state": state, "decision": decision, "reason": reason}
 

@@ -20,13 +20,17 @@ FROM_ACCEPTANCE_HEADER = "Orbit-From-Acceptance"
 
 @dataclass(frozen=True)
 class BatchItem:
-    """One submission in a batch. Store the key and task before sending, and retry with both unchanged."""
+    """One submission in a batch. Store the key and task before sending, and retry with both unchanged.
+
+    `enqueued_at` is when the item was stored. A bulk cancel made since then covers the item. Its periods count from
+    then, unless `from_acceptance` is true.
+    """
 
     key: str
     task: SubmitTask
-    traceparent: str | None = field(default=None, compare=False)  # the trace to continue, if not the current one
-    enqueued_at: datetime | None = None  # when it was stored: its periods count from then, and later bulk cancels apply
-    from_acceptance: bool = False  # its periods count from acceptance, even with `enqueued_at`
+    traceparent: str | None = field(default=None, compare=False)  #: the trace to continue, if not the current one
+    enqueued_at: datetime | None = None
+    from_acceptance: bool = False
 
 
 @dataclass(frozen=True)
@@ -37,8 +41,8 @@ class BatchItemResult:
     status: BatchStatus
     receipt: Receipt | None = None
     error: BatchItemError | None = None
-    key: str | None = None  # as it was sent; a bulk replay has `source_task_id` instead
-    source_task_id: str | None = None  # of a bulk replay: the task that was replayed
+    key: str | None = None  #: as it was sent; a bulk replay has `source_task_id` instead
+    source_task_id: str | None = None  #: of a bulk replay: the task that was replayed
 
     @property
     def to_repeat(self) -> bool:
@@ -54,10 +58,12 @@ class BatchResult:
     request_id: str
 
     def with_status(self, status: BatchStatus) -> tuple[BatchItemResult, ...]:
+        """The items that have this status."""
         return tuple(item for item in self.items if item.status is status)
 
     @property
     def all_accepted(self) -> bool:
+        """Whether every item was accepted."""
         return all(item.status is BatchStatus.ACCEPTED for item in self.items)
 
 

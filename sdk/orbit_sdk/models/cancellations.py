@@ -13,8 +13,8 @@ class CancelResult(Model):
 
     matched: int
     canceled: int
-    cancel_requested: int  # running tasks whose workers were asked to stop
-    skipped: int  # tasks that finished, or otherwise stopped matching, before their turn
-    refused: tuple[Id, ...]  # tasks left unchanged because a descendant's queue is outside the credential's scope
+    cancel_requested: int  #: running tasks whose workers were asked to stop
+    skipped: int  #: tasks that finished, or otherwise stopped matching, before their turn
+    refused: tuple[Id, ...]  #: tasks left unchanged because a descendant's queue is outside the credential's scope
     children_canceled: int
-    created_to: datetime  # tasks accepted at or after this time were not included
+    created_to: datetime  #: tasks accepted at or after this time were not included

@@ -49,7 +49,8 @@ class Queue(RawModel):
 class QueueKey(RawModel):
     """A fairness key of a queue. A limit of None means that the queue's limit for each key applies.
 
-    `running` includes reserved tasks. `oldest_waiting_ms` is None if no task is ready.
+    `running` includes reserved tasks, which are assigned to a worker but have not started.
+    `oldest_waiting_ms` is None if no task is ready.
     """
 
     key: str
@@ -73,7 +74,11 @@ def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:
 
 @dataclass(frozen=True)
 class QueueStats(RawModel):
-    """Queue statistics. Wait times are in milliseconds. A larger priority is more urgent."""
+    """Queue statistics. Wait times are in milliseconds. A larger priority is more urgent.
+
+    `start_budget` is the number of starts that the rate limit allows now. `head_waiting` says why the first task is
+    waiting.
+    """
 
     counts: Annotated[Mapping[TaskState, int], ReadBy(partial(_numbers_by, TaskState))]
     backlog_by_priority: Annotated[Mapping[int, int], ReadBy(partial(_numbers_by, int))]

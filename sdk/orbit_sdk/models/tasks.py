@@ -37,6 +37,7 @@ class RetryPolicy:
 
     @classmethod
     def never(cls) -> Self:
+        """Allow one attempt."""
         return cls()
 
     @classmethod
@@ -48,6 +49,7 @@ class RetryPolicy:
         max_backoff_ms: int | None = None,
         multiplier: int | None = None,
     ) -> Self:
+        """Retry after a failure or a lost worker."""
         return cls(RetryMode.SAFE, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier)
 
     @classmethod
@@ -59,6 +61,7 @@ class RetryPolicy:
         max_backoff_ms: int | None = None,
         multiplier: int | None = None,
     ) -> Self:
+        """Retry only if the task raises `Retry` or an exception in `retry_on`."""
         return cls(RetryMode.ON_REQUEST, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier)
 
     def as_json(self) -> dict[str, Any]:
@@ -69,7 +72,8 @@ class RetryPolicy:
 class SubmitTask:
     """A task to submit.
 
-    `queue` is a queue ID, or a queue name if the client uses a credentials file.
+    `queue` is a queue's name or ID, and `handler` names the handler that runs the task. `payload` is a JSON value of up
+    to 256 KiB. `handler_version` and `payload_version` are the versions of the handler and of the payload's format.
 
     A larger `priority` is more urgent: 0 to 9 in AGED namespaces, −9 to 9 in STRICT ones. In a STRICT namespace, None
     uses the default from the parent task, queue or namespace.
@@ -78,11 +82,16 @@ class SubmitTask:
     counted from the call, even through an outbox. `attempt_timeout_ms` limits each attempt.
 
     `fairness_key` names the customer or other group for which the task runs; the keys of a queue share its slots. With
-    `debounce`, only the last task of a burst runs. It cannot be combined with `available_at` or `delay_ms`.
+    `debounce`, only the last task of a burst runs. It is not allowed in a plan, or with `available_at` or `delay_ms`.
 
     While a task with the same queue, handler and `unique_key` is unfinished, Orbit returns that task and creates none.
+    `unique_key` is not allowed with `debounce` or a parent.
 
     Orbit hides a `sensitive` payload, and erases it once the task can no longer run or be replayed.
+
+    `parent_task_id` and `parent_fencing_token` identify the parent task and its attempt; `ctx.publish()` sets them.
+    `restore_token` is set automatically in a task that runs again after a restore, but not in a thread or process that
+    the task starts itself.
     """
 
     queue: str
@@ -223,7 +232,11 @@ class Step(Model):
 
 @dataclass(frozen=True)
 class TaskSummary(RawModel):
-    """A task as it appears in lists. A larger `priority` is more urgent; it is 0 if an AGED namespace omits it."""
+    """A task as it appears in lists. A larger `priority` is more urgent; it is 0 if an AGED namespace omits it.
+
+    `losses` counts the attempts that lost their worker, and `yields` the times that the task yielded to a more urgent
+    one. `raw` is the API's JSON object.
+    """
 
     task_id: Id
     queue_id: Id

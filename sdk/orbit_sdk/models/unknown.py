@@ -16,10 +16,10 @@ class UnknownTask(RawModel):
     queue_id: Id
     handler: str
     incident_id: Id
-    cause: str  # WORKER_LOST, TIMEOUT, REPORTED or RESTORED
+    cause: str  #: WORKER_LOST, TIMEOUT, REPORTED or RESTORED
     since: datetime
     has_open_step: bool
-    needs_operator: bool  # False while Orbit is still finding out the outcome itself
+    needs_operator: bool  #: False while Orbit is still finding out the outcome itself
     worker_name: str | None = None
 
 

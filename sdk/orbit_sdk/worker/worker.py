@@ -188,7 +188,8 @@ class Worker:
         """Run until SIGTERM, SIGINT or `stop`, then drain. A signal two or more seconds later ends the drain.
 
         Returns the number of attempts left unfinished; 0 means a clean shutdown. Prints a line at startup and on each
-        state change. Use `json=True` for JSON output or `quiet` for none.
+        state change. `json=True` prints these lines as JSON, and `quiet=True` logs them to `orbit_sdk.worker` instead.
+        `signals=False` installs no signal handlers.
 
         Raises WorkerRefused or ConfigError. Raises WorkerStuck after draining if handlers did not stop; let that
         exception end the process.
@@ -295,6 +296,7 @@ class Worker:
         self._call_soon(Runtime.pause, True)
 
     def resume(self) -> None:
+        """Take new tasks again after `pause`."""
         self._call_soon(Runtime.pause, False)
 
     @property

@@ -1,0 +1,46 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 100 # .ci/run stops itself earlier, so that it can report.
+    # .ci/run installs Debian's packages, and only as root. The image adds Python 3.12, which Django 6 needs.
+    container:
+      image: python:3.12-bookworm
+      # The tests leave killed processes for init to reap, and keep their databases in /dev/shm.
+      options: --init --tmpfs /dev/shm:exec,size=8g
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 22
+      - name: Prepare Debian's Python and git
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends python3-venv
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run
+
+  docs:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: make docs

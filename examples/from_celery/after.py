@@ -4,7 +4,7 @@
     .venv/bin/python examples/from_celery/after.py
 
 A real project runs `orbit worker after:app` alongside its web processes. Here one process does both, so you can try
-`docs/start/from-celery.md` with one command.
+`docs/without-django/from-celery.md` with one command.
 """
 
 import secrets

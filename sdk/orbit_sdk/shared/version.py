@@ -1,3 +1,3 @@
-"""The version of the server and the SDK. Raise it with each change, or pip will not upgrade."""
+"""The version of the server and the SDK."""
 
 VERSION = "1.7.0"

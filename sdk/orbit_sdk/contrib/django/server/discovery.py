@@ -284,7 +284,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
         while True:
             is_last = stopping.is_set()
             with own_statements():
-                _write(identity, is_listed=is_ready() and not is_last)
+                _write(identity, is_listed=not is_last and is_ready())
             was_written.set()
             if is_last:
                 connections.close_all()
@@ -298,7 +298,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
         yield
     finally:
         stopping.set()
-        thread.join()
+        thread.join(EXPIRY.total_seconds())  # An empty pool can block for longer, and the address expires anyway.
 
 
 def _write(identity: dict[str, str], *, is_listed: bool) -> None:

@@ -12,6 +12,7 @@ import unittest
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from datetime import timedelta
 from queue import SimpleQueue
 from typing import Any
 from unittest.mock import Mock, patch
@@ -192,6 +193,23 @@ class FailoverChecks(unittest.TestCase):
         assert node is not None
         with published(node, "http://node.invalid", is_ready), closing(self.proxy):
             eventually(NodeAddress.objects.using("direct").exists, SECONDS)
+
+    def test_a_blocked_address_write_does_not_block_the_exit(self) -> None:
+        from orbit_sdk.contrib.django.server import discovery
+        from orbit_sdk.contrib.django.server.options import node_options
+
+        writers, released = SimpleQueue(), threading.Event()
+
+        def write_slowly(*args, **kwargs):
+            writers.put(threading.current_thread())
+            released.wait(SECONDS)
+
+        with patch.multiple(discovery, EXPIRY=timedelta(0), HEARTBEAT_SECONDS=0, _write=write_slowly):
+            with discovery.published(node_options({"NODE": {}}), "http://node.invalid", lambda: True):
+                thread = writers.get(timeout=SECONDS)
+            assert thread.is_alive()
+            released.set()
+            thread.join()
 
     def test_a_task_gets_no_read_only_silent_or_closed_connection(self) -> None:
         with self.opening_read_only(), patch(f"{GUARD}.TASK_WAIT_SECONDS", 0):

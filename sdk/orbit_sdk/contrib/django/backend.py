@@ -176,6 +176,8 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         unknown = sorted(self.options.keys() - set(_OPTIONS))
         if unknown:
             yield self._error(f"unknown OPTIONS: {', '.join(unknown)}. Valid options are {', '.join(_OPTIONS)}")
+        for name in sorted(getattr(settings, "TASKS", {}).get(self.alias, {}).keys() & set(_OPTIONS)):
+            yield checks.Warning(f"TASKS[{self.alias!r}]: {name} has no effect outside OPTIONS.", id="orbit_sdk.W019")
         if self._policy_name() not in list(Policy):
             yield self._error(f"POLICY must be AGED or STRICT, not {self.options['POLICY']!r}")
         if type(self.options.get("LATE_RESULTS", True)) is not bool:

@@ -74,7 +74,7 @@ def task(
     It takes the arguments of Django's decorator, and Orbit's options:
 
     - `retry`: the maximum number of attempts, or a RetryPolicy. A number declares the task safe to repeat. With
-      `RetryPolicy.on_request()`, only `Retry` and `retry_on` repeat it. Without `retry`, it starts at most once.
+      `RetryPolicy.on_request()`, only `Retry` and `retry_on` repeat it. A plain `@task` starts at most once.
     - `retry_on`: the exception classes that are retried (default: all, or none with `on_request`).
     - `timeout`, `expires_in`: seconds or a timedelta, for one attempt and for the whole task.
     - `key`, `resource_key`: the idempotency key, and the name of a resource that only a limited number of tasks can

@@ -44,3 +44,11 @@ def test_only_a_misspelled_queue_gets_a_warning(check):
 
     assert check({"email": limits}) == {}
     assert "['emial'] matches no queue" in check({"emial": limits})["orbit_sdk.W018"]
+
+
+@pytest.mark.parametrize("name", ["QUEUE_LIMITS", "NODE"])
+def test_an_option_outside_options_gets_a_warning(settings, monkeypatch, name):
+    monkeypatch.setattr(OrbitBackend, "known_tasks", {})
+    settings.TASKS = {"default": settings_of()["default"] | {name: {}}}
+
+    assert f"TASKS['default']: {name} has no effect outside OPTIONS." in [one.msg for one in run_checks()]

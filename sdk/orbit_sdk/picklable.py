@@ -1,4 +1,7 @@
-"""Lets exceptions cross process boundaries, as in `multiprocessing` and Django's parallel test runner."""
+"""Lets exceptions cross process boundaries, as in `multiprocessing` and Django's parallel test runner.
+
+Stored pickles, such as those in a Celery result backend, name `orbit_sdk.picklable._without_init`. It cannot move.
+"""
 
 from typing import Any
 

@@ -13,7 +13,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from orbit_sdk import SubmitTask
-from orbit_sdk.driven import drive
+from orbit_sdk.client.driven import drive
 from orbit_sdk.worker.handling.gather_parts import GatherParts, new_part
 from orbit_sdk.worker.handling.steps import Gather, Steps, Work, perform
 from orbit_sdk.worker.outcomes import Suspended

@@ -9,7 +9,6 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Literal, Never, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
-from orbit_sdk import in_memory
 from orbit_sdk.app import sending
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.handles import TaskHandle
@@ -17,6 +16,7 @@ from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorator, ContextTask, Decorator, TakesCtx
 from orbit_sdk.app.tasks import AppTask
+from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_queue, with_queue_lookup
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, Credentials

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-from orbit_sdk import in_memory
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
+from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
 from orbit_sdk.models.batches import BatchItem

@@ -19,12 +19,12 @@ from orbit_sdk.app.schedules import change_schedule
 from orbit_sdk.app.sending import Submission, in_thread, send, send_many
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.call_types import CallTypes

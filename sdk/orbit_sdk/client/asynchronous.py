@@ -10,10 +10,10 @@ from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.discovered import Nodes
+from orbit_sdk.client.driven import adrive
 from orbit_sdk.client.repeating import Script, until_answered
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport
-from orbit_sdk.driven import adrive
 from orbit_sdk.encoding.wire import Call, Request
 
 P = ParamSpec("P")

@@ -19,6 +19,7 @@ from orbit_sdk.client.answers import Page, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.cancellations import cancel_all_pages
 from orbit_sdk.client.discovered import Nodes
+from orbit_sdk.client.driven import drive
 from orbit_sdk.client.queue_keys import change_key
 from orbit_sdk.client.queue_lookup import after_lookup, fetch_queue_names, looks_up_queues
 from orbit_sdk.client.reconciliations import reconcile_in_batches
@@ -26,7 +27,6 @@ from orbit_sdk.client.repeating import RetryBackoff, Script, until_answered, unt
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.credentials import UnknownQueue
-from orbit_sdk.driven import drive
 from orbit_sdk.encoding.wire import Answer, Call, Request, check_id, get, long_poll, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, batch_headers, read_batch

@@ -15,10 +15,10 @@ from functools import lru_cache
 from types import NoneType, UnionType
 from typing import Any
 
+from orbit_sdk.encoding.signatures import class_annotations
 from orbit_sdk.encoding.text_forms import PARSERS, TEXT_TYPES, text_form
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.values import resolved
-from orbit_sdk.signatures import class_annotations
 
 # Linters move these imports under TYPE_CHECKING.
 STANDARD_NAMES: Mapping[str, object] = {

@@ -13,7 +13,7 @@ from types import NoneType, UnionType
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, MarkedDecimal
-from orbit_sdk.signatures import class_annotations, signature_of
+from orbit_sdk.encoding.signatures import class_annotations, signature_of
 
 
 def marked(value: Any) -> Any:

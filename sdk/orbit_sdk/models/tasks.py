@@ -5,12 +5,12 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated, Any, Self
 
-from orbit_sdk import attempt_scope
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import Id, Revision
 from orbit_sdk.encoding.typed_json import Model, RawModel, ReadBy
 from orbit_sdk.encoding.wire import checked_instant, without_none
 from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.debounce import Debounce, read_debounce
 from orbit_sdk.states import ENDS, RetryMode, TaskState
 

@@ -7,13 +7,13 @@ from functools import cached_property
 from inspect import Parameter
 from typing import Any
 
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.typed_json import TypeMismatch
 from orbit_sdk.encoding.typed_marks import Arguments, is_wrapped, payload_of, unwrapped
 from orbit_sdk.encoding.typed_reading import STANDARD_NAMES, from_json
 from orbit_sdk.encoding.typed_writing import require_round_trip, stored
 from orbit_sdk.encoding.values import annotations_of, restored
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.worker.outcomes import Fail
 

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from orbit_sdk.driven import drive
+from orbit_sdk.client.driven import drive
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import TaskOptions

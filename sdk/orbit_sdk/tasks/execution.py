@@ -9,8 +9,8 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import Any
 
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.errors import ConfigError, OrbitError
-from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.databases.guard import guard_connections, waiting_for_database

@@ -6,8 +6,8 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks.parameters import Parameters
 from orbit_sdk.tasks.unique import key_of_arguments
 

@@ -12,12 +12,12 @@ from zoneinfo import ZoneInfo
 from orbit_sdk import limits
 from orbit_sdk.encoding.names import checked_duration, checked_integer, checked_name, string_or_function
 from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.key_functions import KeyFunction
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.signatures import signature_of
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
 from orbit_sdk.tasks.keys import KeyedCall

@@ -9,8 +9,8 @@ from itertools import combinations, dropwhile, takewhile
 from types import FunctionType
 from typing import Any
 
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
-from orbit_sdk.signatures import signature_of
 from orbit_sdk.tasks.wrappers import Forwarding, forwarding_of
 
 _DECORATORS_MAX = 32  # Closures can call each other in a circle.

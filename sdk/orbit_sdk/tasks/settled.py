@@ -5,9 +5,9 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from orbit_sdk import signatures
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.encoding import signatures
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import InvalidArgument, NotFound, PermissionDenied
 from orbit_sdk.limits import PAGE_LIMIT_MAX

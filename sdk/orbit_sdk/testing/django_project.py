@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 
-from orbit_sdk import in_memory
+from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay

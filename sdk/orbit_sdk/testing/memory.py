@@ -5,8 +5,8 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from orbit_sdk import in_memory
 from orbit_sdk.app import App
+from orbit_sdk.client import in_memory
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.simulation.orbit import SimulatedOrbit

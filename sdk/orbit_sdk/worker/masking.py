@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
-from orbit_sdk import attempt_scope
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker import masked_logs, masked_sentry
 from orbit_sdk.worker.masks import Mask, mask_for
 

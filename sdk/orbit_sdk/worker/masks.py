@@ -7,9 +7,9 @@ from functools import cached_property
 from typing import Any
 from urllib.parse import quote, quote_plus
 
-from orbit_sdk import attempt_scope
 from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.encoding.text_forms import printed_forms
+from orbit_sdk.models import attempt_scope
 
 MASK = "***"  # Shorter values stay: they would match by chance, and masking them would make a text longer.
 _DISTINCT_LENGTH = 8  # A value of this length is masked even inside a word.

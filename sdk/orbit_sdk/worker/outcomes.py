@@ -11,12 +11,13 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, SupportsFloat
 
-from orbit_sdk import attempt_scope, limits
+from orbit_sdk import limits
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.picklable import PicklableException
 from orbit_sdk.worker.masking import masked, masked_json
 

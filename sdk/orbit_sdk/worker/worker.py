@@ -20,7 +20,6 @@ from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, UnverifiableResponse
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
 from orbit_sdk.states import Policy
-from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.handling.context import Context
@@ -32,8 +31,9 @@ from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.messages import Profile
+from orbit_sdk.worker.stop_signals import stop_signals
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
-from orbit_sdk.zombies import collecting_zombies
+from orbit_sdk.worker.zombies import collecting_zombies
 
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_CONCURRENCY = 10

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk.cli.commands import tasks
-from orbit_sdk.reloading import fingerprint
+from orbit_sdk.worker.supervision.reloading import fingerprint
 from tests.sdk.cli.conftest import SECRET, Orbit, write
 from tests.sdk.fake_api import (
     OTHER,

@@ -16,7 +16,6 @@ from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.worker_logging import set_up_logging
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.reloading import run_reloading
 from orbit_sdk.tasks.settled import read_to_end
 from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.events import EventLog
@@ -24,6 +23,7 @@ from orbit_sdk.worker.json_output import use_json_output
 from orbit_sdk.worker.supervision.burst import Burst, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
+from orbit_sdk.worker.supervision.reloading import run_reloading
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS, Worker
 

@@ -34,7 +34,7 @@ from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
-from orbit_sdk import in_memory
+from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.contrib.django import bulk, compat, signals

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from django.apps import apps
 from django.conf import settings
 
-from orbit_sdk import in_memory
+from orbit_sdk.client import in_memory
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
 

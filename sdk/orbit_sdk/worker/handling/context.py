@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from typing import Any, TypeVar, Unpack
 
-from orbit_sdk.driven import adrive, drive
+from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.encoding.instants import parse_instant, seconds_of
 from orbit_sdk.encoding.references import result_id_field
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError

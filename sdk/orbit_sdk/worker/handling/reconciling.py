@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.signatures import signature_of
 from orbit_sdk.worker.outcomes import Report
 
 AFTER_MS_DEFAULT = 300_000

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from inspect import Parameter
 
-from orbit_sdk.signatures import signature_of
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.worker.handling.step_options import StepFunction, StepOptions
 from orbit_sdk.worker.handling.step_reconciling import is_reconcile_function
 

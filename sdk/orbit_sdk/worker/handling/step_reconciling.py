@@ -11,10 +11,10 @@ from pkgutil import resolve_name
 from typing import Any, TypeGuard
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
+from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.values import annotations_of, marked, restored
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import KIB
-from orbit_sdk.signatures import signature_of
 from orbit_sdk.worker.handling.reconciling import Done, NotDone, accepts, checked_after_ms
 
 _CALL_BYTES_MAX = 64 * KIB

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from orbit_sdk import attempt_scope
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler

@@ -12,7 +12,6 @@ from dataclasses import astuple
 from typing import Self
 
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.stop_signals import STOP_SIGNALS, stop_signals
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.memory import resident_kib
 from orbit_sdk.worker.pulse import Beat
@@ -20,6 +19,7 @@ from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.forks import detach_on_fork
 from orbit_sdk.worker.runtime import WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.stop_signals import STOP_SIGNALS, stop_signals
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
 from orbit_sdk.worker.supervision.leftovers import abandon_leftovers

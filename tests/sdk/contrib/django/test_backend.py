@@ -427,7 +427,7 @@ def test_the_log_names_an_unknown_task_and_its_page(
     task_id = sent(orbit, result := tasks.charge.enqueue(4712))
     orbit.become_unknown(task_id)
     with monkeypatch.context() as patch:
-        patch.setattr("orbit_sdk.in_memory.orbit", None)  # Treat it as a server, which has an admin site.
+        patch.setattr("orbit_sdk.client.in_memory.orbit", None)  # Treat it as a server, which has an admin site.
         UnknownTasks(orbit).check()
 
     (line,) = [record.getMessage() for record in caplog.records if record.name == "orbit_sdk.settled"]

@@ -35,7 +35,7 @@ from orbit_sdk.worker.running.orphans import guard_against_orphans
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.stuck import WorkerStuck
 from orbit_sdk.worker.supervision.leftovers import abandon_leftovers
-from orbit_sdk.zombies import collecting_zombies
+from orbit_sdk.worker.zombies import collecting_zombies
 
 _log = logging.getLogger("orbit_sdk.celery")
 POOLS = ("prefork", "threads", "solo")

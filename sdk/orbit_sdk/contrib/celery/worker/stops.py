@@ -8,8 +8,8 @@ import time
 from celery.apps.worker import install_cry_handler, install_rdb_handler
 
 from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
-from orbit_sdk.stop_signals import DUPLICATE_SECONDS
 from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.stop_signals import DUPLICATE_SECONDS
 
 
 class Stops:

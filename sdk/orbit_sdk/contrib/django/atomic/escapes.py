@@ -14,8 +14,8 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
-from orbit_sdk import attempt_scope
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.running.django_connections import known_connections
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from django.db import connections
 
-from orbit_sdk import in_memory
+from orbit_sdk.client import in_memory
 from orbit_sdk.shared.outbox.wakeups import IS_SUPPORTED, Listener, socket_address, wake_relay
 
 

@@ -11,7 +11,7 @@ from django.conf import settings
 from django.db import Error as DatabaseError
 from django.utils import timezone
 
-from orbit_sdk import in_memory
+from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultDoesNotExist, TaskResultStatus

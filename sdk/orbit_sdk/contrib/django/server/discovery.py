@@ -26,12 +26,12 @@ from django.db import Error as DatabaseError
 from django.db import connections, router
 from django.db.models.functions import Now
 
+from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport, HttpTransport, Transport
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.options import NodeOptions, is_loopback, node_options
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.driven import adrive, drive
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
 from orbit_sdk.worker.databases.guard import guard_connections, guard_new_connections, own_statements

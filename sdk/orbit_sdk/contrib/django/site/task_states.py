@@ -9,7 +9,7 @@ from datetime import UTC, timedelta
 
 from django.db import Error as DatabaseError
 
-from orbit_sdk import in_memory
+from orbit_sdk.client import in_memory
 from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import alias_in, orbit_backends

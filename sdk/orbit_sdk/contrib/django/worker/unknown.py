@@ -3,7 +3,7 @@
 import logging
 import threading
 
-from orbit_sdk import in_memory
+from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail

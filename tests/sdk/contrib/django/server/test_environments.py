@@ -24,9 +24,9 @@ from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.reloading import run_reloading
 from orbit_sdk.shared.fingerprints import Fingerprint
 from orbit_sdk.worker.databases.guard import _is_own
+from orbit_sdk.worker.supervision.reloading import run_reloading
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.project_credentials import set_up_project
 from tasks_app.domain.tenants.project_outboxes import ProjectOutbox

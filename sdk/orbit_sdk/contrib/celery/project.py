@@ -4,7 +4,6 @@ import logging
 import os
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import TYPE_CHECKING
 
 import django
 from celery import Celery, Task
@@ -18,11 +17,8 @@ from kombu.common import Broadcast
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
 from orbit_sdk.contrib.celery.identity import this_process
-from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.destinations import SendsToOrbit, orbit_backends
 from orbit_sdk.errors import ConfigError
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.backend import OrbitBackend
 
 _log = logging.getLogger("orbit_sdk.celery")
 APP = "orbit_sdk.contrib.celery"
@@ -37,7 +33,7 @@ def require_django() -> None:
         raise ConfigError(f"the broker orbit:// needs a Django project with {APP!r} in INSTALLED_APPS")
 
 
-def orbit_backend() -> "OrbitBackend":
+def orbit_backend() -> SendsToOrbit:
     """The backend that has the option CELERY_APP, or else the main one. Raises ConfigError."""
     backends = list(orbit_backends().values())
     if not backends:

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend as OrbitBackend
-    from orbit_sdk.contrib.django.defining.decorator import task as task
+    from orbit_sdk.contrib.django.decorator import task as task
     from orbit_sdk.contrib.django.task_types import Task as Task
     from orbit_sdk.contrib.django.task_types import TaskContext as TaskContext
     from orbit_sdk.contrib.django.task_types import TaskResult as TaskResult
 else:
     _EXPORTS = {
         "OrbitBackend": "backend:OrbitBackend",
-        "task": "defining.decorator:task",
+        "task": "decorator:task",
         "Task": "defining.task:OrbitTask",
         "TaskContext": "defining.context:OrbitTaskContext",
         "TaskResult": "results.result:OrbitTaskResult",

@@ -52,10 +52,10 @@ from orbit_sdk.contrib.django.defining.task import (
     as_invalid_task,
     copy_task,
 )
-from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, alias_in, destination_of
+from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.building import class_path, worker_ids
-from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult, ResultBackend, update_result
 from orbit_sdk.contrib.django.server.connection import create_client, has_development_entries, is_configured
 from orbit_sdk.contrib.django.server.login_keys import configured_keys
 from orbit_sdk.contrib.django.server.options import node_options
@@ -111,7 +111,7 @@ _OPTIONS = (
 )
 
 
-class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
+class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     """Enqueues into the project's outbox or directly, and reads results from the outbox and from Orbit."""
 
     task_class = OrbitTask
@@ -270,6 +270,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
 
         With the outbox, all calls are written or none. An error names the call that caused it.
         """
+        self.validate_task(task)
         return bulk.enqueue_many(self, task, calls)
 
     async def aenqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from orbit_sdk.contrib.django import signals
 from orbit_sdk.contrib.django.compat import DjangoTask
@@ -11,6 +11,7 @@ from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
+from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
@@ -23,13 +24,9 @@ from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.masking import masking, masking_errors
 
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.backend import OrbitBackend
 
-
-def enqueue_many(backend: "OrbitBackend", task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
-    """Enqueue each call as `backend.enqueue` would, and return the results in order."""
-    backend.validate_task(task)
+def enqueue_many(backend: SendsToOrbit, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
+    """Enqueue each call of a validated task as `backend.enqueue` would, and return the results in order."""
     many = _ManyCalls(backend, task)
     is_sensitive = bool(options_of(task, backend).sensitive)
     with masking_errors(calls, when=is_sensitive), as_invalid_task(task):
@@ -43,7 +40,7 @@ def enqueue_many(backend: "OrbitBackend", task: DjangoTask, calls: Calls) -> lis
 class _ManyCalls:
     """Holds what all calls have in common, so that it is computed once."""
 
-    def __init__(self, backend: "OrbitBackend", task: DjangoTask) -> None:
+    def __init__(self, backend: SendsToOrbit, task: DjangoTask) -> None:
         self._backend = backend
         self._task = task
         self._options = options_of(task, backend)

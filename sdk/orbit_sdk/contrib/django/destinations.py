@@ -4,28 +4,60 @@ The main alias is "default", or the first OrbitBackend if "default" is another k
 name the same connection have the same destination.
 """
 
+from abc import ABC, abstractmethod
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 from django.apps import apps
 from django.conf import settings
 
 from orbit_sdk.client import in_memory
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.tasks.reading import TaskReader
 
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
 DEVELOPMENT = ":development"  # follows the destination if the development server shares the outbox with another
 
 
-class SendsToOrbit:
-    """Marks `OrbitBackend`, which imports this module and so cannot be imported here."""
+class SendsToOrbit(ABC):
+    """The settings of a `TASKS` alias and its connection to Orbit. `OrbitBackend` implements and documents it.
+
+    It says nothing about tasks or results, so that a project without a tasks library can use the outbox.
+    """
+
+    alias: str
+    queues: set[str]
+    options: dict[str, Any]
+
+    @property
+    @abstractmethod
+    def uses_outbox(self) -> bool: ...
+
+    @property
+    @abstractmethod
+    def client(self) -> OrbitClient: ...
+
+    @property
+    @abstractmethod
+    def reader(self) -> TaskReader: ...
+
+    @property
+    @abstractmethod
+    def policy(self) -> Policy: ...
+
+    @abstractmethod
+    def known_policy(self) -> Policy | None: ...
+
+    @abstractmethod
+    def submit_seconds(self) -> float: ...
+
+    @abstractmethod
+    def _has_development_entries(self) -> bool: ...
 
 
-def orbit_backends() -> dict[str, "OrbitBackend"]:
+def orbit_backends() -> dict[str, SendsToOrbit]:
     """The project's OrbitBackends by alias, with the main one first."""
     if not getattr(settings, "TASKS", None):
         return {}  # A project that only uses the outbox needs no tasks library.
@@ -33,10 +65,10 @@ def orbit_backends() -> dict[str, "OrbitBackend"]:
 
     aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
     backends: dict[str, object] = {alias: task_backends[alias] for alias in aliases}
-    return {alias: cast("OrbitBackend", one) for alias, one in backends.items() if isinstance(one, SendsToOrbit)}
+    return {alias: one for alias, one in backends.items() if isinstance(one, SendsToOrbit)}
 
 
-def main_backend() -> "OrbitBackend | None":
+def main_backend() -> SendsToOrbit | None:
     backends = orbit_backends() if _is_tasks_setting(getattr(settings, "TASKS", None)) else {}
     return next(iter(backends.values()), None)
 
@@ -56,7 +88,7 @@ def alias_in(destination: str) -> str:
     return destination.removesuffix(DEVELOPMENT)
 
 
-def _first_alike(alias: str | None, backends: dict[str, "OrbitBackend"]) -> str:
+def _first_alike(alias: str | None, backends: dict[str, SendsToOrbit]) -> str:
     if alias is None:
         return MAIN
     connections = {name: _connection(backend.options) for name, backend in backends.items()}

@@ -4,25 +4,31 @@ from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import NAMES, TaskOptions
 
 if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
+    from orbit_sdk.contrib.django.compat import DjangoTask
 
 # Two tasks with the same key or alias could not be told apart.
 _ONLY_FOR_ONE_TASK = ("key", "aliases")
 _NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled", "reconcile")
 
 
+class HasOptions(Protocol):
+    """A backend of any kind, with its `OPTIONS`."""
+
+    options: dict[str, Any]
+
+
 class InvalidSetting(ConfigError):
     """`DEFAULTS` or `TASK_OPTIONS` is invalid, whichever task it is applied to."""
 
 
-def options_of(task: "DjangoTask", backend: "DjangoBackend | None" = None) -> TaskOptions:
+def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOptions:
     """The options in effect: those of the decorator or `.using()`, over `TASK_OPTIONS`, over `DEFAULTS`.
 
     The settings are those of `backend`, by default the task's own. Raises ConfigError.
@@ -32,7 +38,7 @@ def options_of(task: "DjangoTask", backend: "DjangoBackend | None" = None) -> Ta
     return _with_defaults(options, _defaults(settings), task).without(getattr(task, "_cleared", ()))
 
 
-def retry_on_applies_on_request(task: "DjangoTask", backend: "DjangoBackend") -> bool:
+def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool:
     """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`."""
     settings = backend.options
     return _before_defaults(task, settings).retry_on is not None or _retries_on_request(_defaults(settings))
@@ -50,7 +56,7 @@ def own_options(task: "DjangoTask") -> TaskOptions:
     return TaskOptions(**{name: getattr(task, name, None) for name in NAMES})
 
 
-def checked_options_of(task: "DjangoTask", backend: "DjangoBackend | None" = None) -> TaskOptions:
+def checked_options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOptions:
     """Like `options_of`, but also raises ConfigError if the options contradict each other."""
     options = options_of(task, backend)
     options.check_for(task.func, takes_context=task.takes_context)

@@ -18,7 +18,7 @@ from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.defining.arguments import encoded
-from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, read_payload
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
@@ -31,7 +31,7 @@ from orbit_sdk.tasks.parameters import Parameters, parameters_of
 from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
 
 if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
+    from orbit_sdk.contrib.django.compat import DjangoTask
 
 _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
 
@@ -60,7 +60,7 @@ def task_parameters(task: "DjangoTask") -> Parameters:
 
 
 def check_arguments(
-    task: "DjangoTask", backend: "DjangoBackend", args: Sequence[object], kwargs: Mapping[str, object]
+    task: "DjangoTask", backend: HasOptions, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> None:
     """Raise TypeError if the task's function certainly cannot be called with these arguments."""
     if not _checks_arguments.get():

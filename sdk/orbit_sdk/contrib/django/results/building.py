@@ -25,6 +25,7 @@ from orbit_sdk.contrib.django.defining.task import (
     OrbitTaskFailed,
     copy_task,
 )
+from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
@@ -36,7 +37,6 @@ from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
 
 if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.backend import OrbitBackend
     from orbit_sdk.contrib.django.models import OutboxEntry
     from orbit_sdk.worker.handling.context import Context, OfferedTask
 
@@ -148,7 +148,7 @@ def _read_enqueue(
 
 
 def _client_of(alias: str) -> OrbitClient:
-    return cast("OrbitBackend", compat.task_backends[alias]).client
+    return cast(SendsToOrbit, compat.task_backends[alias]).client
 
 
 def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "OfferedTask") -> None:
@@ -167,7 +167,7 @@ def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "Offere
 
 
 def result_of_entry(
-    backend: "OrbitBackend", result_id: str, entry: "OutboxEntry", *, refresh: bool = True
+    backend: SendsToOrbit, result_id: str, entry: "OutboxEntry", *, refresh: bool = True
 ) -> OrbitTaskResult:
     """The result of a task that went through the outbox. Raises TaskResultDoesNotExist.
 
@@ -175,7 +175,7 @@ def result_of_entry(
     """
     request = decode(entry.request)
     payload = _HIDDEN if request.get("sensitive") else request["payload"]
-    result = _stored_result(backend, result_id, request["handler"], request["handler_version"], payload)
+    result = _stored_result(backend.alias, result_id, request["handler"], request["handler_version"], payload)
     _apply_enqueue(result, _enqueue_of_entry(entry))
     result.metadata.update(orbit_state=str(entry.state))
     if not entry.task_id:
@@ -185,11 +185,11 @@ def result_of_entry(
     return result
 
 
-def result_of_task(backend: "OrbitBackend", result_id: str) -> OrbitTaskResult:
+def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
     """The result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
     row = _get_task(backend.reader, result_id, result_id)
     result = _stored_result(
-        backend, result_id, row.handler, row.handler_version, _HIDDEN if row.sensitive else row.payload
+        backend.alias, result_id, row.handler, row.handler_version, _HIDDEN if row.sensitive else row.payload
     )
     _apply_enqueue(result, _enqueue_of_submission(result.task, backend.client, row))
     _read_outcome(result, backend.reader, row)
@@ -259,16 +259,14 @@ def _get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
         raise TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}") from None
 
 
-def _stored_result(
-    backend: "OrbitBackend", result_id: str, handler: str, version: str, payload: Any
-) -> OrbitTaskResult:
+def _stored_result(alias: str, result_id: str, handler: str, version: str, payload: Any) -> OrbitTaskResult:
     call = read_payload(payload) if version == VERSION else None
     task = None if call is None else known_task(handler)
     if call is None or task is None:
         raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
     options = {"sensitive": True} if payload is _HIDDEN else {"priority": call.priority}
-    task = _with_options(task, backend=backend.alias, **options)
-    return _result_of_call(task, result_id, call, backend.alias)
+    task = _with_options(task, backend=alias, **options)
+    return _result_of_call(task, result_id, call, alias)
 
 
 def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:

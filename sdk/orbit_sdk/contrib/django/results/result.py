@@ -1,9 +1,10 @@
 """Extends the result of a `django.tasks` task with its state in Orbit."""
 
+from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Self, TypedDict, TypeVar, Unpack, cast
+from typing import Any, Self, TypedDict, TypeVar, Unpack, cast
 
 from asgiref.sync import sync_to_async
 
@@ -11,15 +12,22 @@ from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError, TaskResult, TaskResultStatus
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.arguments import types_of
-from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
 from orbit_sdk.errors import ApiError
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 from orbit_sdk.tasks.reading import TaskReader
 
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.backend import OrbitBackend
-
 T = TypeVar("T")
+
+
+class ResultBackend(SendsToOrbit):
+    """What a result needs from the backend of its task."""
+
+    @abstractmethod
+    def wait_for(self, result_id: str, timeout: float | None) -> None: ...
+
+    @abstractmethod
+    def get_unrefreshed_result(self, result_id: str) -> "OrbitTaskResult": ...
 
 
 class _DeferrableResult(DeferredFields, Subscriptable, TaskResult):
@@ -92,8 +100,8 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await sync_to_async(function)()  # in the thread that has the request's database connection
 
-    def _backend(self) -> "OrbitBackend":
-        return cast("OrbitBackend", self.task.get_backend())
+    def _backend(self) -> ResultBackend:
+        return cast(ResultBackend, self.task.get_backend())
 
     def _update_from(self, fresh: TaskResult) -> None:
         update_result(self, **{member.name: getattr(fresh, member.name) for member in fields(fresh)})

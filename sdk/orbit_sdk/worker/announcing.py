@@ -6,7 +6,6 @@ from dataclasses import replace
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.worker.running.pool import PoolOptions
-from orbit_sdk.worker.runtime import Runtime
 from orbit_sdk.worker.worker import Worker
 
 
@@ -31,7 +30,8 @@ class ExtensibleWorker(Worker):
             if len(self.queue_ids) >= HELLO_QUEUES_MAX:
                 raise ConfigError(f"a worker has at most {HELLO_QUEUES_MAX} queues")
             self.queue_ids = [*self.queue_ids, queue_id]
-        self._call_soon(Runtime.announce, self._profile())
+        profile = self._profile()
+        self._call_soon(lambda runtime: runtime.intake.announce(profile))
 
     def use_pool(self, version: str, options: PoolOptions) -> None:
         """Give the handlers of this version their own child processes."""
@@ -43,7 +43,7 @@ class ExtensibleWorker(Worker):
 
     def drain_within(self, seconds: float) -> None:
         """Drain for at most this long. Safe to call from any thread or a signal handler."""
-        self._call_soon(Runtime.drain_within, seconds)
+        self._call_soon(lambda runtime: runtime.shutdown.drain_within(seconds))
 
     @property
     def is_running(self) -> bool:

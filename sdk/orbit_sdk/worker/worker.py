@@ -231,7 +231,7 @@ class Worker:
                 return await self._runtime.run()
         finally:
             self._left_stuck_handlers = self._runtime.has_stuck_handlers
-            self._drain_ends_at = self._runtime.drain_ends_at or 0.0
+            self._drain_ends_at = self._runtime.shutdown.drain_ends_at or 0.0
             self._runtime = None
             if self.background:
                 await asyncio.to_thread(jobs.close)
@@ -264,11 +264,11 @@ class Worker:
 
     def stop(self) -> None:
         """Start draining. A second call stops immediately. Safe to call from any thread or a signal handler."""
-        self._call_soon(Runtime.stop)
+        self._call_soon(lambda runtime: runtime.shutdown.stop())
 
     def drain(self) -> None:
         """Start draining. Unlike `stop`, this never cuts a drain short. Safe to call from any thread."""
-        self._call_soon(Runtime.drain)
+        self._call_soon(lambda runtime: runtime.shutdown.drain())
 
     def close(self) -> int:
         """Drain, wait for the background thread, and return the number of attempts left unfinished.
@@ -293,11 +293,11 @@ class Worker:
 
     def pause(self) -> None:
         """Stop taking new tasks. Running tasks continue."""
-        self._call_soon(Runtime.pause, True)
+        self._call_soon(lambda runtime: runtime.intake.pause(True))
 
     def resume(self) -> None:
         """Take new tasks again after `pause`."""
-        self._call_soon(Runtime.pause, False)
+        self._call_soon(lambda runtime: runtime.intake.pause(False))
 
     @property
     def drain_timeout(self) -> float:
@@ -320,11 +320,11 @@ class Worker:
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _call_soon(self, method: Callable[..., None], *args: Any) -> None:
+    def _call_soon(self, action: Callable[[Runtime], None]) -> None:
         runtime = self._runtime
         if runtime is not None:
             with suppress(RuntimeError):  # The loop has just been closed.
-                runtime.loop.call_soon_threadsafe(method, runtime, *args)
+                runtime.loop.call_soon_threadsafe(action, runtime)
 
     def _normal_reserved_capacity(self) -> int:
         """Orbit limits the urgent tasks that a worker holds. Prefetched ones would take the reserved slots too."""

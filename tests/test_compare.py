@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench.compare import project_measurement, report, rounds, snapshot_measurement
+from bench.compare import project_measurement, publishing, report, rounds, snapshot_measurement
 from bench.compare.processes import cpu_seconds, find_child, own_cpu_seconds, running
 from bench.compare.programs.work import ACCOUNTS, RECORD
 from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances
@@ -43,7 +43,7 @@ def test_without_stored_results_a_draining_rate_ends_with_the_last_task():
     assert tasks_per_second([Start(0, 7.0, 1.0), Start(1, 7.25, 0.25)], stored_at=None) == 2
 
 
-def test_only_celery_has_no_results_to_count():
+def test_only_celery_has_no_result_rows_to_count():
     assert [system.name for system in SYSTEMS.values() if system.succeeded is None] == ["celery"]
 
 
@@ -125,13 +125,13 @@ def test_cpu_time_includes_a_child_of_any_thread_even_after_its_exit(tmp_path):
         assert cpu_seconds(program.process.pid) - own_cpu_seconds(program.process.pid) > 0.3
 
 
-def test_celery_on_orbit_runs_under_sustained_load_and_wherever_celery_on_redis_does():
+def test_celery_on_orbit_and_on_redis_run_the_same_workloads():
     on_orbit, on_redis = (
         {name for name, workload in WORKLOADS.items() if workload.applies_to(SYSTEMS[system])}
         for system in ("orbit-celery", "celery")
     )
 
-    assert on_orbit == on_redis | {"sustained-mariadb", "sustained-postgres"}
+    assert on_orbit == on_redis > {"sustained-mariadb", "sustained-postgres"}
 
 
 def test_the_celery_worker_runs_in_one_environment_on_both_brokers():
@@ -311,17 +311,27 @@ def test_stored_results_report_what_was_skipped_and_what_failed(tmp_path):
 def test_publishing_replaces_only_the_figures_of_the_page():
     page = (ROOT / "docs" / "performance.md").read_text()
 
-    updated = report.published(page, complete_results())
+    updated = publishing.published(page, complete_results())
 
-    assert report.markdown(complete_results()) in updated
-    for heading in ("| On MariaDB |", "| On PostgreSQL |", "| dj_queue on PostgreSQL |", "| System |"):
-        assert heading in report.markdown(complete_results())
-    assert report.PUBLISHED_PART.sub("", updated) == report.PUBLISHED_PART.sub("", page)
+    assert updated.count("Commit abc1234, one round.") == len(publishing.PARTS)
+    for table in (*report.sustained_tables(complete_results()), report.cost_table(complete_results())):
+        assert table and table in updated
+    assert publishing.MARKED_PART.sub("", updated) == publishing.MARKED_PART.sub("", page)
 
 
-def test_an_incomplete_run_is_not_published():
+def test_publishing_keeps_the_tables_that_a_run_did_not_measure():
+    cost, copies = (f"<!-- make compare: {name} -->\nEarlier {name}\n<!-- end -->\n" for name in ("cost", "copies"))
+    measured = [Result(1, "orbit-django", "copies", {"one_idle_statements": [30], "several_idle_statements": [75]})]
+
+    updated = publishing.published(cost + copies, Results("abc1234", "2 cores", 3, measured=measured))
+
+    assert updated.startswith(cost) and "Earlier copies" not in updated
+    assert "| Statements per second when idle | 30 | 75 (2.50×) |\n\nCommit abc1234, one round." in updated
+
+
+def test_an_incomplete_table_is_not_published():
     results = complete_results()
-    results.measured.pop(0)
+    results.measured = [result for result in results.measured if result.system != "dbos"]
 
-    with pytest.raises(ValueError, match=r"missing for orbit-worker \(20ms\)$"):
-        report.published("", results)
+    with pytest.raises(ValueError, match=r"missing for dbos \(sustained-postgres\)$"):
+        publishing.published("", results)

@@ -13,7 +13,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from bench.compare import report, rounds
+from bench.compare import publishing, report, rounds
 from bench.compare.celery_measurement import CeleryMeasurement
 from bench.compare.copies_measurement import CopiesMeasurement
 from bench.compare.measurement import Measurement
@@ -63,15 +63,14 @@ def parse_options() -> argparse.Namespace:
     add("--directory", type=_absolute, default=ROOT / "var/compare", help="keeps environments and data between runs")
     add("--results", type=_absolute, metavar="FILE", help="report on this results.json instead of measuring")
     add("--resume", action="store_true", help="take only the measurements that the results in --output lack")
-    add("--publish", action="store_true", help="write the tables and the chart into docs/")
+    add("--publish", action="store_true", help="update the measured tables of docs/performance.md")
     options = parser.parse_args()
     if options.results and not options.results.is_file():
         parser.error(f"--results must be a file, but {options.results} is not")
     if options.resume and not (options.output / "results.json").is_file():
         parser.error(f"--resume needs an earlier run, but {options.output} has no results.json")
-    is_complete = set(options.systems) == set(SYSTEMS) and set(options.workloads) == set(WORKLOADS)
-    if options.publish and (options.profile or not is_complete):
-        parser.error("--publish needs all systems and workloads, and no --profile")
+    if options.publish and options.profile:
+        parser.error("--publish cannot be combined with --profile")
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
     if not 0 < options.snapshot_tasks[0] < options.snapshot_tasks[1]:
@@ -144,14 +143,15 @@ def draw_chart(results: Results, options: argparse.Namespace) -> Path | None:
 
 
 def publish(results: Results, chart: Path | None) -> None:
-    if chart is None:
+    if chart is None and publishing.CHARTED_PART in publishing.measured_parts(results):
         sys.exit("Nothing was published: there is no chart.")
     try:
-        PAGE.write_text(report.published(PAGE.read_text(), results))
+        PAGE.write_text(publishing.published(PAGE.read_text(), results))
     except ValueError as reason:
         sys.exit(f"Nothing was published: {reason}.")
-    shutil.copyfile(chart, CHART)
-    print(f"Updated {PAGE} and {CHART}.")
+    if chart is not None:
+        shutil.copyfile(chart, CHART)
+    print(f"Updated {PAGE}.")
 
 
 def _measurement(testbed: Testbed, system: System, workload: Workload, options: argparse.Namespace) -> Measurement:

@@ -7,6 +7,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from redis import Redis
+
 from bench.compare.databases import Database
 from bench.compare.processes import Program, running
 from bench.compare.programs.work import ACCOUNTS
@@ -56,6 +58,9 @@ class Deployment:
     def reset(self) -> None:
         """Remove all tasks, and set all balances to zero."""
         self._empty_tables()
+        if self.setup.succeeded is None:
+            with self._result_backend() as redis:
+                redis.flushall()
         if self.setup.is_orbit:
             for table in ORBIT_COUNTER_TABLES:
                 self.database.query(f"UPDATE {self.database.orbit_schema}.{table} SET unfinished = 0, running = 0")
@@ -87,11 +92,17 @@ class Deployment:
         worker.wait_until(lambda: self.stored_results() == tasks, f"{tasks} tasks to succeed", seconds)
 
     def stored_results(self) -> int:
+        if self.setup.succeeded is None:
+            with self._result_backend() as redis:
+                return int(redis.dbsize())
         succeeded = self.setup.succeeded.format(orbit=self.database.orbit_schema)
         return self.database.number(f"SELECT COUNT(*) FROM {succeeded}")
 
     def balances(self) -> dict[int, int]:
         return dict(self.database.query("SELECT id, balance FROM project_account"))
+
+    def _result_backend(self) -> Redis:
+        return Redis.from_url(self.environ["COMPARE_RESULT_BACKEND"])
 
     def _empty_tables(self) -> None:
         self.starts.write_bytes(b"")

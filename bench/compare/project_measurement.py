@@ -191,10 +191,11 @@ class ProjectMeasurement(Measurement):
             figures.setdefault(f"{prefix}{role}_cpu_ms", []).append((seconds - before[role]) * 1000 / tasks)
 
     def _cpu_seconds(self, worker: Program) -> dict[str, float]:
+        servers = [self.testbed.servers[name] for name in self.workload.servers_of(self.system)]
         seconds = {
             "producer": sum(cpu_seconds(producer.process.pid) for producer in self._project.producers),
             "worker": cpu_seconds(worker.process.pid),
-            "database": cpu_seconds(self.testbed.servers[self.workload.server_of(self.system)].pid),
+            "database": sum(cpu_seconds(server.pid) for server in servers),
         }
         if self.system.is_orbit:
             seconds["node"] = cpu_seconds(find_child(worker.process.pid, "orbit_embedded"))

@@ -1,6 +1,5 @@
 """Turns results into Markdown tables and into the data of the chart."""
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -10,8 +9,6 @@ from bench.compare.systems import ENGINES, SYSTEMS
 from bench.compare.workloads import COPIES, COPIES_RATE, LIGHT_RATES, PACED_RATE, SNAPSHOT_RATE, WORKLOADS
 
 BASELINE = "dj_queue"
-PUBLISHED_PART = re.compile(r"(?<=<!-- make compare: begin -->\n).*?(?=<!-- make compare: end -->)", re.DOTALL)
-PICTURE = "![Bar charts of the figures in the tables below](pictures/comparison.svg)"
 SOFTWARE = {
     "mariadb": "MariaDB {}",
     "postgres": "PostgreSQL {}",
@@ -106,15 +103,9 @@ CELERY_PROCESSES = {
     "redis": "Redis",
 }
 CELERY_TUNING = (
-    "The Celery rows are tuned with `acks_late` and, on Orbit, `CONN_MAX_AGE = 600`. They do not show what the "
-    "defaults cost."
+    "The Celery rows are tuned with `acks_late` and persistent connections. They do not show what the defaults cost."
 )
-CHARTED = (
-    *(Column(f"Sustained/s, {title}", f"sustained-{engine}") for engine, title in ENGINES.items()),
-    EXECUTION[0],
-    EXECUTION[2],
-    *ENQUEUEING[:2],
-)
+CHARTED = tuple(Column(f"Tasks/s on {title}", f"sustained-{engine}") for engine, title in reversed(ENGINES.items()))
 
 
 def sustained_columns(engine: str) -> list[Column]:
@@ -149,8 +140,7 @@ def idle_and_backlog_columns(engine: str) -> list[Column]:
 
 def markdown(results: Results) -> str:
     software = [SOFTWARE.get(name, "{}").format(version) for name, version in sorted(results.versions.items())]
-    rounds = f"medians of {results.rounds} rounds" if results.rounds > 1 else "one round"
-    summary = f"Commit {results.commit}, {rounds}."
+    summary = origin(results.commit, results.rounds)
     parts = [f"{summary}\nMachine: {', '.join(dict.fromkeys([results.machine, *software]))}."]
     parts += _section(
         "Celery with default settings",
@@ -161,7 +151,7 @@ def markdown(results: Results) -> str:
     parts += _section(
         "Sustained load",
         f"Rates count stored results. Ratios are to the best of the other queues in each column. {CELERY_TUNING}",
-        [table(results, sustained_columns(engine), f"On {title}") for engine, title in ENGINES.items()],
+        sustained_tables(results),
     )
     if any(result.system == "pgqueuer" for result in results.measured):
         parts.append("pgqueuer stores no results. Its rate counts the successes in its log table.")
@@ -169,31 +159,23 @@ def markdown(results: Results) -> str:
         "Light load",
         "These figures are from one round. Costs per task are above idle, and include the task's own two statements "
         f"and one commit. Ratios are to {BASELINE}.",
-        [
-            table(results, light_columns(engine, rate), f"{rate} tasks/s on {title}")
-            for engine, title in ENGINES.items()
-            for rate in LIGHT_RATES
-        ]
+        [light_table(results, engine, rate) for engine in ENGINES for rate in LIGHT_RATES]
         + [table(results, idle_and_backlog_columns(engine), f"On {title}") for engine, title in ENGINES.items()],
     )
     parts += _section(
         "Cost of a task", f"These figures are from one round. Ratios are to {BASELINE}.", [cost_table(results)]
     )
-    copies = {"one": "One copy", "several": f"{COPIES} copies"}
     parts += _section(
         "Several copies",
         "These figures are from one round of empty tasks on PostgreSQL. Costs per task are above idle. "
         "Ratios are to one copy.",
-        [stage_table(results, system, "copies", copies, COPIES_COSTS) for system in SYSTEMS],
+        [copies_table(results, system) for system in SYSTEMS],
     )
     parts += _section(
         "An old snapshot",
         "These figures are from one round of empty tasks on PostgreSQL. Costs per task include idle use. "
         "Ratios are to no snapshot.",
-        [
-            stage_table(results, system, "snapshot", _snapshot_stages(results, system), SNAPSHOT_COSTS)
-            for system in SYSTEMS
-        ],
+        [snapshot_table(results, system) for system in SYSTEMS],
     )
     parts += _section(
         "Draining and enqueueing",
@@ -203,14 +185,24 @@ def markdown(results: Results) -> str:
     )
     if results.delay_ms is not None:
         parts.append(f"Each round trip to the distant database took {results.delay_ms:.2f} ms longer.")
-    if (spread := _largest_spread(results)) > 0:
-        parts.append(
-            "In the noisiest measurement, the gap between the fastest and the slowest round was "
-            f"{spread:.0%} of the median."
-        )
+    parts.append(noise(results, list(WORKLOADS)))
     problems = [f"- Skipped {system}: {reason}" for system, reason in results.skipped.items()]
     parts.append("\n".join(problems + [f"- Failed: {failure}" for failure in results.failures]))
     return "\n\n".join(part for part in parts if part) + "\n"
+
+
+def origin(commit: str, rounds: int) -> str:
+    return f"Commit {commit}, medians of {rounds} rounds." if rounds > 1 else f"Commit {commit}, one round."
+
+
+def noise(results: Results, workloads: Sequence[str]) -> str:
+    """Return a sentence on how much the rates differ between rounds, if they do."""
+    spreads = [0.0]
+    for row in results.measured:
+        if row.workload in workloads and (median := results.median(row.system, row.workload, "rate")):
+            rates = results.samples(row.system, row.workload, "rate")
+            spreads.append((max(rates) - min(rates)) / median)
+    return f"A system's rates differed between rounds by up to {max(spreads):.0%}." if any(spreads) else ""
 
 
 def table(results: Results, columns: Sequence[Column], heading: str = "System") -> str:
@@ -224,6 +216,22 @@ def table(results: Results, columns: Sequence[Column], heading: str = "System") 
         if any(cells):
             rows.append([system.title, *cells])
     return _joined(rows)
+
+
+def sustained_tables(results: Results) -> list[str]:
+    return [table(results, sustained_columns(engine), f"On {title}") for engine, title in reversed(ENGINES.items())]
+
+
+def light_table(results: Results, engine: str, rate: int) -> str:
+    return table(results, light_columns(engine, rate), f"{rate} tasks/s on {ENGINES[engine]}")
+
+
+def copies_table(results: Results, system: str) -> str:
+    return stage_table(results, system, "copies", {"one": "One copy", "several": f"{COPIES} copies"}, COPIES_COSTS)
+
+
+def snapshot_table(results: Results, system: str) -> str:
+    return stage_table(results, system, "snapshot", _snapshot_stages(results, system), SNAPSHOT_COSTS)
 
 
 def cost_table(results: Results) -> str:
@@ -287,29 +295,13 @@ def chart_panels(results: Results) -> list[dict[str, Any]]:
     ]
     return [
         {
-            "title": f"{column.title}\n{'higher' if column.figure == 'rate' else 'lower'} is better",
+            "title": f"{column.title}\nhigher is better",
             "decimals": column.decimals,
             "bars": [[system.title, medians.get(system.name), system.is_orbit] for system in systems],
         }
         for column in CHARTED
         if (medians := _medians(results, column))
     ]
-
-
-def published(page: str, results: Results) -> str:
-    """Return docs/performance.md with these results. Raises ValueError if they are incomplete."""
-    missing = [
-        f"{system.name} ({workload.name})"
-        for system in SYSTEMS.values()
-        for workload in WORKLOADS.values()
-        if workload.applies_to(system) and results.missing_rounds(system.name, workload)
-    ]
-    if missing:
-        raise ValueError(f"only a complete run can be published, and rounds are missing for {', '.join(missing)}")
-    updated, places = PUBLISHED_PART.subn(lambda _: f"\n{PICTURE}\n\n{markdown(results)}\n", page)
-    if places != 1:
-        raise ValueError("the page must have one pair of `make compare` comments")
-    return updated
 
 
 def _snapshot_stages(results: Results, system: str) -> dict[str, str]:
@@ -361,12 +353,3 @@ def _baseline(column: Column, medians: dict[str, float]) -> str:
     if WORKLOADS[column.workload].kind != "sustained" or not peers:
         return BASELINE
     return peers[-1] if column.figure == "rate" else peers[0]
-
-
-def _largest_spread(results: Results) -> float:
-    spreads = [0.0]
-    for row in results.measured:
-        if median := results.median(row.system, row.workload, "rate"):
-            rates = results.samples(row.system, row.workload, "rate")
-            spreads.append((max(rates) - min(rates)) / median)
-    return max(spreads)

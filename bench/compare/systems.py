@@ -19,7 +19,7 @@ class Setup:
     app: str
     worker: str  # the arguments of `python`
     tables: str  # a regular expression for the tables that are emptied before a measurement
-    succeeded: str  # follows `SELECT COUNT(*) FROM`
+    succeeded: str | None  # follows `SELECT COUNT(*) FROM`; None if the results are in Redis
     module: str = "with_django"  # in PROGRAMS
     engines: tuple[str, ...] = tuple(ENGINES)
 
@@ -51,7 +51,7 @@ class System:
 
     @property
     def succeeded(self) -> str | None:
-        """The rows of its stored results, as in `Setup`. Celery on Redis stores none."""
+        """The rows of its stored results, as in `Setup`. Celery on Redis has none."""
         if self.setup:
             return self.setup.succeeded
         return ORBIT_SUCCEEDED if self.is_orbit else None
@@ -178,6 +178,13 @@ _ALL = (
         "redis",
         "with_celery",
         f"-m celery --app {PROGRAMS}.with_celery worker --concurrency {{slots}} --loglevel WARNING",
+        setup=Setup(
+            "celery",
+            f"-m celery --app {PROGRAMS}.with_django_celery worker --concurrency {{slots}} --loglevel WARNING",
+            tables="",
+            succeeded=None,
+            module="with_django_celery",
+        ),
     ),
     System(
         "procrastinate",

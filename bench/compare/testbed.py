@@ -127,6 +127,9 @@ class Testbed(ExitStack):
             COMPARE_RETRY="",
             COMPARE_SLOTS=str(SLOTS),
         )
+        if setup.succeeded is None:
+            redis = f"redis://127.0.0.1:{self.servers['redis'].port}"
+            environ |= {"COMPARE_BROKER": f"{redis}/0", "COMPARE_RESULT_BACKEND": f"{redis}/1"}
         python = python_of("project", self.directory)
         deployment = Deployment(setup, database, python, environ, self.output / f"{package}-{engine}.log")
         self.callback(deployment.stop_producers)

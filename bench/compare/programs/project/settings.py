@@ -66,5 +66,7 @@ elif QUEUE_APP == "orbit_sdk.contrib.celery":
     else:  # It shares the environment of Celery on Redis, whose Django cannot import this app's `tasks`.
         INSTALLED_APPS.remove("bench.compare.programs.project")
     TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": options}}
+elif QUEUE_APP == "celery":
+    INSTALLED_APPS.remove(QUEUE_APP)
 elif QUEUE_APP in BACKENDS:
     TASKS = {"default": BACKENDS[QUEUE_APP]}

@@ -10,6 +10,7 @@ import pytest
 
 import orbit_sdk
 from orbit_sdk import AsyncOrbitClient, OrbitClient, errors, limits, states
+from orbit_sdk.client.base import BaseClient
 from tasks_app import errors as server_errors
 from tasks_app import limits as server_limits
 from tasks_app import states as server_states
@@ -53,8 +54,8 @@ def test_ends_are_the_servers() -> None:
 
 
 def test_the_coroutine_client_has_every_action_and_awaits_all_but_the_lists() -> None:
-    verbs = {name: verb for name, verb in vars(OrbitClient).items() if not name.startswith("_")}
-    del verbs["plan_definition"]  # The async client inherits it, because it is not a coroutine.
+    names = set(dir(OrbitClient)) - set(dir(BaseClient))  # Both clients inherit the methods that are never coroutines.
+    verbs = {name: getattr(OrbitClient, name) for name in names if not name.startswith("_")}
 
     assert verbs.keys() == {name for name in vars(AsyncOrbitClient) if not name.startswith("_")}
     for name, verb in verbs.items():

@@ -13,6 +13,8 @@ from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.tasks import Accepted, Receipt, Task
 
 T = TypeVar("T")
+CREATED = (201,)
+OK_OR_CREATED = (200, 201)
 
 
 def one(kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T]:

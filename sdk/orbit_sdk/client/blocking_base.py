@@ -1,0 +1,68 @@
+"""The blocking client's I/O: it sends requests, polls and follows pages."""
+
+import time
+from collections.abc import Callable, Iterator
+from typing import Self, TypeVar
+
+from orbit_sdk.client.answers import Page
+from orbit_sdk.client.base import BaseClient
+from orbit_sdk.client.discovered import Nodes
+from orbit_sdk.client.driven import drive
+from orbit_sdk.client.repeating import Script, until_answered
+from orbit_sdk.client.rotation import TOKEN_REFUSALS
+from orbit_sdk.client.transport import HttpTransport, Transport
+from orbit_sdk.encoding.wire import Call, Request
+
+T = TypeVar("T")
+
+
+class BlockingBase(BaseClient[Transport]):
+    _http_transport = HttpTransport
+
+    def _transport_to(self, nodes: Nodes) -> Transport:
+        return nodes.transport()
+
+    def close(self) -> None:
+        """Close the client's connections."""
+        self._times_closed += 1
+        self._transport.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def call(self, call: Call[T]) -> T:
+        """Send one prepared call and verify the response. If the token was rotated, send it again with the new one."""
+        outgoing = self._rotation.begin(call.request)
+        try:
+            return self._send(call, outgoing.request)
+        except TOKEN_REFUSALS:
+            if (retry := self._with_new_token(outgoing)) is None:
+                raise
+        return self._send(call, retry)
+
+    def _send(self, call: Call[T], request: Request) -> T:
+        response = self._transport.send(request, timeout=min(self.timeout, call.seconds_max))
+        return call.read(response, self._numbers)
+
+    def _drive(self, script: Script[T]) -> T:
+        return drive(script, lambda step: self.call(step) if isinstance(step, Call) else time.sleep(step))
+
+    def _drive_then(self, script: Script[None], method: Callable[[], T]) -> T:
+        self._drive(script)
+        return method()
+
+    def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
+        while call is not None:
+            found = self.call(call)
+            yield from found.items
+            call = found.next_call
+
+    def _items_through_outages(self, call: Call[Page[T]] | None) -> Iterator[T]:
+        was_closed = self._close_detector()
+        while call is not None:
+            found = self._drive(until_answered(call, was_closed))
+            yield from found.items
+            call = found.next_call

@@ -1,0 +1,42 @@
+"""The client's methods that read events, steps, attempts and logs."""
+
+from collections.abc import Iterator
+
+from orbit_sdk.client import answers
+from orbit_sdk.client.answers import one, page
+from orbit_sdk.client.blocking_base import BlockingBase
+from orbit_sdk.client.resources.tasks import task_path
+from orbit_sdk.encoding.wire import get
+from orbit_sdk.models.events import AttemptLog, Event, EventPage
+from orbit_sdk.models.tasks import Attempt, Step
+
+
+class HistoryMethods(BlockingBase):
+    def task_events(self, task_id: str, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Event]:
+        """The events of one task."""
+        return self._items(page(task_path(task_id, "/events"), Event, page_size, cursor, task_id=task_id))
+
+    def task_steps(self, task_id: str) -> list[Step]:
+        """The recorded steps of a task, in the order in which they were first recorded."""
+        return self.call(get(task_path(task_id, "/steps"), one(list[Step], "items")))
+
+    def task_attempts(
+        self, task_id: str, *, page_size: int | None = None, cursor: str | None = None
+    ) -> Iterator[Attempt]:
+        """The attempts of a task, oldest first, each with the error that its worker reported."""
+        return self._items(page(task_path(task_id, "/attempts"), Attempt, page_size, cursor))
+
+    def task_logs(self, task_id: str) -> tuple[AttemptLog, ...]:
+        """The lines that the task's handler wrote with `ctx.log`, grouped by attempt, oldest first."""
+        return self.call(get(task_path(task_id, "/logs"), one(tuple[AttemptLog, ...], "items")))
+
+    def events(self, *, after: str | None = None, limit: int | None = None, wait_ms: int | None = None) -> EventPage:
+        """Fetch a page of the namespace's event feed, starting after `after`. Delivery is at least once."""
+        return self.call(answers.events(after, limit, wait_ms))
+
+    def follow_events(self, *, after: str | None = None, wait_ms: int = 20_000) -> Iterator[Event]:
+        """Iterate over the event feed indefinitely. To resume, pass the `cursor` of the last event you processed.
+
+        If Orbit stops responding, the request is retried for a minute. Then the error is raised.
+        """
+        return self._items_through_outages(answers.feed(after, wait_ms))

@@ -18,7 +18,7 @@ from tasks_app.api.enqueue_times import ENQUEUED, FROM_ACCEPTANCE, enqueue_times
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
-from tasks_app.api.schema_components import PRIORITY, STATE
+from tasks_app.api.schema_components.common import PRIORITY, STATE
 from tasks_app.databases.transactions import reading, transaction_deadline
 from tasks_app.domain.tasks import cancellation, reads, reconciliation, wait_reasons
 from tasks_app.domain.tasks.attempts import history

@@ -1,0 +1,29 @@
+"""Schemas of the requests with which workers check for due tasks, prune an outbox and claim alerts."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from tasks_app import limits
+from tasks_app.domain.alerts import relaying
+from tasks_app.shared.outbox.pruning import KEYS_MAX
+from tasks_app.wire.json_schema import BOOLEAN, STRING, Schema, array_of, described, one_of, ref, request_object
+
+SCHEMAS: Final[Mapping[str, Schema]] = {
+    "DueWorkRequest": request_object(
+        ["worker_name", "queue_ids", "handlers"],
+        worker_name=ref("Name"),
+        queue_ids={**array_of(ref("Id")), "maxItems": limits.HELLO_QUEUES_MAX},
+        handlers={
+            **array_of(
+                request_object(["handler", "handler_version"], handler=ref("Name"), handler_version=ref("Name"))
+            ),
+            "maxItems": limits.HELLO_HANDLERS_MAX,
+        },
+        resource_keys=described(BOOLEAN, "Whether the worker takes tasks with a resource key. True by default."),
+    ),
+    "OutboxKeys": request_object(["keys"], keys={**array_of(STRING), "maxItems": KEYS_MAX}),
+    "AlertClaim": request_object(
+        kind=one_of(map(str, relaying.KINDS), default="INCIDENTS"),
+        latest_at=described(ref("Instant"), "Required with `REFUSALS` only: the latest refusal in your outbox."),
+    ),
+}

@@ -100,6 +100,8 @@ def debounce(page):
     with paused("default"):
         page.run("Black tea")
     equal(worker_lines("product "), "product 1: Black tea\n")
+    (last,) = (task for task in orbit.list_tasks(handler="shop.tasks.reindex") if task.state != "CANCELED")
+    assert last.available_at - last.created_at <= timedelta(milliseconds=1), last
     with paused("default"):
         page.run("Coffee")
     equal(sorted(worker_lines("product ", 3).splitlines()[1:]), page.guide.shown_output().splitlines())

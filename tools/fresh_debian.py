@@ -29,7 +29,7 @@ _run = partial(run_program, log=LOG, next_command="read the log")
 KEPT = re.compile(r"(PIP_|SSL_|CURL_CA|https?_proxy|no_proxy)", re.IGNORECASE)  # how this machine reaches the network
 
 SYSTEMCTL = r"""#!/bin/bash -e
-# Stands in for systemd: `enable --now orbit` does what the unit says, everything else does nothing.
+# A fake systemctl: `enable --now orbit` runs the unit's commands, and other subcommands do nothing.
 [ "$1" = enable ] || exit 0
 unit=/etc/systemd/system/orbit.service
 value() { sed -n "s/^$1=//p" $unit; }

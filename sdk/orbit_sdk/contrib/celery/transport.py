@@ -22,7 +22,7 @@ EXCHANGE_TYPES = ("direct", "topic")
 
 
 class QueueLengths:
-    """Stands in for the client of Celery's Redis transport, from which health checks read a queue's length."""
+    """Implements the part of a Redis client that Celery health checks use to read a queue's length."""
 
     def llen(self, queue: str) -> int:
         require_django()

@@ -1,4 +1,7 @@
-"""Keeps sensitive arguments out of errors, logs and Celery's results, and hidden ones out of what Orbit is told."""
+"""Masks a sensitive task's arguments in errors, logs and Celery's result backend.
+
+Arguments that `argsrepr` or `kwargsrepr` hides are masked only in the worker's reports to Orbit.
+"""
 
 import copy
 import logging

@@ -19,6 +19,7 @@ from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.outcomes import Died, Report
 from orbit_sdk.worker.running.django_connections import borrowed_connections, is_in_a_django_project
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
@@ -67,7 +68,7 @@ class LocalAttempt:
         self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:
-        if self._handler.run_in is RunIn.COROUTINE and asyncio._get_running_loop() is not None:
+        if self._handler.run_in is RunIn.COROUTINE and is_in_event_loop():
             with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
                 return thread.submit(copy_context().run, self.run).result()
         with imitated_autocommit(), borrowed_connections(), guarded_forks(in_main_thread=True):

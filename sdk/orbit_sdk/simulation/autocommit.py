@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
+from orbit_sdk.internals import django as internals
 from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 
 _PREFIX = "orbit_autocommit_"
@@ -21,7 +22,7 @@ def imitated_autocommit() -> Iterator[None]:
     with ExitStack() as stack:
         if is_in_a_django_project() and "django.db" in sys.modules:
             for connection in sys.modules["django.db"].connections.all(initialized_only=True):
-                is_in_test = any(block._from_testcase for block in connection.atomic_blocks[-1:])
+                is_in_test = internals.has_test_case_block(internals.open_blocks(connection)[-1:])
                 if is_in_test and not connection.needs_rollback:
                     stack.enter_context(_imitated_on(connection))
         yield
@@ -29,14 +30,14 @@ def imitated_autocommit() -> Iterator[None]:
 
 @contextmanager
 def _imitated_on(connection: Any) -> Iterator[None]:
-    outer, savepoints = connection.savepoint_ids, _Savepoints(connection)
-    connection.savepoint_ids = savepoints
-    connection.execute_wrappers.insert(0, savepoints.execute)
+    outer, savepoints = internals.savepoints_of(connection), _Savepoints(connection)
+    internals.replace_savepoints(connection, savepoints)
+    internals.add_execute_wrapper(connection, savepoints.execute)
     try:
         yield
     finally:
-        connection.execute_wrappers.remove(savepoints.execute)
-        connection.savepoint_ids = outer
+        internals.remove_execute_wrapper(connection, savepoints.execute)
+        internals.replace_savepoints(connection, outer)
         savepoints.forget_error()
         queries = [query for query in connection.queries_log if _PREFIX not in str(query["sql"])]
         connection.queries_log.clear()
@@ -47,7 +48,7 @@ class _Savepoints(list[str | None]):
     """Replaces a connection's `savepoint_ids`, because Django has no other hook at the start of a block."""
 
     def __init__(self, connection: Any) -> None:
-        super().__init__(connection.savepoint_ids)
+        super().__init__(internals.savepoints_of(connection))
         self._connection = connection
         self._test_depth = len(self)
 

@@ -1,6 +1,5 @@
 """Calls the reconcile functions of the in-memory Orbit's UNKNOWN tasks, and decides as a server does."""
 
-import asyncio
 from collections import Counter
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +16,7 @@ from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.handling.reconciling import Answer, Finding
 from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.running.django_connections import borrowed_connections
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
 
 RETRIES_MAX = 3
@@ -100,7 +100,7 @@ class LocalInquiries:
 
 
 def _wait(found: Awaitable[object], task: OfferedTask) -> object:
-    if asyncio._get_running_loop() is None:
+    if not is_in_event_loop():
         return wait_in_lasting_loop(found, task)
     with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
         return thread.submit(copy_context().run, wait_in_lasting_loop, found, task).result()

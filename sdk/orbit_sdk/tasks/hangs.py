@@ -18,6 +18,7 @@ from typing import Any
 
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
 
 # An attempt has 5 seconds to stop, and its process is killed after 6. That leaves time to deliver the record.
 REPORT_AFTER_SECONDS = 4.0
@@ -95,7 +96,7 @@ def reporting_a_hang(ctx: Context) -> Iterator[None]:
 def follow_coroutine(ctx: Context) -> None:
     """If the caller is a coroutine, take the stack of a hang from it."""
     watched = _watchdog.attempts.get(ctx)
-    if watched is not None and asyncio._get_running_loop() is not None and (task := asyncio.current_task()):
+    if watched is not None and is_in_event_loop() and (task := asyncio.current_task()):
         watched.coroutine = (threading.get_ident(), task)
 
 

@@ -1,6 +1,5 @@
 """An in-memory Orbit for the tests of a program or a Django project."""
 
-import asyncio
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.running.django_connections import is_in_a_django_project
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.worker import Worker
 
 
@@ -54,7 +54,7 @@ class InMemoryOrbit(SimulatedOrbit):
         super().become_unknown(task_id)
 
     def _send_outbox(self) -> None:
-        may_query = asyncio._get_running_loop() is None  # Django refuses a query in an event loop.
+        may_query = not is_in_event_loop()  # Django refuses a query in an event loop.
         if self in in_memory.with_outbox_entries and may_query:
             from orbit_sdk.testing.django_project import relay_outbox  # not at the top: it needs Django
 

@@ -12,6 +12,8 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import TextIO
 
+from orbit_sdk.internals.python import all_loggers
+
 _VARIABLE = "_ORBIT_JSON_OUTPUT"  # tells the processes of `process=True` handlers
 
 
@@ -60,9 +62,8 @@ def _unwrapped(stream: object) -> object:
 
 
 def _handlers() -> Iterator[logging.Handler]:
-    for logger in (logging.root, *logging.root.manager.loggerDict.copy().values()):
-        if isinstance(logger, logging.Logger):
-            yield from logger.handlers
+    for logger in all_loggers():
+        yield from logger.handlers
     if logging.lastResort is not None:
         yield logging.lastResort
 

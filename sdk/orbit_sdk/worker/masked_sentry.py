@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from orbit_sdk.internals.sentry import configured_hook
 from orbit_sdk.worker.masked_errors import exc_info_of, original_of
 from orbit_sdk.worker.masks import MASK, Mask, mask_for
 
@@ -42,8 +43,7 @@ def _wrap(*names: str) -> None:
         return
     options = client.options
     for name in names:
-        # In version 2, some of them began as experiments.
-        own = options.get(name) or (options.get("_experiments") or {}).get(name)
+        own = configured_hook(options, name)
         if not isinstance(own, _Hook):
             options[name] = _Hook(own, is_for_errors=name == "before_send")
 

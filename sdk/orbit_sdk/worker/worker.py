@@ -18,6 +18,9 @@ from orbit_sdk.credentials import Credentials, UnknownQueue
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, UnverifiableResponse
+from orbit_sdk.internals import asgiref, python
+from orbit_sdk.internals.checking import expect
+from orbit_sdk.internals.django import check_django
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.background import Job, in_background
@@ -28,6 +31,7 @@ from orbit_sdk.worker.json_output import use_json_output
 from orbit_sdk.worker.masked_sentry import hide_payloads
 from orbit_sdk.worker.pulse import Beat
 from orbit_sdk.worker.recycling import Recycling
+from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.messages import Profile
@@ -212,6 +216,7 @@ class Worker:
             return 0
         if self._runtime is not None:
             raise ConfigError(f"{self!r} is already running")
+        _check_libraries()
         self._runtime = Runtime(
             self._profile(),
             self.handlers,
@@ -403,3 +408,10 @@ def _look_up(credentials: Credentials, queue: str) -> str:
             return credentials.queue_id(queue, place="queues")
         except UnverifiableResponse as error:
             time.sleep(backoff.delay_after(error))
+
+
+def _check_libraries() -> None:
+    expect(python.WORKER_NAMES)
+    if is_in_a_django_project():
+        check_django()
+        expect(asgiref.NAMES)

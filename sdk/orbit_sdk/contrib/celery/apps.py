@@ -27,8 +27,9 @@ class OrbitCeleryConfig(AppConfig):
     def ready(self) -> None:
         if not apps.is_installed("orbit_sdk.contrib.django"):
             raise ImproperlyConfigured(f"{self.name!r} also needs 'orbit_sdk.contrib.django' in INSTALLED_APPS.")
-        from orbit_sdk.contrib.celery import checks, transactions
+        from orbit_sdk.contrib.celery import checks, internals, transactions
 
+        internals.check_project()
         transactions.install()
         register(checks.check_celery)
 

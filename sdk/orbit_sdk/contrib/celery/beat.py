@@ -5,12 +5,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
 
 from celery.beat import Scheduler
 from django.db import Error as DatabaseError
 from django.db import InterfaceError, InternalError, OperationalError, connections
 
+from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.reconnection import needs_migration, reconnecting
 from orbit_sdk.contrib.django.outbox import entries
 
@@ -22,18 +22,17 @@ _is_ticking: ContextVar[bool] = ContextVar("orbit_celery_is_ticking", default=Fa
 
 
 def pause_during_outages(scheduler: Scheduler) -> None:
-    """A run stays due during the pause, so it also survives a restart of beat. No signal precedes a tick."""
-    tick = scheduler.tick
+    """A run stays due during the pause, so it also survives a restart of beat."""
+    internals.surround_ticks(scheduler, _tick_when_available)
 
-    def tick_when_available(*args: Any, **kwargs: Any) -> Any:
-        _wait_for_database()
-        reset_token = _is_ticking.set(True)
-        try:
-            return tick(*args, **kwargs)
-        finally:
-            _is_ticking.reset(reset_token)
 
-    scheduler.tick = tick_when_available
+def _tick_when_available(tick: Callable[[], object]) -> object:
+    _wait_for_database()
+    reset_token = _is_ticking.set(True)
+    try:
+        return tick()
+    finally:
+        _is_ticking.reset(reset_token)
 
 
 def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:

@@ -16,6 +16,7 @@ from orbit_sdk.contrib.celery import internals, published
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.internals.checking import require
 
 CONTROL = f"{__name__}:control_for"
 BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django-db' of django-celery-results"
@@ -23,6 +24,7 @@ BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django
 
 @cache
 def install() -> None:
+    require(internals.INSTALLATION_NAMES)
     TRANSPORT_ALIASES[SCHEME] = "orbit_sdk.contrib.celery.transport:Transport"
     BACKEND_ALIASES[SCHEME] = f"{__name__}:refuse_result_backend"
     internals.let_pools_grow(SCHEME)

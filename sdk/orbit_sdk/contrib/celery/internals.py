@@ -1,14 +1,16 @@
-"""Everything that relies on names or behavior that Celery does not document."""
+"""Everything that relies on names or behavior that Celery, kombu and billiard do not document."""
 
 import os
 import threading
 import warnings
-from collections.abc import Callable, Iterator
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from typing import Any
 
+import billiard
 from celery import Celery, Task, _state
 from celery.app import annotations, trace
 from celery.app.task import Context
@@ -19,7 +21,10 @@ from celery.worker.request import Request
 from kombu import Connection, pools
 from kombu.resource import Resource
 
-Around = Callable[[Callable[[], Any]], Any]  # gets the call of a task's function, and makes it or replaces it
+from orbit_sdk.internals.checking import Names, expect, require
+from orbit_sdk.internals.python import members_of
+
+Around = Callable[[Callable[[], Any]], Any]  # gets a call, and makes it or replaces it
 Interceptor = Callable[..., Any]  # gets a method of a result backend, followed by the arguments of its call
 
 _DEFAULT_CONTROL = "celery.app.control:Control"
@@ -29,13 +34,52 @@ _interceptors: ContextVar[dict[tuple[int, str], Interceptor]] = ContextVar("orbi
 _held_errbacks: ContextVar[list[Callable[[], object]]] = ContextVar("orbit_celery_held_errbacks")
 _installing = threading.Lock()
 
+INSTALLATION_NAMES = (
+    Names("celery._state", ("_get_active_apps",)),
+    Names("celery.app.task:Task", ("annotate",)),
+    Names("kombu.pools:connections", ("create",)),
+    Names("kombu.pools:producers", ("create",)),
+)
+_WORKER_NAMES = (
+    Names("celery._state", ("_announce_app_finalized", "_set_task_join_will_block")),
+    Names("celery.app.trace", ("build_tracer", "setup_worker_optimizations", "task_has_custom")),
+    Names("celery.worker.request:Request", ("request_dict",)),
+)
+# `Controller` overrides or calls these.
+_WORKER_HOOKS = ("Blueprint", "install_platform_tweaks", "on_before_init", "on_close", "on_consumer_ready", "on_start")
+_OTHER_NAMES = (
+    Names("celery._state", ("_get_current_app",)),
+    Names("celery.app.annotations", ("_first_match", "_first_match_any")),
+    Names("celery.app.base:Celery", ("control_cls", "subclass_with_self")),
+    Names("celery.app.task:Task", ("request_stack",)),
+    Names("celery.app.trace", ("LOG_RECEIVED",)),
+    Names("celery.backends.base:Backend", ("_call_task_errbacks",)),
+    Names("celery.backends.base:KeyValueStoreBackend", ("_store_result",)),
+    Names("celery.fixups.django:DjangoFixup", ("worker_fixup",)),
+    Names("celery.fixups.django:DjangoWorkerFixup", ("install", "validate_models")),
+    Names("kombu.connection:ConnectionPool", ("_add_when_empty", "_resource"), lambda kind: kind(None, limit=0)),
+    Names("kombu.transport.virtual:Channel", ("_lookup", "_purge", "_size")),
+)
+
+
+def check_project() -> None:
+    """It looks at one of the project's apps, because creating an app has side effects."""
+    expect(_OTHER_NAMES)
+    if apps := all_apps():
+        expect([Names("celery.app.base:Celery", ("_fixups", "_tasks"), lambda kind: apps[0])])
+
+
+def check_worker() -> None:
+    """Raises ConfigError."""
+    require(_WORKER_NAMES)
+    expect([Names("celery.apps.worker:Worker", _WORKER_HOOKS)])
+
 
 # -- Apps
 
 
 def all_apps() -> list[Celery]:
-    references = _state._get_active_apps().data.copy()  # Another thread may create an app during an iteration.
-    return [app for reference in references if (app := reference()) is not None]
+    return members_of(_state._get_active_apps())
 
 
 def current_app() -> Celery:
@@ -136,12 +180,48 @@ def set_up_child_logging(app: Celery, hostname: str) -> None:
         app.log.setup(level, path, bool(redirect_level), redirect_level, hostname=hostname)
 
 
+def name_child(name: str, index: int) -> None:
+    """Celery's log formats and the names of its log files take these from billiard."""
+    process = billiard.current_process()
+    process.name, process.index = name, index
+
+
 def forbid_waiting_for_results() -> None:
     _state._set_task_join_will_block(True)
 
 
 def _django_fixups(app: Celery) -> list[Any]:
     return [fixup.worker_fixup for fixup in app._fixups if isinstance(fixup, DjangoFixup)]
+
+
+def surround_ticks(scheduler: Any, around: Around) -> None:
+    """No signal precedes a tick of beat."""
+    tick = scheduler.tick
+    scheduler.tick = lambda *args, **kwargs: around(partial(tick, *args, **kwargs))
+
+
+# -- The transport
+
+
+class ChannelHooks(ABC):
+    """Gives names of Orbit's own to the private methods of kombu's virtual channel, which it precedes as a base."""
+
+    _lookup: Callable[[str, str], Iterable[str]]
+
+    @abstractmethod
+    def count_messages(self, queue: str) -> int: ...
+
+    @abstractmethod
+    def discard_messages(self, queue: str) -> int: ...
+
+    def bound_queues(self, exchange: str, routing_key: str) -> list[str]:
+        return sorted(set(self._lookup(exchange, routing_key)))
+
+    def _size(self, queue: str) -> int:
+        return self.count_messages(queue)
+
+    def _purge(self, queue: str) -> int:
+        return self.discard_messages(queue)
 
 
 # -- Annotations

@@ -1,6 +1,5 @@
 """Lets async code call `delay()` and `revoke()`, which block on any broker. Django refuses queries in an event loop."""
 
-import asyncio
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +10,8 @@ from typing import TypeVar
 
 from django.db import OperationalError, close_old_connections, connections
 
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
+
 T = TypeVar("T")
 _LOCKED = (
     "In an event loop, Orbit writes through a second connection, and SQLite allows one writer. To use the open "
@@ -20,17 +21,9 @@ _LOCKED = (
 
 def outside_event_loop(function: Callable[[], T]) -> T:
     """Call `function`, and use another thread for that if this one runs an event loop."""
-    if not _has_event_loop() or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
+    if not is_in_event_loop() or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         return function()
     return _executor(os.getpid()).submit(copy_context().run, _like_a_request, function).result()
-
-
-def _has_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 @cache

@@ -17,8 +17,8 @@ from orbit_sdk.contrib.celery.locking import takes_lock
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.django.atomic.callbacks import sends_through_outbox
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.wakeups import runs_commit_hooks
 from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.internals.django import commit_hooks, has_test_case_block, open_blocks, runs_commit_hooks
 
 _CANNOT_WAIT = (
     "cannot wait for the result here: the task is sent when this transaction commits. Wait after the atomic block, or "
@@ -72,10 +72,10 @@ def _is_uncommitted(result: ResultBase) -> bool:
     if not connection.in_atomic_block or not result.app or not uses_orbit(result.app):
         return False
     ids = set(_ids_behind(result))
-    if any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):  # It never commits.
+    if has_test_case_block(open_blocks(connection)):  # It never commits.
         waiting = Delivery.objects.filter(id_digest__in=map(reference_of, ids), state=State.WAITING)
         return not result.app.conf.task_always_eager and waiting.exists()
-    return any(isinstance(mark, _Uncommitted) and mark.celery_id in ids for _, mark, *_ in connection.run_on_commit)
+    return any(isinstance(mark, _Uncommitted) and mark.celery_id in ids for mark in commit_hooks(connection))
 
 
 def _ids_behind(result: ResultBase) -> Iterator[str]:

@@ -8,6 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from orbit_sdk.contrib.django.server.secret_settings import hide_secret_settings
 from orbit_sdk.credentials import Credentials, register_project
+from orbit_sdk.internals.django import check_django
 
 
 class OrbitConfig(AppConfig):
@@ -47,6 +48,7 @@ class OrbitConfig(AppConfig):
         from orbit_sdk.contrib.django.site import checks as site_checks  # noqa: F401
         from orbit_sdk.worker.masked_sentry import hide_payloads
 
+        check_django()
         hide_payloads()
 
         report_waits(self)

@@ -1,12 +1,13 @@
 """Loads fields of a task or a result on first access, like the deferred fields of a model."""
 
-import asyncio
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from django.db import connections
+
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
 
 Values = Mapping[str, Any]
 
@@ -72,7 +73,7 @@ def defer_fields(owner: DeferredFields, names: Sequence[str], load: DeferredRead
 
 def _may_query_here() -> bool:
     """Django refuses a query in an event loop. Inside a task's transaction, a query could affect it or fail with it."""
-    if asyncio._get_running_loop() is not None:
+    if is_in_event_loop():
         return False
     in_use = connections.all(initialized_only=True)
     if any(one.errors_occurred and one.vendor != "sqlite" for one in in_use):

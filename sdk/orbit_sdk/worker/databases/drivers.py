@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from orbit_sdk.internals.pymysql import owner_of_descriptor
 from orbit_sdk.shared.driver_errors import code_of
 
 VENDORS = ("postgresql", "mysql")
@@ -22,7 +23,7 @@ def descriptor_of(session: Any) -> int | None:
     """None if there is no open session, or if its driver does not reveal the socket."""
     if is_closed(session):
         return None
-    owner = getattr(session, "_sock", session)  # PyMySQL
+    owner = owner_of_descriptor(session)
     descriptor: int = owner.fileno() if hasattr(owner, "fileno") else -1
     return descriptor if descriptor >= 0 else None
 

@@ -6,11 +6,11 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection, Pipe
 from typing import Protocol
 
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.internals.python import start_resource_tracker
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.running import processes
@@ -44,7 +44,7 @@ def spawn(target: Target, pipe: Connection) -> Process:
     """Start a new interpreter, which imports the program again."""
     process = multiprocessing.get_context("spawn").Process(target=target, args=(pipe,), daemon=True)
     if sys.platform != "win32":
-        resource_tracker.ensure_running()  # Starting it unblocks the stop signals, so it must start first.
+        start_resource_tracker()  # Starting it unblocks the stop signals, so it must start first.
     # A child killed while it imports the program would look like a broken program, and its task would fail.
     with stop_signals_blocked():
         process.start()

@@ -17,6 +17,9 @@ from functools import cache
 from types import ModuleType
 from typing import Any, ParamSpec, TypeVar
 
+from orbit_sdk.internals.asgiref import use_executor
+from orbit_sdk.internals.django import open_blocks, take_pools
+from orbit_sdk.internals.python import members_of
 from orbit_sdk.worker.databases.guard import guard_new_connections, guard_of
 from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.observers import errors_printed
@@ -52,7 +55,7 @@ def borrowed_connections() -> Iterator[None]:
         return
     _watch_new_connections()
     known = connections.all(initialized_only=True)
-    depths = {one.alias: len(one.atomic_blocks) for one in known}
+    depths = {one.alias: len(open_blocks(one)) for one in known}
     in_transaction = {one.alias for one in known if _is_in_transaction(one)}
     reset_token = _borrowed.set(depths)
     try:
@@ -75,7 +78,7 @@ def borrowed_blocks(alias: str) -> int | None:
 
 
 def _leave_atomic_blocks(connection: Any, depth: int) -> None:
-    if left_open := connection.atomic_blocks[depth:]:
+    if left_open := open_blocks(connection)[depth:]:
         for block in reversed(left_open):
             block.__exit__(RuntimeError, None, None)
         logger.warning(_LEFT_OPEN, connection.alias)
@@ -137,10 +140,7 @@ class DatabaseThreads:
             yield None
             return
         executor = self._idle.pop() if self._idle else ThreadPoolExecutor(1, thread_name_prefix="orbit-database")
-        sync = sys.modules["asgiref.sync"]
-        context = sync.ThreadSensitiveContext()
-        sync.SyncToAsync.thread_sensitive_context.set(context)
-        sync.SyncToAsync.context_to_thread_executor[context] = executor
+        use_executor(executor)
         executor.submit(reset_connections)
         try:
             yield executor
@@ -158,18 +158,13 @@ def is_in_a_django_project() -> bool:
 
 def known_connections() -> list[Any]:
     """The connections that were opened since the first task began, in any thread."""
-    references = _known.data.copy()  # type: ignore[attr-defined]  # iterating is unsafe while other threads connect
-    return [connection for reference in references if (connection := reference()) is not None]
+    return members_of(_known)
 
 
 def disown(inherited: list[Any]) -> None:
     """In a forked process, leave the parent's connections untouched, so that queries open new ones."""
     _inherited.extend(inherited)
-    for vendor in ("postgresql", "oracle"):  # Their pools belong to the class, so new connections would use them.
-        wrapper = getattr(sys.modules.get(f"django.db.backends.{vendor}.base"), "DatabaseWrapper", None)
-        pools = getattr(wrapper, "_connection_pools", {})
-        _inherited.extend(pools.values())
-        pools.clear()
+    _inherited.extend(take_pools())  # New connections would use them.
     if (connections := _connections()) is None:
         return
     for connection in connections.all(initialized_only=True):

@@ -1,15 +1,12 @@
-"""Decides what a forked child keeps of its worker's state. The standard library has only private names for this."""
+"""Decides what a forked child keeps of its worker's state."""
 
-import atexit
 import logging
 import os
 import sys
-import threading
-import weakref
 from dataclasses import dataclass
-from multiprocessing import process, util
 from typing import Self
 
+from orbit_sdk.internals import python
 from orbit_sdk.worker.observers import errors_printed
 
 
@@ -38,22 +35,14 @@ def disown_resources(*, keeps_exit_handlers: bool) -> None:
     """Leave the worker's input, processes and temporary files to the worker."""
     with open(os.devnull, "rb") as null:
         os.dup2(null.fileno(), 0)
-    process._children.clear()  # type: ignore[attr-defined]
-    util._finalizer_registry.clear()  # type: ignore[attr-defined]
-    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
-        finalizer.atexit = False
+    python.forget_children_and_finalizers()
     if not keeps_exit_handlers:
-        atexit._clear()
-
-
-def run_fork_handlers() -> None:
-    """Libraries such as kombu register these with `multiprocessing`, to drop their inherited connections."""
-    util._run_after_forkers()  # type: ignore[attr-defined]
+        python.forget_atexit_handlers()
 
 
 def run_exit_handlers() -> None:
     """Do what the interpreter does at its exit, and send the errors and spans that are still buffered."""
-    util._exit_function()  # type: ignore[attr-defined]
+    python.run_finalizers()
     with errors_printed("sending buffered errors"):
         if sentry := sys.modules.get("sentry_sdk"):
             sentry.flush()
@@ -61,6 +50,6 @@ def run_exit_handlers() -> None:
         trace = sys.modules.get("opentelemetry.trace")
         if trace and hasattr(provider := trace.get_tracer_provider(), "force_flush"):
             provider.force_flush()
-    threading._shutdown()  # type: ignore[attr-defined]
-    atexit._run_exitfuncs()
+    python.join_threads()
+    python.run_atexit_handlers()
     logging.shutdown()

@@ -18,10 +18,12 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any, TypeVar
 
+from orbit_sdk.internals.asgiref import is_called_from_a_loop, using_loop
 from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.observers import errors_printed
 from orbit_sdk.worker.running.django_connections import ResettingExecutor
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
 
 T = TypeVar("T")
 Call = Callable[[], Coroutine[Any, Any, T]]
@@ -86,19 +88,13 @@ class _LastingLoop:
     def run_with_django(self, call: Call[T], task: OfferedTask) -> T:
         """Like `run`, but `sync_to_async` uses this thread, and so its database connections."""
         sync = import_module("asgiref.sync")
-        state = vars(sync.SyncToAsync.threadlocal)  # `async_to_sync` looks for its loop here.
-        before, outer = state.copy(), state.get("main_event_loop")
-        is_called_from_a_loop = outer is not None and outer.is_running()  # as in an async test
+        loop = None if is_called_from_a_loop() else self._enter(task)  # An async test has its own loop.
         result: T
-        try:
-            if is_called_from_a_loop or (loop := self._enter(task)) is None:
+        with using_loop(loop):
+            if loop is None:
                 result = sync.async_to_sync(call)()
             else:
-                state.update(main_event_loop=loop, main_event_loop_pid=os.getpid())
                 result = sync.async_to_sync(self._await)(call, task.handler)
-        finally:
-            state.clear()
-            state.update(before)
         return result
 
     def held_up_seconds(self) -> float:
@@ -109,7 +105,7 @@ class _LastingLoop:
 
     def _enter(self, task: OfferedTask) -> asyncio.AbstractEventLoop | None:
         """Wait until the loop is free, or return None if the attempt needs a new one. `_await` releases `_entry`."""
-        if _current.get() is not None or asyncio._get_running_loop() is not None:  # The loop may wait for the caller.
+        if _current.get() is not None or is_in_event_loop():  # The loop may wait for the caller.
             return None
         seconds = WAIT_SECONDS_MAX
         if task.attempt_timeout_ms is not None:

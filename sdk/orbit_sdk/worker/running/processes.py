@@ -24,6 +24,7 @@ from multiprocessing.connection import Connection
 from typing import Any, NoReturn
 
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.internals.python import is_importing_main_module
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.publishing import ChildPublisher
@@ -105,9 +106,9 @@ class PreparedCall:
 def is_spawned_child() -> bool:
     """Whether this process is a child that is importing the main program, whose `worker.run()` is not meant for it.
 
-    `multiprocessing` checks the same attribute before it starts a process.
+    `multiprocessing` makes the same check before it starts a process.
     """
-    return bool(getattr(multiprocessing.current_process(), "_inheriting", False))
+    return is_importing_main_module()
 
 
 def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> None:

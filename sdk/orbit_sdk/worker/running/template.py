@@ -16,6 +16,8 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe, wait
 from typing import NoReturn
 
+from orbit_sdk.internals.checking import require
+from orbit_sdk.internals.python import FORK_NAMES, run_fork_handlers
 from orbit_sdk.worker.running import inheritance
 from orbit_sdk.worker.running.forks import detach_on_fork, detach_private_descriptors, stop_signals_blocked
 
@@ -25,12 +27,13 @@ Target = Callable[[Connection], None]  # What a child runs. It must be picklable
 
 
 class Template:
-    """The worker's side. Creating it forks the process. Raises OSError.
+    """The worker's side. Creating it forks the process. Raises OSError or ConfigError.
 
     With `keeps_exit_handlers`, children run the `atexit` functions that they inherit, and not only their own.
     """
 
     def __init__(self, *, keeps_exit_handlers: bool) -> None:
+        require(FORK_NAMES)
         self._requests, requests = socket.socketpair()
         for end in (self._requests, requests):
             end.setblocking(True)  # The program may have set a default timeout.
@@ -166,7 +169,7 @@ class _Forker:
         with channel:
             state, target = channel.recv()
         state.apply()
-        inheritance.run_fork_handlers()
+        run_fork_handlers()
         target(pipe)
         inheritance.run_exit_handlers()
 

@@ -57,6 +57,7 @@ class Controller(CeleryWorker):
     heartbeat_seconds = 5.0
 
     def __init__(self, app: Celery, **options: Any) -> None:
+        internals.check_worker()
         self.timer = Timer()
         self.shutdown = Shutdown()
         self._template: Template | None = None

@@ -6,9 +6,7 @@ import signal
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import cache, partial
-from multiprocessing.util import Finalize
 
-import billiard
 from celery import Celery, platforms, signals
 from celery.app.utils import find_app
 
@@ -17,6 +15,7 @@ from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worke
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
 from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
+from orbit_sdk.internals.python import add_finalizer
 from orbit_sdk.tasks.execution import HandlerFunction
 from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.running.django_project import load_django_project
@@ -27,8 +26,8 @@ def set_up(index: int, kind: str = "Fork") -> None:
 
     app, hostname = celery_app(), this_worker().hostname
     app.set_current()
-    billiard.current_process().index = index
-    multiprocessing.current_process().name = billiard.current_process().name = f"{kind}PoolWorker-{index + 1}"
+    multiprocessing.current_process().name = name = f"{kind}PoolWorker-{index + 1}"
+    internals.name_child(name, index)
     platforms.set_mp_process_title("celeryd", hostname=hostname)
     guard_connections()
     internals.forbid_waiting_for_results()
@@ -38,7 +37,7 @@ def set_up(index: int, kind: str = "Fork") -> None:
     internals.set_up_child_logging(app, hostname)
     signals.worker_process_init.send(sender=hostname)
     shut_down = partial(signals.worker_process_shutdown.send, sender=hostname, pid=os.getpid(), exitcode=0)
-    Finalize(None, shut_down, exitpriority=0)
+    add_finalizer(shut_down)
 
 
 def set_up_spawned(worker: Identity, app_path: str | None, modules: Iterable[str], index: int) -> None:

@@ -29,6 +29,7 @@ from orbit_sdk.contrib.django.pooling import close_before_fork, release_connecti
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.internals.django import mark_as_from_command_line
 from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.running.orphans import guard_against_orphans
@@ -123,7 +124,7 @@ class _Service(orbit.Command):
 
     def __init__(self, controller: Worker) -> None:
         super().__init__()
-        self._called_from_command_line = True
+        mark_as_from_command_line(self)
         self._controller = controller
         self._main_thread = MainThread()
         self._has_node_failed = False

@@ -23,7 +23,7 @@ from orbit_sdk.contrib.django.atomic.escapes import writes_to_outbox
 from orbit_sdk.contrib.django.atomic.holds import Holds
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.outbox.wakeups import runs_commit_hooks
+from orbit_sdk.internals.django import commit_hooks, runs_commit_hooks, take_commit_hooks
 from orbit_sdk.tasks.controls import Controls
 from orbit_sdk.worker.handling.context import Context
 
@@ -49,17 +49,16 @@ class Callbacks:
     def __init__(self, ctx: Context, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
         self._connection = connection
-        self._start = len(connection.run_on_commit)
+        self._start = len(commit_hooks(connection))
         self._remaining: list[Callback] = []
         self._holds = Holds(ctx, connection.alias)
 
     def before_commit(self) -> None:
         connection = self._connection
         must_wait = False
-        while (entries := connection.run_on_commit[self._start :]) and not connection.needs_rollback:
-            del connection.run_on_commit[self._start :]
+        while not connection.needs_rollback and (callbacks := take_commit_hooks(connection, self._start)):
             has_outbox = connection.alias == router.db_for_write(OutboxEntry)
-            for _, callback, *_ in entries:
+            for callback in callbacks:
                 if not (has_outbox and _only_uses_outbox(callback)):
                     self._remaining.append(partial(self._call_late, callback))
                     must_wait = must_wait or getattr(callback, "__module__", None) not in _OWN_MODULES

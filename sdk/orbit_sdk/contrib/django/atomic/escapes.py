@@ -15,6 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+from orbit_sdk.internals.django import add_execute_wrapper, is_in_durable_block
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.running.django_connections import known_connections
@@ -86,7 +87,7 @@ class _Guard:
 
 def _may_repeat(connection: BaseDatabaseWrapper) -> bool:
     """Django never opens a durable block itself, so one shows that the project wants a separate commit."""
-    if any(getattr(block, "durable", False) for block in connection.atomic_blocks):
+    if is_in_durable_block(connection):
         return True
     callers = traceback.walk_stack(inspect.currentframe())
     return any(frame.f_globals.get("__name__") in _REPEATABLE_WRITERS for frame, _ in callers)
@@ -100,8 +101,7 @@ def _watch_other_threads() -> None:
 
 
 def _watch(connection: BaseDatabaseWrapper, **signal_arguments: object) -> None:
-    if _execute_guarded not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, _execute_guarded)  # An open `execute_wrapper()` will pop the last one.
+    add_execute_wrapper(connection, _execute_guarded)
 
 
 def _execute_guarded(execute: Callable[..., Any], sql: object, params: Any, many: bool, context: dict[str, Any]) -> Any:

@@ -20,6 +20,7 @@ from orbit_sdk.contrib.django.atomic.escapes import reporting_escapes
 from orbit_sdk.contrib.django.atomic.statements import lock_record, store_result
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.worker.databases.drivers import refuses_writes
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.databases.outages import is_caused_by_outage
@@ -62,7 +63,7 @@ class _Completion:
         self._origin_time = int(seconds)
         self._alias = database_of(work.database)
         self._connection = connections[self._alias]
-        if len(self._connection.atomic_blocks) > (borrowed_blocks(self._alias) or 0):
+        if len(open_blocks(self._connection)) > (borrowed_blocks(self._alias) or 0):
             raise ConfigError("atomic cannot be used inside transaction.atomic(), which could roll the work back later")
 
     def run(self, function: Callable[[], str]) -> str:

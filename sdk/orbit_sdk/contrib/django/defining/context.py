@@ -10,6 +10,7 @@ from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.db import connections
 
 from orbit_sdk.contrib.django.compat import TaskContext
+from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.step_options import StepRunner
 
@@ -59,7 +60,7 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
 
 
 def open_atomic_blocks() -> int:
-    return sum(len(connection.atomic_blocks) for connection in connections.all(initialized_only=True))
+    return sum(len(open_blocks(connection)) for connection in connections.all(initialized_only=True))
 
 
 def _outside_event_loop(function: Callable[..., object]) -> Callable[..., object]:

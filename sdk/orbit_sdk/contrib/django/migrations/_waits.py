@@ -9,6 +9,7 @@ from django.apps import AppConfig
 from django.db import connections
 from django.db.models.signals import post_migrate, pre_migrate
 
+from orbit_sdk.internals.django import add_execute_wrapper, remove_execute_wrapper
 from orbit_sdk.shared.migration_waits import WaitReporter
 
 _REPORTER = WaitReporter(lambda line: sys.stderr.write(f"\n{line}\n"), containing="orbit_")
@@ -21,9 +22,8 @@ def report_waits(app: AppConfig) -> None:
 
 def _start(using: str, **kwargs: object) -> None:
     _stop(using)  # A run that failed has sent no `post_migrate`.
-    connections[using].execute_wrappers.insert(0, _REPORTER)  # Django removes the project's wrappers from the end.
+    add_execute_wrapper(connections[using], _REPORTER)
 
 
 def _stop(using: str, **kwargs: object) -> None:
-    if _REPORTER in connections[using].execute_wrappers:
-        connections[using].execute_wrappers.remove(_REPORTER)
+    remove_execute_wrapper(connections[using], _REPORTER)

@@ -6,6 +6,7 @@ from typing import Any
 from django.db import connections
 
 from orbit_sdk.client import in_memory
+from orbit_sdk.internals.django import runs_commit_hooks
 from orbit_sdk.shared.outbox.wakeups import IS_SUPPORTED, Listener, socket_address, wake_relay
 
 
@@ -17,15 +18,6 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
         return
     address = address_of(connection.settings_dict, destination)
     connection.on_commit(lambda: wake_relay(address), robust=True)
-
-
-def runs_commit_hooks(connection: Any) -> bool:
-    """False under manual transaction management, and in a `TestCase`, which never commits and may count the hooks."""
-    if not connection.in_atomic_block:
-        return bool(connection.get_autocommit())
-    if not connection.commit_on_exit:  # The outermost block was entered with autocommit off.
-        return False
-    return not any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
 
 
 def address_of(database: Mapping[str, Any], destination: str) -> bytes:

@@ -30,6 +30,7 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_resu
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import NotFound, OrbitError
+from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task, TaskError
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import EventType, RetryMode, TaskState
@@ -247,7 +248,7 @@ def read_state(result: OrbitTaskResult, row: Task) -> None:
         worker_ids=worker_ids(row.attempts),
     )
     if row.state is TaskState.SUCCEEDED:
-        update_result(result, _return_value=row.result)
+        set_return_value(result, row.result)
     elif STATUS[row.state] is TaskResultStatus.FAILED:
         update_result(result, errors=[_final_error(row)])
 

@@ -120,7 +120,6 @@ class ResultFields(TypedDict, total=False):
     errors: list[TaskError]
     worker_ids: list[str]
     metadata: dict[str, Any]
-    _return_value: object
 
 
 def update_result(result: OrbitTaskResult, **changes: Unpack[ResultFields]) -> None:

@@ -33,6 +33,7 @@ from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.typed_marks import Arguments
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.states import RetryMode, TaskState
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.execution import (
@@ -271,7 +272,8 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides whether a late result counts.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
-    update_result(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=unmarked(value))
+    set_return_value(result, unmarked(value))
+    update_result(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
 
 
 def _record_exception(result: OrbitTaskResult, ctx: Context, error: BaseException, reported: BaseException) -> None:

@@ -23,6 +23,7 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_resu
 from orbit_sdk.contrib.django.worker.execution import run_attempt
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import FailedPrecondition
+from orbit_sdk.internals.django import run_immediately
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.simulation.store import TaskRow
@@ -113,7 +114,7 @@ def enqueue(
     backend.validate_task(task)
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
     if not task.takes_context and not backend.options.get("MIDDLEWARE") and not options_of(task, backend).atomic:
-        backend._execute_task(result)  # type: ignore[attr-defined]  # as in the method that this replaces
+        run_immediately(backend, result)
         return result
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.

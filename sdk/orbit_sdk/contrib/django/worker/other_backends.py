@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
-from functools import partial, partialmethod
+from functools import partialmethod
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +10,8 @@ from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult, package
 from orbit_sdk.contrib.django.defining.arguments import encoded, restore_arguments, types_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.defining.task import OrbitTask
+from orbit_sdk.internals.checking import expect
+from orbit_sdk.internals.django import convert_return_values, task_names
 from orbit_sdk.worker.outcomes import Fail
 
 if TYPE_CHECKING:
@@ -26,9 +28,9 @@ def patch_test_backends() -> None:
     immediate: Any = import_module(f"{package}.backends.immediate")
     if immediate.ImmediateBackend.enqueue is _enqueue_immediately:
         return
+    expect(task_names(package))
     immediate.ImmediateBackend.enqueue = _enqueue_immediately
-    if hasattr(immediate, "normalize_json"):  # It is not a public name.
-        immediate.normalize_json = partial(_return_value, immediate.normalize_json)
+    convert_return_values(immediate, _converted)
     dummy = import_module(f"{package}.backends.dummy").DummyBackend
     dummy.enqueue = partialmethod(_enqueue_in_dummy, dummy.enqueue)
 
@@ -46,7 +48,7 @@ def _enqueue_immediately(
         _immediate_task.reset(token)
 
 
-def _return_value(normalize: Callable[[object], object], value: object) -> object:
+def _converted(normalize: Callable[[object], object], value: object) -> object:
     """Convert the return value of a task that Django itself runs. Django does not say which task that is."""
     if (task := _immediate_task.get()) is None:
         return normalize(value)

@@ -16,7 +16,6 @@ from typing import Any
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
-from django.utils.autoreload import get_child_arguments
 
 from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.pooling import release_connections
@@ -30,6 +29,7 @@ from orbit_sdk.contrib.django.worker.serving import ProjectService
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
+from orbit_sdk.internals.django import command_line, is_from_command_line
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.databases.guard import guard_connections
@@ -79,7 +79,7 @@ class Command(BaseCommand):
         )
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        if options["json"] and self._called_from_command_line:  # type: ignore[attr-defined]
+        if options["json"] and is_from_command_line(self):
             use_json_output()  # Never undone, because Django prints a CommandError after this method.
             self.stdout, self.stderr = OutputWrapper(sys.stdout), OutputWrapper(sys.stderr)
         return super().execute(*args, **options)
@@ -100,7 +100,7 @@ class Command(BaseCommand):
                 self._run_reloading(options["backend"], self._warn if options["json"] else self._report)
             else:
                 # After call_command(), the calling program decides what happens to its process.
-                is_program = self._called_from_command_line  # type: ignore[attr-defined]
+                is_program = is_from_command_line(self)
                 report = self._warn if options["json"] else self._report
                 if is_development:
                     node = self._using_development_node(options["backend"])
@@ -113,7 +113,7 @@ class Command(BaseCommand):
                         on_failure=self.on_node_failure,
                     )
                 with (
-                    restarting_when_stuck(_command_line()) if is_program else nullcontext(),
+                    restarting_when_stuck(command_line()) if is_program else nullcontext(),
                     self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
                     serving_health(options["health_addr"]) as health,
                     node,
@@ -130,7 +130,7 @@ class Command(BaseCommand):
     @contextmanager
     def start_libraries(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
         libraries = libraries_of(options["backend"])
-        if libraries and options["skip_checks"] and not self._called_from_command_line:  # type: ignore[attr-defined]
+        if libraries and options["skip_checks"] and not is_from_command_line(self):
             load_checked_modules()  # `call_command()` skips the checks unasked.
         with ExitStack() as running:
             for library in libraries:
@@ -148,7 +148,7 @@ class Command(BaseCommand):
 
     def _reloads(self, options: dict[str, Any]) -> bool:
         """Health checks mark a deployment, and must be answered by the process that starts the node."""
-        is_program = self._called_from_command_line  # type: ignore[attr-defined]
+        is_program = is_from_command_line(self)
         is_development = settings.DEBUG and is_program and not options["health_addr"] and not options["burst"]
         return is_development and self.starts_node and node_to_start(options["backend"]) is not None
 
@@ -158,7 +158,7 @@ class Command(BaseCommand):
         with production_node(alias, report):
             if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A closing terminal does not signal the child.
                 signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
-            status = run_reloading(_command_line(), project_folder(), {}, is_service=True)
+            status = run_reloading(command_line(), project_folder(), {}, is_service=True)
         if status:
             sys.exit(status if status > 0 else 128 - status)
 
@@ -166,7 +166,7 @@ class Command(BaseCommand):
         """Start a node, and run this command again in a child process that has the node's credentials."""
         guard_connections()
         with self._development_node(alias) as environ:
-            run_reloading(_command_line(), connection.development_folder().parent, environ)
+            run_reloading(command_line(), connection.development_folder().parent, environ)
 
     @contextmanager
     def _using_development_node(self, alias: str) -> Iterator[None]:
@@ -238,7 +238,7 @@ class Command(BaseCommand):
             with health.watching(worker=True, relay=has_relay and burst is None):
                 if processes.need_supervisor:
                     log = EventLog(quiet=False, as_json=options["json"])
-                    supervisor = Supervisor(_command_line(), processes.processes or 1, log, worker, health.record_beat)
+                    supervisor = Supervisor(command_line(), processes.processes or 1, log, worker, health.record_beat)
                     if burst is not None:
                         share_name(worker)
                         jobs.append(partial(burst.run, drain=supervisor.drain))
@@ -302,10 +302,6 @@ def _create_worker(service: ProjectService, options: dict[str, Any]) -> Extensib
 def _require_finished(unfinished: int) -> None:
     if unfinished:
         raise CommandError(f"{unfinished} attempts were left unfinished; their leases will expire")
-
-
-def _command_line() -> list[str]:
-    return [sys.executable, *get_child_arguments()[1:]]
 
 
 @contextmanager

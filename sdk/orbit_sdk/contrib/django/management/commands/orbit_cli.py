@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from django.core.management.base import BaseCommand
-from django.utils.autoreload import get_child_arguments
 
 from orbit_sdk.cli import run_command
 from orbit_sdk.cli.project import PROJECT_PROGRAM, Project
@@ -16,6 +15,7 @@ from orbit_sdk.contrib.django.destinations import main_backend, orbit_backends
 from orbit_sdk.contrib.django.server.project_credentials import project_credentials
 from orbit_sdk.credentials import Credentials, register_project
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.internals.django import command_line
 
 
 class Command(BaseCommand):
@@ -39,7 +39,7 @@ class Command(BaseCommand):
         project = Project(
             program=PROJECT_PROGRAM if backend is None else f"{PROJECT_PROGRAM} --backend {shlex.quote(backend)}",
             credentials=partial(_credentials, backend),
-            command_line=lambda: [sys.executable, *get_child_arguments()[1:]],
+            command_line=command_line,
         )
         stdout, stderr = options.get("stdout") or sys.stdout, options.get("stderr") or sys.stderr
         previous = register_project(project.credentials)  # for the App or Worker that a command imports

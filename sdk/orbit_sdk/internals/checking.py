@@ -1,0 +1,56 @@
+"""Checks at startup that libraries still have the private names that the SDK uses.
+
+It only looks attributes up, so the wrappers of gevent and of monitoring agents make no difference.
+"""
+
+import logging
+import pkgutil
+import sys
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.version import VERSION
+
+_log = logging.getLogger("orbit_sdk.internals")
+_ADVICE = "Upgrade orbit-sdk, or go back to a version that it supports."
+
+
+class Names(NamedTuple):
+    owner: str  # "module" or "module:name"
+    attributes: tuple[str, ...]
+    instance: Callable[[Any], object] | None = None  # gets the owner, if only its instances have the attributes
+
+
+def require(table: Iterable[Names]) -> None:
+    """For names without which this process cannot work. Raises ConfigError."""
+    if problems := _problems(table):
+        raise ConfigError(f"orbit-sdk {VERSION} cannot start: {problems}. {_ADVICE}")
+
+
+def expect(table: Iterable[Names]) -> None:
+    """For names that this process may never use. Logs a warning."""
+    if problems := _problems(table):
+        _log.warning("Parts of orbit-sdk %s may fail: %s. %s", VERSION, problems, _ADVICE)
+
+
+def _problems(table: Iterable[Names]) -> str:
+    return "; ".join(f"{_library_of(names.owner)} lacks {lack}" for names in table if (lack := _missing(names)))
+
+
+def _missing(names: Names) -> str:
+    path = names.owner.replace(":", ".")
+    try:
+        owner = pkgutil.resolve_name(names.owner)
+        if names.instance is not None:
+            owner = names.instance(owner)
+        return ", ".join(f"{path}.{name}" for name in names.attributes if not hasattr(owner, name))
+    except Exception as error:  # A changed constructor can raise anything, and `expect` must not.
+        return f"a usable {path} ({type(error).__name__}: {error})"
+
+
+def _library_of(owner: str) -> str:
+    package = owner.replace(":", ".").partition(".")[0]
+    if package in sys.stdlib_module_names:
+        return f"Python {sys.version.split()[0]}"
+    return f"{package} {getattr(sys.modules.get(package), '__version__', '(version unknown)')}"

@@ -1,0 +1,151 @@
+"""Everything that relies on names that Django and the backport django-tasks do not document."""
+
+import sys
+from collections.abc import Callable, Iterable
+from functools import cache, partial
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from orbit_sdk.internals.checking import Names, expect
+
+# These make up the interface of a database backend, so other modules use them directly.
+_BACKEND_INTERFACE = (
+    *("allow_thread_sharing", "autocommit", "close_if_health_check_failed", "close_if_unusable_or_obsolete"),
+    *("closed_in_transaction", "connection", "create_cursor", "ensure_connection", "errors_occurred"),
+    *("get_connection_params", "get_new_connection", "health_check_done", "in_atomic_block", "init_connection_state"),
+    *("is_usable", "needs_rollback", "queries_log", "settings_dict", "validate_no_broken_transaction"),
+    "wrap_database_errors",
+)
+_BOOKKEEPING = ("atomic_blocks", "commit_on_exit", "execute_wrappers", "run_on_commit", "savepoint_ids")
+NAMES = (
+    # Unlike the project's backend, this one imports no driver.
+    Names("django.db.backends.dummy.base:DatabaseWrapper", _BACKEND_INTERFACE + _BOOKKEEPING, lambda kind: kind({})),
+    Names("django.db.transaction:Atomic", ("_from_testcase", "durable"), lambda kind: kind(None, True, False)),
+    Names("django.db.utils:ConnectionHandler", ("create_connection", "settings")),
+    Names("django.db.models.deletion:Collector", ("can_fast_delete",)),
+    Names("django.core.management.base:BaseCommand", ("_called_from_command_line",)),
+    Names("django.utils.autoreload", ("get_child_arguments",)),
+)
+
+
+@cache
+def check_django() -> None:
+    expect(NAMES)
+
+
+def task_names(package: str) -> tuple[Names, ...]:
+    return (
+        Names(f"{package}.backends.immediate:ImmediateBackend", ("_execute_task",)),
+        Names(f"{package}.base:TaskResult", ("_return_value",)),
+    )
+
+
+# -- Transactions
+
+
+def open_blocks(connection: Any) -> list[Any]:
+    """The connection's atomic blocks, outermost first."""
+    return list(connection.atomic_blocks)
+
+
+def has_test_case_block(blocks: Iterable[object]) -> bool:
+    return any(getattr(block, "_from_testcase", False) for block in blocks)
+
+
+def is_in_durable_block(connection: Any) -> bool:
+    return any(getattr(block, "durable", False) for block in connection.atomic_blocks)
+
+
+def runs_commit_hooks(connection: Any) -> bool:
+    """False under manual transaction management, and in a `TestCase`, which never commits and may count the hooks."""
+    if not connection.in_atomic_block:
+        return bool(connection.get_autocommit())
+    if not connection.commit_on_exit:  # The outermost block was entered with autocommit off.
+        return False
+    return not has_test_case_block(connection.atomic_blocks)
+
+
+def commit_hooks(connection: Any) -> list[Callable[[], object]]:
+    return [callback for _, callback, *_ in connection.run_on_commit]
+
+
+def take_commit_hooks(connection: Any, start: int) -> list[Callable[[], object]]:
+    """Remove and return the `on_commit` callbacks from this position on."""
+    taken = commit_hooks(connection)[start:]
+    del connection.run_on_commit[start:]
+    return taken
+
+
+def savepoints_of(connection: Any) -> list[str | None]:
+    names: list[str | None] = connection.savepoint_ids
+    return names
+
+
+def replace_savepoints(connection: Any, names: list[str | None]) -> None:
+    connection.savepoint_ids = names
+
+
+# -- Connections and queries
+
+
+def add_execute_wrapper(connection: Any, wrapper: Callable[..., object]) -> None:
+    """Unlike `execute_wrapper()`, this needs no block. Such a block removes the last wrapper, so this one is first."""
+    if wrapper not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, wrapper)
+
+
+def remove_execute_wrapper(connection: Any, wrapper: Callable[..., object]) -> None:
+    if wrapper in connection.execute_wrappers:
+        connection.execute_wrappers.remove(wrapper)
+
+
+def take_pools() -> list[object]:
+    """Make Django forget its connection pools, which belong to the backends' classes, and return them unclosed."""
+    taken: list[object] = []
+    for vendor in ("postgresql", "oracle"):
+        wrapper = getattr(sys.modules.get(f"django.db.backends.{vendor}.base"), "DatabaseWrapper", None)
+        pools = getattr(wrapper, "_connection_pools", {})
+        taken.extend(pools.values())
+        pools.clear()
+    return taken
+
+
+def can_delete_in_sql(rows: Any, using: str) -> bool:
+    """Whether deleting a queryset involves no foreign keys and no receivers of signals."""
+    return bool(import_module("django.db.models.deletion").Collector(using).can_fast_delete(rows))
+
+
+# -- Management commands
+
+
+def is_from_command_line(command: Any) -> bool:
+    """False after `call_command()`."""
+    return bool(command._called_from_command_line)
+
+
+def mark_as_from_command_line(command: Any) -> None:
+    command._called_from_command_line = True
+
+
+def command_line() -> list[str]:
+    """The arguments that start this program again."""
+    return [sys.executable, *import_module("django.utils.autoreload").get_child_arguments()[1:]]
+
+
+# -- Tasks
+
+
+def set_return_value(result: object, value: object) -> None:
+    object.__setattr__(result, "_return_value", value)
+
+
+def run_immediately(backend: Any, result: object) -> None:
+    """Run a task as `ImmediateBackend.enqueue` does."""
+    backend._execute_task(result)
+
+
+def convert_return_values(immediate: ModuleType, convert: Callable[..., object]) -> None:
+    """In the module of ImmediateBackend, pass Django's own conversion and each return value to `convert`."""
+    if hasattr(immediate, "normalize_json"):
+        vars(immediate).update(normalize_json=partial(convert, immediate.normalize_json))

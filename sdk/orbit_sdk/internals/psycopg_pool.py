@@ -1,0 +1,12 @@
+"""The private name of psycopg's pool. Without it, the pool's own health check has no time limit."""
+
+from collections.abc import Callable
+from typing import Any
+
+
+def health_check_of(pool: object) -> Callable[[Any], None] | None:
+    return getattr(pool, "_check", None)
+
+
+def replace_health_check(pool: Any, check: Callable[[Any], None]) -> None:
+    pool._check = check

@@ -1,0 +1,8 @@
+"""The private name of PyMySQL. Without it, Orbit cannot cut that driver's silent connections."""
+
+from typing import Any
+
+
+def owner_of_descriptor(session: object) -> Any:
+    """PyMySQL's socket. The sessions of other drivers have `fileno()` themselves."""
+    return getattr(session, "_sock", session)

@@ -1,0 +1,95 @@
+"""Everything that relies on names that the standard library does not document."""
+
+import atexit
+import logging
+import threading
+import weakref
+from collections.abc import Callable
+from multiprocessing import process, resource_tracker, util
+from typing import TypeVar
+
+from orbit_sdk.internals.checking import Names
+
+T = TypeVar("T")
+
+FORK_NAMES = (
+    Names("multiprocessing.process", ("_children",)),
+    Names("multiprocessing.util", ("_finalizer_registry", "_run_after_forkers", "Finalize")),
+    Names("weakref:finalize", ("_registry",)),
+)
+WORKER_NAMES = (
+    Names("atexit", ("_clear", "_run_exitfuncs")),
+    Names("logging:root.manager", ("loggerDict",)),
+    Names("multiprocessing.resource_tracker", ("ensure_running",)),
+    Names("multiprocessing.util", ("_exit_function",)),
+    Names("threading", ("_register_atexit", "_shutdown")),
+    Names("weakref:WeakSet", ("data",), lambda kind: kind()),
+)
+
+
+# -- Starting a child
+
+
+def forget_children_and_finalizers() -> None:
+    """Keep a forked process from ending its parent's children, and from deleting its temporary files."""
+    process._children.clear()  # type: ignore[attr-defined]
+    util._finalizer_registry.clear()  # type: ignore[attr-defined]
+    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
+        finalizer.atexit = False
+
+
+def forget_atexit_handlers() -> None:
+    atexit._clear()
+
+
+def run_fork_handlers() -> None:
+    """Libraries such as kombu register these with `multiprocessing`, to drop their inherited connections."""
+    util._run_after_forkers()  # type: ignore[attr-defined]
+
+
+def start_resource_tracker() -> None:
+    resource_tracker.ensure_running()
+
+
+def is_importing_main_module() -> bool:
+    """A spawned child has the attribute only while it imports its parent's program."""
+    return bool(getattr(process.current_process(), "_inheriting", False))
+
+
+# -- Exiting
+
+
+def add_finalizer(function: Callable[[], object]) -> None:
+    """Unlike an `atexit` handler, it runs in every kind of child."""
+    util.Finalize(None, function, exitpriority=0)
+
+
+def run_finalizers() -> None:
+    """Run those of `multiprocessing`, and end or wait for its children."""
+    util._exit_function()  # type: ignore[attr-defined]
+
+
+def before_joining_threads(function: Callable[[], object]) -> None:
+    """Call `function` when the interpreter begins to exit. `atexit` handlers run only after the threads have ended."""
+    threading._register_atexit(function)  # type: ignore[attr-defined]
+
+
+def join_threads() -> None:
+    threading._shutdown()  # type: ignore[attr-defined]
+
+
+def run_atexit_handlers() -> None:
+    atexit._run_exitfuncs()
+
+
+# -- Collections that other threads may change during an iteration
+
+
+def members_of(members: weakref.WeakSet[T]) -> list[T]:
+    references = members.data.copy()  # type: ignore[attr-defined]
+    return [member for reference in references if (member := reference()) is not None]
+
+
+def all_loggers() -> list[logging.Logger]:
+    named = logging.root.manager.loggerDict.copy().values()
+    return [logging.root, *(logger for logger in named if isinstance(logger, logging.Logger))]

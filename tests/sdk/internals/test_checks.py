@@ -1,0 +1,93 @@
+"""A process says at startup which private names its libraries lack, and stops only if it cannot work without them."""
+
+import os
+import platform
+import subprocess
+import sys
+from multiprocessing import util
+from pathlib import Path
+
+import celery
+import django
+import pytest
+
+import orbit_sdk
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.internals.checking import Names, expect, require
+from orbit_sdk.worker.running.template import Template
+
+WEB_PROCESS = """
+import celery, django
+from django.conf import settings
+settings.configure(INSTALLED_APPS=["orbit_sdk.contrib.django", "orbit_sdk.contrib.celery"])
+app = celery.Celery(broker="orbit://")
+django.setup()
+print("started")
+"""
+WORKER_CHECKS = """
+from orbit_sdk.contrib.celery.internals import check_worker
+from orbit_sdk.internals import asgiref, checking, python
+check_worker()
+checking.require(asgiref.NAMES + python.FORK_NAMES + python.WORKER_NAMES)
+"""
+REMOVALS = """
+from celery.app import trace
+from django.core.management import BaseCommand
+del BaseCommand._called_from_command_line, trace.LOG_RECEIVED, trace.setup_worker_optimizations
+"""
+
+
+def run(program):
+    environment = {**os.environ, "PYTHONPATH": str(Path(orbit_sdk.__file__).parents[1])}
+    environment.pop("DJANGO_SETTINGS_MODULE", None)
+    return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)
+
+
+@pytest.mark.smoke
+def test_the_installed_libraries_have_every_name():
+    ended = run(WEB_PROCESS + WORKER_CHECKS)
+
+    assert ended.returncode == 0, ended.stderr
+    assert " lacks " not in ended.stderr
+
+
+def test_a_web_process_starts_without_the_names_that_stop_a_worker():
+    worker = "from orbit_sdk.contrib.celery.worker.controller import Controller; Controller(app)"
+
+    ended = run(REMOVALS + WEB_PROCESS + worker)
+
+    assert ended.stdout == "started\n", ended.stderr
+    command = "django.core.management.base.BaseCommand"
+    assert f"may fail: django {django.__version__} lacks {command}._called_from_command_line." in ended.stderr
+    assert f"may fail: celery {celery.__version__} lacks celery.app.trace.LOG_RECEIVED." in ended.stderr
+    needed = "celery.app.trace.setup_worker_optimizations"
+    assert f"cannot start: celery {celery.__version__} lacks {needed}." in ended.stderr
+
+
+def test_no_template_is_forked_if_its_children_could_not_start(monkeypatch):
+    monkeypatch.delattr(util, "_run_after_forkers")
+
+    with pytest.raises(ConfigError) as refusal:
+        Template(keeps_exit_handlers=False)
+
+    assert f"Python {platform.python_version()} lacks multiprocessing.util._run_after_forkers." in str(refusal.value)
+
+
+def test_only_the_missing_attributes_of_an_instance_are_named():
+    with pytest.raises(ConfigError, match=r"lacks weakref\.WeakSet\.one, weakref\.WeakSet\.two\. "):
+        require([Names("weakref:WeakSet", ("one", "data", "two"), lambda kind: kind())])
+
+
+def test_a_missing_module_or_a_changed_constructor_is_only_a_warning(caplog):
+    expect([Names("django.moved:Thing", ("name",)), Names("weakref:WeakSet", ("data",), lambda kind: kind(old=1))])
+
+    assert "lacks a usable django.moved.Thing (ModuleNotFoundError" in caplog.text
+    assert "lacks a usable weakref.WeakSet (TypeError" in caplog.text
+
+
+def test_the_core_needs_none_of_the_libraries():
+    absent = "import sys; sys.modules.update(django=None, asgiref=None, celery=None)"
+
+    ended = run(f"{absent}; from orbit_sdk import App, Worker, testing")
+
+    assert ended.returncode == 0, ended.stderr

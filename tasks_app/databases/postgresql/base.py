@@ -23,12 +23,11 @@ from django.db.transaction import TransactionManagementError
 from tasks_app.databases import time_limits
 from tasks_app.databases.backend import Backend
 from tasks_app.databases.pooled_wrapper import PooledWrapper
-from tasks_app.databases.postgresql import drivers, errors, session
+from tasks_app.databases.postgresql import drivers, errors, session, watchdog
 from tasks_app.databases.postgresql.cursors import CursorWrapper
 from tasks_app.databases.postgresql.dialect import PostgreSQLDialect
 from tasks_app.databases.postgresql.schema import DatabaseSchemaEditor
 from tasks_app.databases.postgresql.upkeep import PostgreSQLUpkeep
-from tasks_app.databases.postgresql.watchdog import watchdog
 from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 
 IDLE_SECONDS_BEFORE_PING: Final = 3.0

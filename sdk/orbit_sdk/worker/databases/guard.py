@@ -16,8 +16,9 @@ from importlib import import_module
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from orbit_sdk.shared.watchdog import Request
 from orbit_sdk.worker.databases import drivers, pools, sockets
-from orbit_sdk.worker.databases.sockets import Request, watchdog
+from orbit_sdk.worker.databases.sockets import watchdog
 from orbit_sdk.worker.events import logger
 
 RESPONSE_SECONDS = 12

@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from orbit_sdk.shared.watchdog import Request
 from orbit_sdk.worker.databases.drivers import descriptor_of
-from orbit_sdk.worker.databases.sockets import Request, watchdog
+from orbit_sdk.worker.databases.sockets import watchdog
 from orbit_sdk.worker.events import logger
 
 _drained_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()

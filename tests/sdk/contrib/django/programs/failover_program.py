@@ -43,7 +43,7 @@ GUARD = "orbit_sdk.worker.databases.guard"
 SHORTENED = {
     f"{GUARD}.RESPONSE_SECONDS": RESPONSE_SECONDS,
     f"{GUARD}.CHECK_SECONDS": 0,
-    "orbit_sdk.worker.databases.sockets.RETRANSMISSIONS_MAX": 2,
+    "orbit_sdk.shared.watchdog.RETRANSMISSIONS_MAX": 2,
     "orbit_sdk.contrib.django.outbox.relay.relay.FAILURE_SECONDS": 0.1,
     "orbit_sdk.contrib.django.worker.polling.FAILURE_SECONDS": 0.1,
     "orbit_sdk.contrib.django.server.discovery.HEARTBEAT_SECONDS": 0.1,

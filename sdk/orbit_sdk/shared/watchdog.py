@@ -1,0 +1,93 @@
+"""Ends the wait for a database that has gone silent, which the drivers would continue forever.
+
+A thread shuts down the socket of an overdue request, and the driver then reports a lost connection. The request is
+never canceled: a COMMIT that is waiting for a standby would succeed without it.
+"""
+
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+RETRANSMISSIONS_MAX = 7  # These take at least 25 seconds.
+
+
+@dataclass(eq=False, slots=True)
+class Request:
+    """A call of the driver. Without a time limit, it is cut only if the server's machine acknowledges nothing."""
+
+    descriptor: int | Callable[[], int | None] | None  # A function is called in the watchdog's thread.
+    seconds_max: float | None
+    due_at: float = 0.0  # when the watchdog first looks at it
+    was_cut: bool = False
+
+
+class Watchdog:
+    """Checks its requests every `seconds`. `report` receives the number of those that a check has cut."""
+
+    def __init__(self, thread_name: str, seconds: float, report: Callable[[int], None] | None = None) -> None:
+        self._thread_name, self._seconds, self._report = thread_name, seconds, report
+        self._reset()
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._reset)  # A child must not shut down its parent's sockets.
+
+    def _reset(self) -> None:
+        self._lock = threading.RLock()  # The garbage collector can end the request of an abandoned cursor.
+        self._requests: set[Request] = set()
+        self._is_running = False
+
+    def watch(self, request: Request) -> None:
+        if request.descriptor is None or (request.seconds_max is None and sys.platform != "linux"):
+            return
+        request.due_at = time.monotonic() + (request.seconds_max or self._seconds)
+        with self._lock:
+            if not self._is_running:
+                threading.Thread(target=self._run, name=self._thread_name, daemon=True).start()
+                self._is_running = True
+            self._requests.add(request)
+
+    def forget(self, request: Request) -> None:
+        with self._lock:
+            self._requests.discard(request)
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(self._seconds)
+            with self._lock:
+                due = [one for one in self._requests.copy() if one.due_at <= time.monotonic() and not one.was_cut]
+                for request in due:
+                    _cut_if_silent(request)
+            if self._report is not None and (count := sum(request.was_cut for request in due)):
+                self._report(count)
+
+
+def _cut_if_silent(request: Request) -> None:
+    descriptor = request.descriptor() if callable(request.descriptor) else request.descriptor
+    if descriptor is None or descriptor < 0:
+        return
+    with suppress(OSError), borrowed_socket(descriptor) as sock:  # The connection may have ended by itself.
+        if request.seconds_max is not None or _retransmissions(sock) >= RETRANSMISSIONS_MAX:
+            request.was_cut = True
+            sock.shutdown(socket.SHUT_RDWR)
+
+
+def _retransmissions(sock: socket.socket) -> int:
+    """TCP_USER_TIMEOUT is no substitute: it also cuts a COPY whose server stops reading while it waits for a lock."""
+    if sys.platform != "linux" or sock.family == socket.AF_UNIX:
+        return 0
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]  # tcpi_retransmits
+
+
+@contextmanager
+def borrowed_socket(descriptor: int) -> Iterator[socket.socket]:
+    """The driver's own socket and not a duplicate, because the process may have no descriptor left."""
+    # Without SOCK_NONBLOCK, a default timeout of the program would make the driver's socket non-blocking.
+    sock = socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
+    try:
+        yield sock
+    finally:
+        sock.detach()

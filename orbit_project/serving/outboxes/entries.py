@@ -7,17 +7,14 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple, Protocol
 
-from orbit_project.serving.outboxes.updates import COMMAND_TABLE, ENTRY_TABLE, Changes
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from tasks_app.shared.outbox import statements
 from tasks_app.shared.outbox.cancels import behind_cancels_statement
+from tasks_app.shared.outbox.statements import Changes
 from tasks_app.shared.outbox.table import BurstEntry, Table, Timestamp
 
 KEY_INDEX: Final = "orbit_outbox_by_key"
-BURST_INDEX: Final = "orbit_outbox_burst"  # the last thing that the migration creates
-# An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
-_IS_BEING_CANCELED: Final = (
-    "state = 'REFUSED' AND error_code = 'CANCELING' AND EXISTS"
-    f" (SELECT 1 FROM {COMMAND_TABLE} c WHERE c.state = 'PENDING' AND c.entry_id = {ENTRY_TABLE}.id)"
-)
 
 
 class Entry(NamedTuple):
@@ -35,7 +32,7 @@ class Database(Protocol):
     """The project's database."""
 
     @property
-    def vendor(self) -> str: ...
+    def connection(self) -> BaseDatabaseWrapper: ...
 
     def execute(self, statement: str, *values: Any) -> list[Any]: ...
 
@@ -47,8 +44,6 @@ class Database(Protocol):
     def quoted(self, column: str) -> str: ...
 
     def by_index(self, name: str) -> str: ...
-
-    def update_pending(self, changes: Mapping[int, Changes], *, only_untried: bool = False) -> None: ...
 
 
 class EntryTable(Table[Entry]):
@@ -69,7 +64,7 @@ class EntryTable(Table[Entry]):
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
         # If the index has all the columns of the query, MariaDB can read its pending entries instead of seeking the
         # hash. This condition is always true, and its column is not in the index.
-        must_seek = " AND LENGTH(task_id) >= 0" if self._database.vendor == "mysql" else ""
+        must_seek = " AND LENGTH(task_id) >= 0" if self._database.connection.vendor == "mysql" else ""
         return self._database.execute(
             f"SELECT id, fairness_hash, next_attempt_at <= %s FROM {self._database.by_index(KEY_INDEX)}"
             f" WHERE state = 'PENDING' AND destination = '' AND fairness_hash > %s{must_seek}"
@@ -79,27 +74,17 @@ class EntryTable(Table[Entry]):
         )
 
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
-        source = f"SELECT {', '.join(BurstEntry._fields)} FROM {self._database.by_index(BURST_INDEX)}"
-        parts = {
-            "pending": f"state = 'PENDING' ORDER BY id LIMIT {limit:d}",
-            "sent": "state = 'SENT' ORDER BY id DESC LIMIT 1",
-            "canceling": f"{_IS_BEING_CANCELED} AND attempts > 0 ORDER BY id LIMIT 1",
-        }
-        statement = " UNION ALL ".join(
-            f"SELECT * FROM ({source} WHERE burst = %s AND destination = '' AND {rest}) {name}"
-            for name, rest in parts.items()
-        )
-        return sorted(map(BurstEntry._make, self._database.execute(statement, *[burst] * len(parts))))
+        return statements.burst_entries(self._database.connection, "", burst, limit)
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
         statement = behind_cancels_statement(self._database.by_index("PRIMARY"), ids)
         return self._database.execute(statement, self._database.timestamp(), "")
 
     def update_pending(self, changes: Mapping[int, Changes]) -> None:
-        self._database.update_pending(changes)
+        statements.update_pending(self._database.connection, changes)
 
     def update_untried(self, changes: Mapping[int, Changes]) -> None:
-        self._database.update_pending(changes, only_untried=True)
+        statements.update_pending(self._database.connection, changes, only_untried=True)
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
         return self._database.timestamp(seconds=seconds)

@@ -10,7 +10,7 @@ Only the entries of the project's main `TASKS` alias are sent. The project may u
 import enum
 import itertools
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -18,15 +18,14 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.db import Error as DatabaseError
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import ConnectionHandler
 
 from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.commands import LONGEST_DELAY_SECONDS, Commands
-from orbit_project.serving.outboxes.entries import BURST_INDEX, KEY_INDEX, Entry, EntryTable
+from orbit_project.serving.outboxes.entries import KEY_INDEX, Entry, EntryTable
 from orbit_project.serving.outboxes.forms import equivalent_forms, same_call_of
-from orbit_project.serving.outboxes.updates import COMMAND_TABLE, Changes, by_index, delete, update_pending
-from orbit_project.serving.outboxes.updates import ENTRY_TABLE as TABLE
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
 from tasks_app.domain.tasks import reads
 from tasks_app.domain.tasks.standing_cancels import clock_correction
@@ -51,9 +50,13 @@ from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.shared.outbox.bursts import Bursts, NewerTask
 from tasks_app.shared.outbox.cancels import not_behind_cancels
+from tasks_app.shared.outbox.commands import prune_refused
 from tasks_app.shared.outbox.exports import ExportedEntry
 from tasks_app.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
 from tasks_app.shared.outbox.pruning import Pruner, SentEntry, sent_query
+from tasks_app.shared.outbox.statements import BURST_INDEX, Changes, by_index, delete, update_pending
+from tasks_app.shared.outbox.table import COMMAND_TABLE
+from tasks_app.shared.outbox.table import ENTRY_TABLE as TABLE
 from tasks_app.states import NOT_STARTED
 from tasks_app.wire.trace_context import read_traceparent
 
@@ -135,7 +138,7 @@ class Outbox:
         With `was_woken`, entries that are committed meanwhile do not count, because a wake-up will announce them too.
         """
         # Django does not manage this connection, because it is not in DATABASES.
-        self._databases["default"].close_if_unusable_or_obsolete()
+        self.connection.close_if_unusable_or_obsolete()
         try:
             return self._send(was_woken=was_woken)
         except DatabaseError:
@@ -175,7 +178,7 @@ class Outbox:
 
     def _due(self, destination_filter: str, order: str) -> list[Entry]:
         """Return the next batch. Its statement also reveals migration 0006, so waiting for that costs no query."""
-        database, knows_keys = self._databases["default"], self._schema is Schema.KEYS
+        database, knows_keys = self.connection, self._schema is Schema.KEYS
         pending = f"WHERE state = 'PENDING' {destination_filter}"
         keys = f"FROM {self.by_index(KEY_INDEX)} {pending}"
         keys_differ = f"(SELECT MIN(fairness_hash) {keys}) < (SELECT MAX(fairness_hash) {keys})" if knows_keys else "0"
@@ -194,14 +197,14 @@ class Outbox:
 
     def _table_for(self, order: str) -> str:
         """Return the table with index hints. With missing or stale statistics, the whole backlog would be sorted."""
-        if self.vendor == "sqlite":
+        if self.connection.vendor == "sqlite":
             return self.by_index(URGENT_INDEX) if order == BY_PRIORITY else TABLE
         # Either can be the better one: most pending entries may be postponed, or belong to another destination.
         return self.by_index(f"{DUE_INDEX}, {URGENT_INDEX}" if self._schema >= Schema.DESTINATIONS else DUE_INDEX)
 
     def _has_index(self, name: str) -> bool:
         """On MySQL, a migration's columns are visible while it is still building its indexes."""
-        database = self._databases["default"]
+        database = self.connection
         with database.cursor() as cursor:
             return name in database.introspection.get_constraints(cursor, TABLE)
 
@@ -211,15 +214,12 @@ class Outbox:
             self._schema = Schema.DESTINATION_COLUMNS
         if self._schema is Schema.DESTINATION_COLUMNS and self._has_index(URGENT_INDEX):
             self._schema = Schema.DESTINATIONS
-        if (
-            self._schema is Schema.DESTINATIONS
-            and COMMAND_TABLE in self._databases["default"].introspection.table_names()
-        ):
+        if self._schema is Schema.DESTINATIONS and COMMAND_TABLE in self.connection.introspection.table_names():
             self._schema = Schema.COMMANDS
 
     def _has_destinations(self) -> bool:
         """Whether the table has the columns of the SDK's migration 0003."""
-        with self._databases["default"].cursor() as cursor:
+        with self.connection.cursor() as cursor:
             cursor.execute(f"SELECT * FROM {TABLE} LIMIT 0")
             return {"priority", "destination"} <= {column[0] for column in cursor.description}
 
@@ -248,7 +248,7 @@ class Outbox:
         if expired:
             self.delete([entry_id for (entry_id,) in expired])
         if self._schema >= Schema.COMMANDS:
-            self._commands.prune_refused(cutoff)
+            prune_refused(self, "", cutoff)
         return len(expired) == PRUNE_ENTRIES
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
@@ -258,7 +258,7 @@ class Outbox:
         return [SentEntry._make(row) for row in rows]
 
     def delete(self, ids: Sequence[int]) -> None:
-        delete(self._databases["default"], ids)
+        delete(self.connection, ids)
 
     @property
     def _destination_filter(self) -> str:
@@ -295,7 +295,7 @@ class Outbox:
                 is_conflict = isinstance(outcome, IdempotencyConflict)
                 same_call = self._same_call(principal, known, submission.key, request) if is_conflict else None
                 changes[entry_id] = self._changes(entry_id, attempts, outcome if same_call is None else same_call)
-        update_pending(self._databases["default"], changes)
+        update_pending(self.connection, changes)
         return [entry.id for entry in entries if entry.id not in changes]
 
     def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome:
@@ -352,24 +352,21 @@ class Outbox:
             changes |= {"error_code": outcome.code, "error_message": outcome.message}
         return changes | {"updated_at": self.timestamp()}
 
-    def update_pending(self, changes: Mapping[int, Changes], *, only_untried: bool = False) -> None:
-        update_pending(self._databases["default"], changes, only_untried=only_untried)
-
     @property
-    def vendor(self) -> str:
-        return self._databases["default"].vendor
+    def connection(self) -> BaseDatabaseWrapper:
+        return self._databases["default"]
 
     def by_index(self, name: str) -> str:
-        return by_index(self._databases["default"], name)
+        return by_index(self.connection, name)
 
     def quoted(self, column: str) -> str:
-        return self._databases["default"].ops.quote_name(column)
+        return self.connection.ops.quote_name(column)
 
     def timestamp(self, *, seconds: float = 0.0) -> Any:
         timestamp = datetime.now(UTC) + timedelta(seconds=seconds)
-        return self._databases["default"].ops.adapt_datetimefield_value(timestamp)
+        return self.connection.ops.adapt_datetimefield_value(timestamp)
 
     def execute(self, statement: str, *values: Any) -> list[Any]:
-        with self._databases["default"].cursor() as cursor:
+        with self.connection.cursor() as cursor:
             cursor.execute(statement, values)
             return list(cursor.fetchall()) if cursor.description else []

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from .erasures import DUE_ERASURES, ERASURES_PER_ROUND, STATE, Database
+from .table import COMMAND_TABLE
 
 ACTION = "SCHEDULE"
 CLAIM_SECONDS = 60.0
 WAIT_SECONDS = 1.0  # between two checks of a change that is behind another one
-_COMMANDS = "orbit_outbox_outboxcommand"
 
 
 class Change(NamedTuple):
@@ -37,13 +37,13 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
             continue
         # CASE keeps the planner from choosing the index on the state, which can match many rows.
         waiting = f"CASE WHEN state = '{STATE}' AND destination = %s AND id < %s THEN 1 ELSE 0 END = 1"
-        earlier = f"SELECT 1 FROM {_COMMANDS} WHERE reference = %s AND {waiting} LIMIT 1"
+        earlier = f"SELECT 1 FROM {COMMAND_TABLE} WHERE reference = %s AND {waiting} LIMIT 1"
         if database.execute(earlier, reference, destination, change_id):
             _hold(database, change_id, WAIT_SECONDS, claim="")
             continue
         claim = secrets.token_hex(16)
         _hold(database, change_id, CLAIM_SECONDS, claim=claim)
-        claimed = f"SELECT name, payload FROM {_COMMANDS} WHERE id = %s AND error_code = %s"
+        claimed = f"SELECT name, payload FROM {COMMAND_TABLE} WHERE id = %s AND error_code = %s"
         for name, payload in database.execute(claimed, change_id, claim):
             members = json.loads(payload)
             yield Change(change_id, name, members["deleted"], members["times"], members["request"])
@@ -52,14 +52,5 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
 def _hold(database: Database, change_id: int, seconds: float, *, claim: str) -> None:
     """Does nothing if another relay was faster."""
     is_due = f"CASE WHEN state = '{STATE}' AND next_attempt_at <= %s THEN 1 ELSE 0 END = 1"
-    statement = f"UPDATE {_COMMANDS} SET next_attempt_at = %s, error_code = %s WHERE id = %s AND {is_due}"
+    statement = f"UPDATE {COMMAND_TABLE} SET next_attempt_at = %s, error_code = %s WHERE id = %s AND {is_due}"
     database.execute(statement, database.timestamp(seconds=seconds), claim, change_id, database.timestamp())
-
-
-def record_delivery(database: Database, change: Change) -> None:
-    database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", change.id)
-
-
-def record_refusal(database: Database, change: Change, code: str, message: str) -> None:
-    refused = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
-    database.execute(f"UPDATE {_COMMANDS} SET {refused} WHERE id = %s", code, message, database.timestamp(), change.id)

@@ -1,8 +1,11 @@
-"""What the shared rules need from the outbox table. Each relay implements it with its own SQL."""
+"""What the shared rules need from the outbox table. Each relay implements it for the schemas that it reads."""
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple, Protocol, Self, TypeVar
+
+ENTRY_TABLE = "orbit_outbox_outboxentry"
+COMMAND_TABLE = "orbit_outbox_outboxcommand"
 
 Timestamp = datetime | str | None  # as the database driver takes or returns it
 

@@ -8,7 +8,7 @@ no hints, and its statistics usually say that no entry is pending, so some condi
 import logging
 import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
@@ -18,10 +18,12 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.shared.bookmarks import Bookmarks
+from orbit_sdk.shared.outbox import statements
 from orbit_sdk.shared.outbox.cancels import behind_cancels_statement
 from orbit_sdk.shared.outbox.erasures import DUE_ERASURES
 from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.pruning import SentEntry, sent_query
+from orbit_sdk.shared.outbox.statements import Changes, id_list
 from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
 
 _log = logging.getLogger("orbit_sdk.outbox")
@@ -34,27 +36,16 @@ _DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
 _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM orbit_outbox_outboxcommand c WHERE {_PENDING_AND_DUE}"
-# Signals for an entry that Orbit refused wait until it is sent again.
 # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
-_ENTRY_IS_DECIDED = (
-    f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
-    " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
-)
 _ENTRY_IS_DECIDED_OR_DUE = (
     f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND CASE e.state WHEN 'PENDING' THEN e.next_attempt_at > %s"
     " WHEN 'REFUSED' THEN e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED') END) IS NULL"
-)
-# An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
-_IS_BEING_CANCELED = (
-    "error_code = 'CANCELING' AND EXISTS"
-    f" (SELECT 1 FROM orbit_outbox_outboxcommand c WHERE c.state = 'PENDING' AND c.entry_id = {_ENTRIES}.id)"
 )
 
 BY_PRIORITY = ("-priority", "next_attempt_at", "id")
 BY_AGE = ("next_attempt_at", "id")
 
 Order = tuple[str, ...]  # as for `order_by()`
-Changes = dict[str, Any]  # the new values of one entry, by column
 
 
 class DueEntry(NamedTuple):
@@ -149,7 +140,7 @@ class OutboxTable(Table[DueEntry]):
         if not ids:
             return []
         columns = ", ".join(map(connections[self._using].ops.quote_name, DueEntry._fields))
-        rows = self._rows(f"SELECT state, {columns} FROM {self._by_index('PRIMARY')} WHERE id IN ({_id_list(ids)})", [])
+        rows = self._rows(f"SELECT state, {columns} FROM {self._by_index('PRIMARY')} WHERE id IN ({id_list(ids)})", [])
         return [DueEntry._make(row) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
@@ -160,50 +151,17 @@ class OutboxTable(Table[DueEntry]):
         return self._rows(statement, [self.timestamp(), self._destination, after])
 
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
-        source = f"SELECT {', '.join(BurstEntry._fields)} FROM {self._by_index('orbit_outbox_burst')}"
-        parts = {
-            "pending": f"{self._in_state('PENDING')} ORDER BY id LIMIT {limit:d}",
-            "sent": "state = 'SENT' ORDER BY id DESC LIMIT 1",
-            "canceling": f"{self._in_state('REFUSED')} AND {_IS_BEING_CANCELED} AND attempts > 0 ORDER BY id LIMIT 1",
-        }
-        statement = " UNION ALL ".join(
-            f"SELECT * FROM ({source} WHERE burst = %s AND destination = %s AND {rest}) {name}"
-            for name, rest in parts.items()
-        )
-        return sorted(map(BurstEntry._make, self._rows(statement, [burst, self._destination] * len(parts))))
+        return statements.burst_entries(connections[self._using], self._destination, burst, limit)
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
         statement = behind_cancels_statement(self._by_index("PRIMARY"), ids)
         return self._rows(statement, [self.timestamp(), self._destination])
 
-    def references_with_commands(self, limit: int) -> list[str]:
-        """The tasks of the first commands that can be delivered now."""
-        statement = f"SELECT reference {_COMMANDS} AND {_ENTRY_IS_DECIDED} ORDER BY next_attempt_at LIMIT {limit:d}"
-        return list(dict.fromkeys(reference for (reference,) in self._rows(statement, self._due_now())))
-
-    def update_pending(self, changes: Mapping[int, Changes], *, only_untried: bool = False) -> None:
-        """Apply the changes, by entry ID, in one statement. An entry that is no longer PENDING stays as it is.
-
-        The statement skips locked entries: waiting for one while it holds the others could deadlock with a transaction
-        of the project that cancels several tasks. Those entries are then updated one by one.
-
-        With `only_untried`, an entry that has attempts also stays as it is.
-        """
-        guard = "state = 'PENDING' AND attempts = 0" if only_untried else "state = 'PENDING'"
-        updated = self._update_without_message(changes, guard)
-        if updated < len(changes):
-            updated += self._update(changes, guard)
-        if updated == len(changes) or len(changes) == 1:
-            return
-        states = self._rows(
-            f"SELECT id, {guard} FROM {self._by_index('PRIMARY')} WHERE id IN ({_id_list(changes)})", []
-        )
-        for entry_id, can_change in states:
-            if can_change:
-                self._update({entry_id: changes[entry_id]}, guard)
+    def update_pending(self, changes: Mapping[int, Changes]) -> None:
+        statements.update_pending(connections[self._using], changes)
 
     def update_untried(self, changes: Mapping[int, Changes]) -> None:
-        self.update_pending(changes, only_untried=True)
+        statements.update_pending(connections[self._using], changes, only_untried=True)
 
     def expired(self, before: datetime, limit: int, *, superseded: bool = False) -> list[int]:
         """The IDs of the oldest entries that were sent, or else superseded, before a moment."""
@@ -213,7 +171,7 @@ class OutboxTable(Table[DueEntry]):
             f"SELECT id FROM {self._on_mysql_by_index('orbit_outbox_due')} WHERE {kind} AND destination = %s"
             f" AND next_attempt_at < %s AND updated_at < %s ORDER BY next_attempt_at, id LIMIT {limit:d}"
         )
-        moment = self._moment(before)
+        moment = self.moment(before)
         return [entry_id for (entry_id,) in self._rows(statement, [self._destination, moment, moment])]
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
@@ -228,20 +186,15 @@ class OutboxTable(Table[DueEntry]):
         # The project may have foreign keys to the entries, or receivers of their deletion.
         if not ids or connection.vendor != "mysql" or not Collector(self._using).can_fast_delete(entries):
             return entries.delete()[0]
-        # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
-        listed = " UNION ALL ".join(f"SELECT {entry_id:d} AS listed_id" for entry_id in sorted(ids))
-        table = self._by_index("PRIMARY")
-        with connection.cursor() as cursor:
-            cursor.execute(f"DELETE {_ENTRIES} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id")
-            return int(cursor.rowcount)
+        return statements.delete(connection, ids)
 
     def execute(self, statement: str, *values: Any) -> list[Any]:
         return self._rows(statement, list(values))
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
-        return self._moment(timezone.now() + timedelta(seconds=seconds))
+        return self.moment(timezone.now() + timedelta(seconds=seconds))
 
-    def _moment(self, value: datetime) -> Timestamp:
+    def moment(self, value: datetime) -> Timestamp:
         """A datetime as a parameter of a statement."""
         adapted: Timestamp = connections[self._using].ops.adapt_datetimefield_value(value)
         return adapted
@@ -252,39 +205,6 @@ class OutboxTable(Table[DueEntry]):
             return entry.created_at
         # Without USE_TZ, the connection has no time zone, and the time is that of the process.
         return entry.created_at.replace(tzinfo=connections[self._using].timezone, fold=1).astimezone(UTC)
-
-    def _update_without_message(self, changes: Mapping[int, Changes], guard: str) -> int:
-        """If a whole batch was sent, update the entries that have no error message to clear, and return how many.
-
-        MariaDB needs a temporary table on disk for a join that sets a TEXT column.
-        """
-        is_sent = all(change.get("state") == "SENT" for change in changes.values())
-        if connections[self._using].vendor != "mysql" or len(changes) <= 1 or not is_sent:
-            return 0
-        rest = {
-            entry_id: {column: value for column, value in change.items() if column != "error_message"}
-            for entry_id, change in changes.items()
-        }
-        return self._update(rest, f"{guard} AND error_message = ''")
-
-    def _update(self, changes: Mapping[int, Changes], guard: str) -> int:
-        connection = connections[self._using]
-        assignments, values = _assignments(changes)
-        # With the index on `state`, MySQL would also wait for entries that the project has not committed yet.
-        table = self._by_index("PRIMARY")
-        if connection.vendor == "postgresql":  # It would look for the IDs among all pending entries.
-            guard = f"({guard}) IS TRUE"
-        pending = f"id IN ({_id_list(changes)}) AND {guard}"
-        unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {pending} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
-        if len(changes) == 1 or not connection.features.has_select_for_update_skip_locked:
-            statement = f"UPDATE {table} SET {assignments} WHERE {pending}"
-        elif connection.vendor == "mysql":
-            statement = f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
-        else:
-            statement = f"UPDATE {table} SET {assignments} WHERE id IN ({unlocked})"
-        with connection.cursor() as cursor:
-            cursor.execute(statement, values)
-            return int(cursor.rowcount)
 
     def _keys_after(self) -> str:
         table = self._by_index("orbit_outbox_by_key")
@@ -310,11 +230,6 @@ class OutboxTable(Table[DueEntry]):
         ((start,),) = self._rows(f"SELECT LEAST(({first}), %s)::text", [self._destination, latest])
         return str(start)
 
-    def _in_state(self, state: str) -> str:
-        """A test of the state. If PostgreSQL expected no such entries, it would read them all to find a few."""
-        is_hidden = connections[self._using].vendor == "postgresql"
-        return f"state = (SELECT '{state}')" if is_hidden else f"state = '{state}'"
-
     def _first(self, limit: int) -> str:
         """A LIMIT clause. PostgreSQL takes an unknown limit for a tenth of the rows, and so avoids sorting them."""
         return f"LIMIT (SELECT {limit:d})" if connections[self._using].vendor == "postgresql" else f"LIMIT {limit:d}"
@@ -327,40 +242,13 @@ class OutboxTable(Table[DueEntry]):
         return " AND LENGTH(task_id) >= 0" if connections[self._using].vendor == "mysql" else ""
 
     def _by_index(self, name: str) -> str:
-        """The table, with a hint to use this index."""
-        if connections[self._using].vendor == "sqlite":
-            return f"{_ENTRIES} NOT INDEXED" if name == "PRIMARY" else f"{_ENTRIES} INDEXED BY {name}"
-        return self._on_mysql_by_index(name)
+        return statements.by_index(connections[self._using], name)
 
     def _on_mysql_by_index(self, names: str) -> str:
         """The table, with a hint for MySQL to use one of these indexes, which are separated by commas."""
         return f"{_ENTRIES} FORCE INDEX ({names})" if connections[self._using].vendor == "mysql" else _ENTRIES
 
-    def _due_now(self) -> list[Any]:
-        return [self._destination, self.timestamp()]
-
     def _rows(self, statement: str, values: list[Any]) -> list[Any]:
         with connections[self._using].cursor() as cursor:
             cursor.execute(statement, values)
             return list(cursor.fetchall()) if cursor.description else []
-
-
-def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:
-    """The SET clause and its parameters. A column whose value differs between the entries gets a CASE."""
-    clauses: list[str] = []
-    parameters: list[Any] = []
-    for column in dict.fromkeys(column for change in changes.values() for column in change):
-        values = {entry_id: change[column] for entry_id, change in changes.items() if column in change}
-        distinct = set(values.values())
-        if len(values) == len(changes) and len(distinct) == 1:
-            clauses.append(f"{column} = %s")
-            parameters += distinct
-        else:
-            cases = " ".join(f"WHEN {entry_id:d} THEN %s" for entry_id in values)
-            clauses.append(f"{column} = CASE id {cases} ELSE {column} END")
-            parameters += values.values()
-    return ", ".join(clauses), parameters
-
-
-def _id_list(ids: Iterable[int]) -> str:
-    return ", ".join(f"{entry_id:d}" for entry_id in ids)

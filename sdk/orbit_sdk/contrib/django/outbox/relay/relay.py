@@ -34,7 +34,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, retry_all
 from orbit_sdk.contrib.django.outbox.relay.command_relay import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, CommandRelay
 from orbit_sdk.contrib.django.outbox.relay.outages import ATTEMPTS_BEFORE_PROBE, Outage
-from orbit_sdk.contrib.django.outbox.relay.outbox_table import BY_AGE, BY_PRIORITY, Changes, DueEntry, OutboxTable, Work
+from orbit_sdk.contrib.django.outbox.relay.outbox_table import BY_AGE, BY_PRIORITY, DueEntry, OutboxTable, Work
 from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
 from orbit_sdk.contrib.django.outbox.relay.turns import Turns
 from orbit_sdk.contrib.django.outbox.wakeups import WakeUps
@@ -57,6 +57,7 @@ from orbit_sdk.shared.outbox.cancels import not_behind_cancels
 from orbit_sdk.shared.outbox.erasures import erase_due, erase_ended
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
 from orbit_sdk.shared.outbox.pruning import Pruner, Release
+from orbit_sdk.shared.outbox.statements import Changes
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.outbox")

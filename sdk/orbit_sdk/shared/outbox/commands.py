@@ -1,0 +1,150 @@
+"""Delivers the cancels and signals that are stored next to the outbox.
+
+The commands of one task are delivered in the order in which they were written, after the task's entry. Each is
+idempotent, so several relays can deliver the same one.
+
+A cancel stops relays from sending an unsent entry, but a request with it may be in flight, or may have been
+accepted without a response. To decide that race, the relay submits a placeholder under the entry's idempotency key: the
+same task, with a start window that no worker can meet. If Orbit accepts it, the key is taken and the original can
+never be accepted. If it conflicts, Orbit has the original. Either way there is now one task to cancel.
+"""
+
+from abc import ABC, abstractmethod
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+
+from .erasures import Database
+from .table import COMMAND_TABLE, ENTRY_TABLE, Timestamp
+
+COMMANDS_PER_ROUND = 32
+# The tasks of the first commands that can be delivered. The parameters are the destination and the current time.
+DUE_REFERENCES = (
+    f"SELECT reference FROM {COMMAND_TABLE} c WHERE state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
+    # Signals for an entry that Orbit refused wait until it is sent again.
+    # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
+    f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
+    " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
+    f" ORDER BY next_attempt_at LIMIT {COMMANDS_PER_ROUND}"
+)
+_PENDING = "reference = %s AND state = 'PENDING' AND destination = %s"
+
+TaskT = TypeVar("TaskT")
+
+
+class Command(NamedTuple):
+    id: int
+    reference: str
+    entry_id: int | None
+    action: str
+    name: str
+    payload: str
+    attempts: int
+
+
+class Delivery(ABC, Generic[TaskT]):
+    """The commands of one database and destination. A subclass supplies the calls to Orbit and their errors."""
+
+    key_conflict: ClassVar[type[Exception]]
+    unacceptable: ClassVar[tuple[type[Exception], ...]]  # The key is free, and Orbit would refuse the original too.
+    permission_denied: ClassVar[Any]  # an exception class whose instances have a `message`
+
+    def __init__(self, database: Database, destination: str) -> None:
+        self._database = database
+        self._destination = destination
+
+    def pending(self, reference: str) -> list[Command]:
+        statement = f"SELECT {', '.join(Command._fields)} FROM {COMMAND_TABLE} WHERE {_PENDING} ORDER BY id"
+        return [Command._make(row) for row in self._database.execute(statement, reference, self._destination)]
+
+    def send(self, command: Command) -> TaskT | None:
+        """Deliver one command and delete it. For a cancel, return what `_cancel` does. Raises Orbit's errors."""
+        task_id, task = self._task_id(command), None
+        if command.action == "SIGNAL":
+            if task_id is None:
+                raise self._not_found("the task was canceled before it reached Orbit")
+            self._signal(task_id, command.name, command.payload)
+        elif task_id is not None:
+            task = self._cancel(task_id, command.payload)
+        record_delivery(self._database, command.id)
+        return task
+
+    def postpone(self, command: Command, seconds: float | None, code: str, message: str) -> None:
+        """Record a failure in the command and those behind it. Without `seconds`, they stay due."""
+        due_at = None if seconds is None else self._database.timestamp(seconds=seconds)
+        later = "attempts = %s, next_attempt_at = COALESCE(%s, next_attempt_at), error_code = %s, error_message = %s"
+        values = (command.attempts + 1, due_at, code[:64], message, command.reference, self._destination)
+        self._database.execute(f"UPDATE {COMMAND_TABLE} SET {later} WHERE {_PENDING}", *values)
+
+    def _task_id(self, command: Command) -> str | None:
+        """Orbit's ID of the command's task, or None if the task was canceled and Orbit does not have it."""
+        # MySQL reserves the word `key`, except in a qualified name.
+        entry = f"SELECT e.key, request, task_id, error_code, error_message FROM {ENTRY_TABLE} e WHERE id = %s"
+        rows = self._database.execute(entry, command.entry_id) if command.entry_id else []
+        if not rows:
+            return self._find_task(command.reference)
+        ((key, request, sent_as, error_code, error_message),) = rows
+        if error_code == "CANCEL_REFUSED":
+            raise self._denied(error_message)
+        if error_code != "CANCELING":
+            return sent_as or None
+        try:
+            task_id = self._take_key(key, request)
+        except self.permission_denied as error:  # Another relay, with more permissions, may have sent the entry.
+            self._end_canceling(command, error_code="CANCEL_REFUSED", error_message=error.message)
+            raise
+        if task_id is None:
+            self._end_canceling(command, error_code="CANCELED")
+        else:
+            self._end_canceling(command, state="SENT", task_id=task_id, error_code="", error_message="")
+        return task_id
+
+    def _take_key(self, key: str, request: str) -> str | None:
+        """The ID of the task that holds the key from now on, or None if Orbit cannot accept the entry."""
+        try:
+            return self._submit_placeholder(key, request)
+        except self.key_conflict:
+            return self._holder(key, request)
+        except self.unacceptable:
+            return None
+
+    def _end_canceling(self, command: Command, **changes: str) -> None:
+        columns = ", ".join(f"{column} = %s" for column in (*changes, "updated_at"))
+        canceling = "id = %s AND state = 'REFUSED' AND error_code = 'CANCELING'"
+        values = (*changes.values(), self._database.timestamp(), command.entry_id)
+        self._database.execute(f"UPDATE {ENTRY_TABLE} SET {columns} WHERE {canceling}", *values)
+
+    @abstractmethod
+    def _submit_placeholder(self, key: str, request: str) -> str: ...
+
+    @abstractmethod
+    def _holder(self, key: str, request: str) -> str | None:
+        """The task that holds the key, unless it is another call. The key is taken, so nothing is created."""
+
+    @abstractmethod
+    def _find_task(self, reference: str) -> str: ...
+
+    @abstractmethod
+    def _signal(self, task_id: str, name: str, payload: str) -> None: ...
+
+    @abstractmethod
+    def _cancel(self, task_id: str, payload: str) -> TaskT: ...
+
+    @abstractmethod
+    def _not_found(self, message: str) -> Exception: ...
+
+    @abstractmethod
+    def _denied(self, message: str) -> Exception: ...
+
+
+def record_delivery(database: Database, command_id: int) -> None:
+    database.execute(f"DELETE FROM {COMMAND_TABLE} WHERE id = %s", command_id)
+
+
+def record_refusal(database: Database, command_id: int, code: str, message: str) -> None:
+    refused = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
+    values = (code, message, database.timestamp(), command_id)
+    database.execute(f"UPDATE {COMMAND_TABLE} SET {refused} WHERE id = %s", *values)
+
+
+def prune_refused(database: Database, destination: str, before: Timestamp) -> None:
+    expired = "state = 'REFUSED' AND destination = %s AND next_attempt_at < %s"
+    database.execute(f"DELETE FROM {COMMAND_TABLE} WHERE {expired}", destination, before)

@@ -1,0 +1,137 @@
+"""The statements on outbox entries that both relays use. A `database` is one of Django's connections."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from .table import COMMAND_TABLE, ENTRY_TABLE, BurstEntry
+
+BURST_INDEX = "orbit_outbox_burst"  # the last thing that migration 0006 creates
+# An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
+_IS_BEING_CANCELED = (
+    "error_code = 'CANCELING' AND EXISTS"
+    f" (SELECT 1 FROM {COMMAND_TABLE} c WHERE c.state = 'PENDING' AND c.entry_id = {ENTRY_TABLE}.id)"
+)
+
+Changes = dict[str, Any]  # the new values of one entry, by column
+
+
+def update_pending(database: Any, changes: Mapping[int, Changes], *, only_untried: bool = False) -> None:
+    """Apply the changes, by entry ID, in one statement. An entry that is no longer PENDING stays as it is.
+
+    The statement skips locked entries: waiting for one while it holds the others could deadlock with a transaction of
+    the project that cancels several tasks. Those entries are then updated one by one.
+
+    With `only_untried`, an entry that has attempts also stays as it is.
+    """
+    guard = "state = 'PENDING' AND attempts = 0" if only_untried else "state = 'PENDING'"
+    updated = _update_without_message(database, changes, guard)
+    if updated < len(changes):
+        updated += _update(database, changes, guard)
+    if updated == len(changes) or len(changes) == 1:
+        return
+    with database.cursor() as cursor:
+        cursor.execute(f"SELECT id, {guard} FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(changes)})")
+        states = cursor.fetchall()
+    for entry_id, can_change in states:
+        if can_change:
+            _update(database, {entry_id: changes[entry_id]}, guard)
+
+
+def delete(database: Any, ids: Iterable[int]) -> int:
+    """Delete the entries with these IDs, of which there is at least one, and return how many there were."""
+    table = by_index(database, "PRIMARY")
+    if database.vendor == "mysql":
+        # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
+        listed = " UNION ALL ".join(f"SELECT {entry_id:d} AS listed_id" for entry_id in sorted(ids))
+        statement = f"DELETE {ENTRY_TABLE} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id"
+    else:
+        statement = f"DELETE FROM {table} WHERE id IN ({id_list(ids)})"
+    with database.cursor() as cursor:
+        cursor.execute(statement)
+        return int(cursor.rowcount)
+
+
+def burst_entries(database: Any, destination: str, burst: str, limit: int) -> list[BurstEntry]:
+    """See `Table.burst_entries`."""
+    source = f"SELECT {', '.join(BurstEntry._fields)} FROM {by_index(database, BURST_INDEX)}"
+    parts = {
+        "pending": f"{_in_state(database, 'PENDING')} ORDER BY id LIMIT {limit:d}",
+        "sent": "state = 'SENT' ORDER BY id DESC LIMIT 1",
+        "canceling": f"{_in_state(database, 'REFUSED')} AND {_IS_BEING_CANCELED} AND attempts > 0 ORDER BY id LIMIT 1",
+    }
+    statement = " UNION ALL ".join(
+        f"SELECT * FROM ({source} WHERE burst = %s AND destination = %s AND {rest}) {name}"
+        for name, rest in parts.items()
+    )
+    with database.cursor() as cursor:
+        cursor.execute(statement, [burst, destination] * len(parts))
+        return sorted(map(BurstEntry._make, cursor.fetchall()))
+
+
+def _in_state(database: Any, state: str) -> str:
+    """A test of the state. If PostgreSQL expected no such entries, it would read them all to find a few."""
+    return f"state = (SELECT '{state}')" if database.vendor == "postgresql" else f"state = '{state}'"
+
+
+def by_index(database: Any, name: str) -> str:
+    """Return the table for a FROM clause, with a hint to use this index."""
+    if database.vendor not in ("mysql", "sqlite"):
+        return ENTRY_TABLE
+    if database.vendor == "mysql":
+        return f"{ENTRY_TABLE} FORCE INDEX ({name})"
+    return f"{ENTRY_TABLE} NOT INDEXED" if name == "PRIMARY" else f"{ENTRY_TABLE} INDEXED BY {name}"
+
+
+def _update_without_message(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
+    """If a whole batch was sent, update the entries that have no error message to clear, and return how many.
+
+    MariaDB needs a temporary table on disk for a join that sets a TEXT column.
+    """
+    is_sent = all(change.get("state") == "SENT" for change in changes.values())
+    if database.vendor != "mysql" or len(changes) <= 1 or not is_sent:
+        return 0
+    rest = {
+        entry_id: {column: value for column, value in change.items() if column != "error_message"}
+        for entry_id, change in changes.items()
+    }
+    return _update(database, rest, f"{guard} AND error_message = ''")
+
+
+def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
+    assignments, values = _assignments(changes)
+    # With the index on `state`, MySQL would also wait for entries that the project has not committed yet.
+    table = by_index(database, "PRIMARY")
+    if database.vendor == "postgresql":  # It would look for the IDs among all pending entries.
+        guard = f"({guard}) IS TRUE"
+    pending = f"id IN ({id_list(changes)}) AND {guard}"
+    unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {pending} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
+    if len(changes) == 1 or not database.features.has_select_for_update_skip_locked:
+        statement = f"UPDATE {table} SET {assignments} WHERE {pending}"
+    elif database.vendor == "mysql":
+        statement = f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
+    else:
+        statement = f"UPDATE {table} SET {assignments} WHERE id IN ({unlocked})"
+    with database.cursor() as cursor:
+        cursor.execute(statement, values)
+        return int(cursor.rowcount)
+
+
+def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:
+    """The SET clause and its parameters. A column whose value differs between the entries gets a CASE."""
+    clauses: list[str] = []
+    parameters: list[Any] = []
+    for column in dict.fromkeys(column for change in changes.values() for column in change):
+        values = {entry_id: change[column] for entry_id, change in changes.items() if column in change}
+        distinct = set(values.values())
+        if len(values) == len(changes) and len(distinct) == 1:
+            clauses.append(f"{column} = %s")
+            parameters += distinct
+        else:
+            cases = " ".join(f"WHEN {entry_id:d} THEN %s" for entry_id in values)
+            clauses.append(f"{column} = CASE id {cases} ELSE {column} END")
+            parameters += values.values()
+    return ", ".join(clauses), parameters
+
+
+def id_list(ids: Iterable[int]) -> str:
+    return ", ".join(f"{entry_id:d}" for entry_id in ids)

@@ -21,7 +21,7 @@ from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
 from orbit_sdk.tasks.keys import KeyedCall
-from orbit_sdk.tasks.parameters import NO_PARAMETERS, Parameters, parameters_of
+from orbit_sdk.tasks.parameters import NO_PARAMETERS, Parameters, parameters_of, read_decorators
 from orbit_sdk.tasks.schedule_option import Schedule, checked_schedule, checked_time_zone
 from orbit_sdk.tasks.settled import can_take_calls
 from orbit_sdk.tasks.settled import signature_of as task_signature
@@ -155,6 +155,7 @@ class TaskOptions:
         if self.process and inspect.iscoroutinefunction(function):
             raise ConfigError("process cannot be used with an async function")
         self._check_outcome_options(function, takes_context=takes_context)
+        read_decorators(function, takes_context=takes_context)
         if isinstance(self.schedule, str | timedelta):
             try:
                 parameters = parameters_of(function, takes_context=takes_context)

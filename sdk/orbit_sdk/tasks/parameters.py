@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from inspect import Parameter, Signature
@@ -96,6 +97,13 @@ def parameters_of(function: Callable[..., Any], *, takes_context: bool) -> Param
     return read(function, takes_context)
 
 
+def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> None:
+    """Call this when a task is defined. By its first call, a deploy may have replaced the decorators' files."""
+    if inspect.isfunction(function):
+        with suppress(TypeError, ValueError):  # It has no signature. A call that needs one reports that.
+            _read_once(function, takes_context)
+
+
 def _suits(value: object, default: object) -> bool:
     """Whether `value` could be meant for a parameter with this default. Only flags, numbers and text are told apart."""
     kinds = {_KINDS.get(type(value)), _KINDS.get(type(default))}
@@ -161,12 +169,14 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
         left = _after(*next(iter(forwarding.calls)), inner)
     else:
         left = replace(inner, presumed_positions=frozenset(inner.positional))
+    if forwarding.is_doubtful:
+        left = replace(left, required=(), differ_from_signature=True)
     touched = inner.keywords if forwarding.changes_any_keyword else inner.keywords & forwarding.mentions
     return replace(
         left,
         defaults={name: value for name, value in left.defaults.items() if name not in touched},
         required=left.required if forwarding.only_forwards and len(forwarding.calls) == 1 else (),
-        differ_from_signature=inner.differ_from_signature or bool(touched) or left.positional != inner.positional,
+        differ_from_signature=left.differ_from_signature or bool(touched) or left.positional != inner.positional,
     )
 
 

@@ -9,9 +9,10 @@ import inspect
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from tokenize import TokenError
 from types import FunctionType
 from typing import Any, NamedTuple
+
+from orbit_sdk.tasks.definitions import Definition, definition_of
 
 
 class OwnArguments(NamedTuple):
@@ -31,14 +32,17 @@ class Forwarding:
     changes_any_keyword: bool = False
     mentions: frozenset[str] = frozenset()  # the other keywords that it may read or change
     only_forwards: bool = False  # It uses `args` and `kwargs` for nothing but these calls.
+    is_doubtful: bool = False  # Its source is missing or may not be what runs, so no call is refused.
 
 
 def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
     """Return None if `wrapper` wraps no function. Without `functools.wraps`, that function is found in its closure."""
     wrapped, closure = getattr(wrapper, "__wrapped__", None), _closure_of(wrapper)
-    source = _source_of(wrapper) if closure and isinstance(wrapper, FunctionType) else None
-    if source is None:
+    if not closure or not isinstance(wrapper, FunctionType):
         return None if wrapped is None else Forwarding(wrapped)
+    if (definition := definition_of(wrapper)) is None:
+        return None if wrapped is None else Forwarding(wrapped, is_doubtful=True)
+    source = _Source(definition)
     if wrapped is not None:
         return source.forwarding(wrapped, source.calls_of([name for name in closure if closure[name] is wrapped]))
     called = [name for name in closure if any(map(source.own_arguments, source.calls_of([name])))]
@@ -56,22 +60,11 @@ def _closure_of(function: object) -> dict[str, object]:
     return closure
 
 
-def _source_of(function: FunctionType) -> "_Source | None":
-    try:
-        # A closure's source is indented, and dedent() fails on a multi-line string.
-        tree = ast.parse(f"if True:\n{inspect.getsource(function.__code__)}")
-    except (OSError, SyntaxError, TokenError):  # The file is missing, or has changed since its import.
-        return None
-    match tree.body:
-        case [ast.If(body=[ast.FunctionDef() | ast.AsyncFunctionDef() as definition])]:
-            return _Source(definition) if definition.name == function.__code__.co_name else None
-    return None
-
-
 class _Source:
     """The body of a wrapper."""
 
-    def __init__(self, definition: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
+    def __init__(self, found: Definition) -> None:
+        definition, self._is_exact = found
         self._nodes = [node for statement in definition.body for node in ast.walk(statement)]
         self._args = definition.args.vararg.arg if definition.args.vararg else None
         self._kwargs = definition.args.kwarg.arg if definition.args.kwarg else None
@@ -93,6 +86,7 @@ class _Source:
             changes_any_keyword=any(map(self._changes_any_keyword, self._nodes)),
             mentions=frozenset(strings | keywords),
             only_forwards=are_plain and uses == len(variables) * len(calls),
+            is_doubtful=not self._is_exact,
         )
 
     def own_arguments(self, call: ast.Call) -> OwnArguments | None:

@@ -1,10 +1,6 @@
 """Tells a handler's own flow of control from its branches: the threads and asyncio tasks that it starts."""
 
 import asyncio
-import inspect
-import traceback
-
-_CALLER_OF_HANDLERS = "orbit_sdk.worker.running.execution"
 
 
 def current_task() -> asyncio.Task[object] | None:
@@ -12,11 +8,6 @@ def current_task() -> asyncio.Task[object] | None:
         return asyncio.current_task()
     except RuntimeError:  # This thread has no event loop.
         return None
-
-
-def is_handler_thread() -> bool:
-    frames = traceback.walk_stack(inspect.currentframe())
-    return any(frame.f_globals.get("__name__") == _CALLER_OF_HANDLERS for frame, _ in frames)
 
 
 def sibling_tasks() -> set[asyncio.Task[object]]:

@@ -23,7 +23,7 @@ from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX
 from orbit_sdk.worker.handling import step_codec
-from orbit_sdk.worker.handling.branches import current_task, is_handler_thread
+from orbit_sdk.worker.handling.branches import current_task
 from orbit_sdk.worker.handling.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.handling.gathering import Gather, Gathers
 from orbit_sdk.worker.handling.journal import STEP_CHANGED, Journal, ReportStep
@@ -79,8 +79,13 @@ class Steps:
         self._should_hand_back = should_hand_back
         self._hand_back: Suspended | None = None  # what ends the attempt, once it is being handed back
         self._handler_task: asyncio.Task[object] | None = None  # set while a coroutine handler runs
+        self._handler_thread: int | None = None
         self._running: dict[str, str | None] = {}  # for each running step, the step that called it
         self._lock = threading.Lock()
+
+    def enter_handler(self) -> None:
+        """Note that the handler runs in this thread. Any other thread is one of its branches."""
+        self._handler_thread = threading.get_ident()
 
     async def await_handler(self, handler: Awaitable[T]) -> T:
         """Await a coroutine handler, which is canceled if one of its branches hands the task back."""
@@ -221,7 +226,9 @@ class Steps:
         return reaches_handler and not others and not _is_in_transaction()
 
     def _is_in_branch(self) -> bool:
-        return current_task() is not self._handler_task if self.in_coroutine else not is_handler_thread()
+        if self.in_coroutine:
+            return current_task() is not self._handler_task
+        return threading.get_ident() != self._handler_thread
 
     def raise_if_handed_back(self) -> None:
         """Keeps `finally` blocks, and code that has caught the hand-back, from doing anything that Orbit records."""

@@ -35,6 +35,8 @@ def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     _ending.set(ending)
+    if context._steps is not None:
+        context._steps.enter_handler()
     context.task.sensitive |= handler.sensitive
     with attempt_span(context) as span, context.task.masking():
         try:

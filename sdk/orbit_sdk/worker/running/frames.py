@@ -2,6 +2,9 @@
 
 An exception refers to its frames, and one of them usually refers back to it, in the SDK, asgiref or asyncio. Only a
 garbage collection would free such a cycle, and its timing ignores how large the objects are.
+
+`traceback.clear_frames` would close a suspended generator that passed the exception on. Dropping `__traceback__` frees
+nothing while a log handler keeps the record, and takes the traceback from code that kept the exception.
 """
 
 import gc

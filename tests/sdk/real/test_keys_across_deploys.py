@@ -92,6 +92,22 @@ def test_what_the_call_sets_still_conflicts(project):
         project.call(project.deploy(renamed), priority=2)
 
 
+@pytest.mark.parametrize("project", ["django outbox", "app outbox"], indirect=True)
+def test_a_conflict_names_only_its_causes(project):
+    project.call(project.deploy())
+    defined = project.deploy(renamed, retry=2, priority=3, aliases=[f"{__name__}.confirm"])
+
+    for given, causes in [
+        ({"order": 2}, "payload"),
+        ({"retry": 4}, "retry"),
+        ({"priority": 5}, "(payload, )?priority"),
+    ]:
+        with pytest.raises(OutboxConflict, match=f"different content: {causes}$"):
+            project.call(defined, **given)
+    with pytest.raises(OutboxConflict, match=r"^calls\[0\]: .* different content: payload$"):
+        defined.enqueue_many([([2], {})])
+
+
 @pytest.mark.parametrize("project", ["django pruned"], indirect=True)
 def test_the_relay_knows_aliases_and_refuses_another_call(project):
     first = project.call(project.deploy())

@@ -292,12 +292,10 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         try:
             entry = entries.add(key, request, backend=self.alias)
         except entries.OutboxConflict as conflict:
-            holder = conflict.entry
-            forms = [request, *submissions.other_forms(key, request)]
-            definition = submissions.definition_of(result.task, options)
-            if holder is None or not entries.holds_one_of(holder, forms, definition):
+            if conflict.entry is None:
                 raise
-            entry = holder
+            entry, forms = conflict.entry, [request, *submissions.other_forms(key, request)]
+            entries.require_same_call(entry, forms, submissions.definition_of(result.task, options))
         update_result(result, id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
         building.read_refusal(result, entry)
 

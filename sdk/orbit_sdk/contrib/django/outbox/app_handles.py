@@ -59,8 +59,9 @@ class OutboxHandle(TaskHandle[Any]):
         try:
             _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
         except outbox.OutboxConflict as conflict:
-            if conflict.entry is None or not outbox.holds_one_of(conflict.entry, [task], definition):
+            if conflict.entry is None:
                 raise
+            outbox.require_same_call(conflict.entry, [task], definition)
             created = False
         return cls(app, outbox.reference_of(entry_key), deduplicated=not created)
 

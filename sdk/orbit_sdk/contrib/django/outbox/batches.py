@@ -94,7 +94,11 @@ def add_many(
             if holder is None and first_with_key[entry.key] is not entry:
                 holder = _model(first_with_key[entry.key], destination, now)
             if holder is not None:
-                _require_same_call(holder, _model(entry, destination, now), index, other_forms, definition)
+                try:
+                    _require_same_call(holder, _model(entry, destination, now), index, other_forms, definition)
+                except outbox.OutboxConflict as conflict:
+                    prefix_call_index(conflict, index)
+                    raise
             earlier.append(holder)
     if missing:
         wake_relay_on_commit(alias, destination)
@@ -123,10 +127,9 @@ def _require_same_call(
     try:
         outbox.require_same(holder, entry)
     except outbox.OutboxConflict as conflict:
-        forms = [outbox.decode_request(entry.request), *other_forms(index)]
-        if conflict.entry is None or not outbox.holds_one_of(holder, forms, definition):
-            prefix_call_index(conflict, index)
+        if conflict.entry is None:
             raise
+        outbox.require_same_call(holder, [outbox.decode_request(entry.request), *other_forms(index)], definition)
 
 
 def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:

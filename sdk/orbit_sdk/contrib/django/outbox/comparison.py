@@ -12,16 +12,12 @@ from orbit_sdk.states import Policy, RetryMode
 _WHOLE_REQUEST = "request"
 
 
-def is_same_content(stored: str, request: str, destination: str) -> bool:
-    """The order of an object's members does not matter, numbers count as written, and an omitted option is its default.
+def different_members(stored: str, request: str, destination: str) -> list[str]:
+    """The names of the members that keep two requests from having the same content.
 
+    The order of an object's members does not matter, numbers count as written, and an omitted option is its default.
     Defaults are filled in here and not when an entry is written, because earlier releases store requests as given.
     """
-    return not different_members(stored, request, destination)
-
-
-def different_members(stored: str, request: str, destination: str) -> list[str]:
-    """The names of the members that keep two requests from having the same content."""
     if stored == request:
         return []
     try:

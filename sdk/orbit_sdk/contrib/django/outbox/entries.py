@@ -2,7 +2,7 @@
 
 import hashlib
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -14,7 +14,7 @@ from django.utils import timezone
 from orbit_sdk.contrib.django.defining.priorities import possible_levels
 from orbit_sdk.contrib.django.destinations import alias_in, destination_of, main_policy
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox.comparison import different_members, is_same_content
+from orbit_sdk.contrib.django.outbox.comparison import different_members
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
@@ -144,35 +144,52 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
     """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
     if alias_in(stored.destination) != alias_in(entry.destination):
         raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
-    if different := ", ".join(different_members(stored.request, entry.request, stored.destination)):
-        conflict = OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content: {different}")
-        conflict.entry = stored
-        raise conflict
+    if different := different_members(stored.request, entry.request, stored.destination):
+        raise _conflict(stored, different)
 
 
-def holds_one_of(stored: OutboxEntry, tasks: Iterable[SubmitTask], definition: Definition | None = None) -> bool:
-    """Whether the entry has the same content as one of `tasks`, apart from what their `definition` has set."""
-    return any(
-        is_same_content(stored.request, encode_request(task), stored.destination)
-        or (definition is not None and _holds_same_call(stored, task, definition))
-        for task in tasks
-    )
+def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definition: Definition | None) -> None:
+    """Raise OutboxConflict unless the entry holds one of a call's forms, apart from what their `definition` has set.
+
+    The first form is the call as it was made. The error names only the members that cause the conflict.
+    """
+    differences = []
+    for task in forms:
+        for different in _differences(stored, task, definition):
+            if not different:
+                return
+            differences.append(different)
+    causes = set(min(differences, key=len))
+    if "payload" in causes and "priority" in differences[0] and not (definition and definition.explains(["priority"])):
+        causes.add("priority")  # In the other forms, a Django task's priority differs only inside the payload.
+    raise _conflict(stored, sorted(causes)) from None
 
 
-def _holds_same_call(stored: OutboxEntry, task: SubmitTask, definition: Definition) -> bool:
-    """Whether the entry differs from `task` only in what the task's definition has set."""
+def _conflict(stored: OutboxEntry, different: list[str]) -> OutboxConflict:
+    names = ", ".join(different)
+    conflict = OutboxConflict(f"the key {stored.key!r} is already in the outbox with different content: {names}")
+    conflict.entry = stored
+    return conflict
+
+
+def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition | None) -> Iterator[list[str]]:
+    """The members in which the entry differs from `task`: first all, then without what the definition has set."""
+    yield different_members(stored.request, encode_request(task), stored.destination)
+    if definition is None:
+        return
     if stored.state == OutboxState.REFUSED and stored.error_code not in (CANCELING, CANCELED):
-        return False  # The deploy may have corrected the cause, and the caller must learn that nothing will run.
+        return  # The deploy may have corrected the cause, and the caller must learn that nothing will run.
     try:
         first = decode_request(stored.request)
     except InvalidRequest:  # A damaged entry equals no valid request.
-        return False
+        return
     if first.handler in definition.aliases:
         task = replace(task, handler=first.handler)
     if definition.explains(["sensitive"]):  # It decides whether payloads are compared by their digests.
         task = replace(task, sensitive=first.sensitive)
-    requests = map(encode_request, _with_priority_of(first, task, definition))
-    return any(definition.explains(different_members(stored.request, one, stored.destination)) for one in requests)
+    for form in _with_priority_of(first, task, definition):
+        different = different_members(stored.request, encode_request(form), stored.destination)
+        yield [name for name in different if not definition.explains([name])]
 
 
 def _with_priority_of(first: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:

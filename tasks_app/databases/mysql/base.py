@@ -21,7 +21,6 @@ after the transaction opens a new connection, which may reach another server.
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -37,11 +36,10 @@ from tasks_app.databases.mysql.dialect import MySQLDialect
 from tasks_app.databases.mysql.errors import LOST_CODES
 from tasks_app.databases.mysql.schema import DatabaseSchemaEditor
 from tasks_app.databases.mysql.upkeep import MySQLUpkeep
+from tasks_app.databases.pinging_wrapper import IDLE_SECONDS_BEFORE_PING, PingingWrapper
 from tasks_app.databases.plain_values import with_plain_values
-from tasks_app.databases.pooled_wrapper import PooledWrapper
 from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 
-IDLE_SECONDS_BEFORE_PING = 3.0
 assert IDLE_SECONDS_BEFORE_PING < time_limits.NEXT_STATEMENT_SECONDS, "MySQL ends idle sessions after that"
 
 
@@ -109,13 +107,12 @@ class CursorWrapper(mysql_base.CursorWrapper):
             raise
 
 
-class DatabaseWrapper(PooledWrapper, mysql_base.DatabaseWrapper, Backend):
+class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     dialect = MySQLDialect()
     sends_batches = True
     has_result_sets = True
     session_attributes = ("_used_at", "_lock_wait")
     SchemaEditorClass = DatabaseSchemaEditor
-    _used_at = 0.0
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
     _lock_wait = _lock_wait_wanted = ROW_LOCK_SECONDS  # as set in the session; for the next transaction
 
@@ -191,24 +188,6 @@ class DatabaseWrapper(PooledWrapper, mysql_base.DatabaseWrapper, Backend):
     def close(self) -> None:
         self._begin_pending = False
         super().close()
-
-    def get_autocommit(self) -> bool:
-        """Django checks this before and after every request. It is answered without the server, so that a request
-        that needs no database neither fails nor waits during an outage."""
-        if self.connection is None:
-            self.ensure_connection()
-        return bool(self.autocommit)
-
-    def ensure_connection(self) -> None:
-        now = time.monotonic()
-        if (
-            self.connection is not None
-            and not self.in_atomic_block
-            and (self.is_lost or (now - self._used_at > IDLE_SECONDS_BEFORE_PING and not self.is_usable()))
-        ):
-            self.close()
-        self._used_at = now
-        super().ensure_connection()
 
     @property
     def collation_exact(self) -> str:

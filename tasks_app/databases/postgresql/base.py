@@ -10,10 +10,9 @@ gone or refuses writes, and the next one may reach another server.
 """
 
 import secrets
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any, Final
+from typing import Any
 
 from django.db import Error, OperationalError
 from django.db.backends.postgresql import base as postgresql_base
@@ -22,15 +21,13 @@ from django.db.transaction import TransactionManagementError
 
 from tasks_app.databases import time_limits
 from tasks_app.databases.backend import Backend
-from tasks_app.databases.pooled_wrapper import PooledWrapper
+from tasks_app.databases.pinging_wrapper import PingingWrapper
 from tasks_app.databases.postgresql import drivers, errors, session, watchdog
 from tasks_app.databases.postgresql.cursors import CursorWrapper
 from tasks_app.databases.postgresql.dialect import PostgreSQLDialect
 from tasks_app.databases.postgresql.schema import DatabaseSchemaEditor
 from tasks_app.databases.postgresql.upkeep import PostgreSQLUpkeep
 from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
-
-IDLE_SECONDS_BEFORE_PING: Final = 3.0
 
 
 class DatabaseOperations(operations.DatabaseOperations):
@@ -55,7 +52,7 @@ class DatabaseOperations(operations.DatabaseOperations):
         return composed.decode() if isinstance(composed, bytes) else str(composed)
 
 
-class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
+class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     SchemaEditorClass = DatabaseSchemaEditor
     ops_class = DatabaseOperations
     dialect = PostgreSQLDialect()
@@ -63,7 +60,6 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
     has_result_sets = not drivers.IS_PSYCOPG2
     session_attributes = ("_used_at", "_session_settings")
     _session_settings: session.Settings | None = None
-    _used_at = 0.0
     _lock_wait = ROW_LOCK_SECONDS
     _transaction_lock = ""  # locks a random number until the current transaction ends
 
@@ -213,20 +209,3 @@ class DatabaseWrapper(PooledWrapper, postgresql_base.DatabaseWrapper, Backend):
         except Error:
             return False
         return True
-
-    def get_autocommit(self) -> bool:
-        """Answered without the server, so that a request that needs no database does not wait during an outage."""
-        if self.connection is None:
-            self.ensure_connection()
-        return bool(self.autocommit)
-
-    def ensure_connection(self) -> None:
-        now = time.monotonic()
-        if (
-            self.connection is not None
-            and not self.in_atomic_block
-            and (self.is_lost or (now - self._used_at > IDLE_SECONDS_BEFORE_PING and not self.is_usable()))
-        ):
-            self.close()
-        self._used_at = now
-        super().ensure_connection()

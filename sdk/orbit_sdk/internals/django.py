@@ -25,6 +25,7 @@ NAMES = (
     Names("django.db.utils:ConnectionHandler", ("create_connection", "settings")),
     Names("django.db.models.deletion:Collector", ("can_fast_delete",)),
     Names("django.core.management.base:BaseCommand", ("_called_from_command_line",)),
+    Names("django.core.signals:request_started", ("receivers",)),
     Names("django.utils.autoreload", ("get_child_arguments",)),
 )
 
@@ -134,6 +135,10 @@ def command_line() -> list[str]:
 
 
 # -- Tasks
+
+
+def count_receivers(signal: Any) -> int:
+    return len(signal.receivers)
 
 
 def set_return_value(result: object, value: object) -> None:

@@ -7,6 +7,7 @@ from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
 from django.core.checks import Warning
 
+from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import reads_from_orbit, uses_orbit
 from orbit_sdk.contrib.celery.project import configured_queues
 
@@ -69,7 +70,7 @@ def check_ignored(app: Celery) -> Iterator[Warning]:
             )
             yield _ignored(f"the argument {name!r} of the queue {queue.name!r}", _BROKER, hint)
     for name, hint in _UNSENT_SIGNALS.items():
-        if getattr(signals, name).receivers:
+        if internals.has_receivers(getattr(signals, name)):
             yield _ignored(f"the receivers of Celery's signal {name}", _SIGNALS, hint)
 
 

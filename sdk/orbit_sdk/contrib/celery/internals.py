@@ -57,6 +57,7 @@ _OTHER_NAMES = (
     Names("celery.backends.base:KeyValueStoreBackend", ("_store_result",)),
     Names("celery.fixups.django:DjangoFixup", ("worker_fixup",)),
     Names("celery.fixups.django:DjangoWorkerFixup", ("install", "validate_models")),
+    Names("celery.signals:task_received", ("receivers",)),
     Names("kombu.connection:ConnectionPool", ("_add_when_empty", "_resource"), lambda kind: kind(None, limit=0)),
     Names("kombu.transport.virtual:Channel", ("_lookup", "_purge", "_size")),
 )
@@ -287,6 +288,10 @@ def context_of(request: Request) -> Context:
 def ignores_result(request: Request) -> bool:
     of_call = request.request_dict.get("ignore_result")
     return bool(request.task.ignore_result if of_call is None else of_call)
+
+
+def has_receivers(signal: Any) -> bool:
+    return bool(signal.receivers)
 
 
 def received_format() -> str:

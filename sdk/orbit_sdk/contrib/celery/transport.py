@@ -12,6 +12,7 @@ from kombu.transport import virtual
 
 from orbit_sdk.contrib.celery.broker import SCHEME
 from orbit_sdk.contrib.celery.errors import unsupported
+from orbit_sdk.contrib.celery.internals import ChannelHooks
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.project import celery_app, require_django
 from orbit_sdk.contrib.celery.threads import outside_event_loop
@@ -35,7 +36,7 @@ class QueueLengths:
         raise AttributeError(str(unsupported(f"channel.client.{name}", advice)))
 
 
-class Channel(virtual.Channel):
+class Channel(ChannelHooks, virtual.Channel):
     client = QueueLengths()
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: object) -> None:
@@ -64,7 +65,7 @@ class Channel(virtual.Channel):
         kind = self.state.exchanges.get(exchange, {}).get("type", "direct")
         if kind not in EXCHANGE_TYPES:
             raise unsupported(f"the {kind} exchange {exchange!r}", "Send the task to each queue separately")
-        queues = sorted(set(self._lookup(exchange, routing_key)))
+        queues = self.bound_queues(exchange, routing_key)
         if len(queues) != 1:
             route = f"the routing key {routing_key!r} of the exchange {exchange!r}"
             raise ConfigError(f"{route} must match exactly one queue in task_queues, but it matches {queues}")
@@ -73,12 +74,12 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str = "", passive: bool = False, **options: object) -> queue_declare_ok_t:
         # Celery declares queues as it publishes, and does not need their lengths then. Only kombu passes `nowait`.
         is_question = passive or "nowait" not in options
-        return queue_declare_ok_t(queue, self._size(queue) if is_question else 0, 0)
+        return queue_declare_ok_t(queue, self.count_messages(queue) if is_question else 0, 0)
 
-    def _size(self, queue: str) -> int:
+    def count_messages(self, queue: str) -> int:
         return self.client.llen(queue)
 
-    def _purge(self, queue: str) -> int:
+    def discard_messages(self, queue: str) -> int:
         require_django()
         from orbit_sdk.contrib.celery import reconnection, revocations
 

@@ -8,6 +8,7 @@ from django.db import DatabaseError, connections, transaction
 from django.dispatch import Signal
 
 from orbit_sdk.contrib.django import compat
+from orbit_sdk.internals.django import count_receivers
 
 
 def send(name: str, sender: type, task_result: compat.TaskResult) -> None:
@@ -21,7 +22,7 @@ def send(name: str, sender: type, task_result: compat.TaskResult) -> None:
 
 def has_receivers(name: str) -> bool:
     """Whether the signal has a receiver besides Django's own, which only logs."""
-    return any(len(signal.receivers) > 1 for signal in _signals(name))
+    return any(count_receivers(signal) > 1 for signal in _signals(name))
 
 
 def _signals(name: str) -> Iterator[Signal]:
@@ -33,7 +34,7 @@ def _signals(name: str) -> Iterator[Signal]:
 
 def _send_robust(signal: Signal, sender: type, task_result: compat.TaskResult) -> None:
     """A receiver's failed query would make the caller's transaction roll back silently, so it gets a savepoint."""
-    if len(signal.receivers) <= 1:  # Django's own receiver makes no query.
+    if count_receivers(signal) <= 1:  # Django's own receiver makes no query.
         signal.send_robust(sender, task_result=task_result)
         return
     aliases = [connection.alias for connection in connections.all(initialized_only=True) if connection.in_atomic_block]

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from orbit_sdk.internals.psycopg_pool import health_check_of, replace_health_check
 from orbit_sdk.shared.watchdog import Request
 from orbit_sdk.worker.databases.drivers import descriptor_of
 from orbit_sdk.worker.databases.sockets import watchdog
@@ -44,9 +45,9 @@ def seconds_since_drain(pool: Any) -> float:
 
 def limit_health_check(pool: Any, seconds_max: float) -> None:
     """With CONN_HEALTH_CHECKS, the pool itself waits for a silent session. Its check has no public setter."""
-    check = getattr(pool, "_check", None)
+    check = health_check_of(pool)
     if check is not None and not isinstance(check, _LimitedCheck):
-        pool._check = _LimitedCheck(pool, check, seconds_max)
+        replace_health_check(pool, _LimitedCheck(pool, check, seconds_max))
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 from celery import Task, signals
 from celery.worker.request import Request
 
-from orbit_sdk.contrib.celery import deliveries, origins, revocations
+from orbit_sdk.contrib.celery import deliveries, internals, origins, revocations
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
@@ -126,7 +126,7 @@ def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> floa
 
 def _announce(request: Request) -> None:
     records.received(request)
-    if signals.task_received.receivers:
+    if internals.has_receivers(signals.task_received):
         signals.task_received.send(sender=Consumer(request.app, request.hostname), request=request)
 
 

@@ -13,10 +13,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.db import ProgrammingError, connections
-from django.db.models.deletion import Collector
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.internals.django import can_delete_in_sql
 from orbit_sdk.shared.bookmarks import Bookmarks
 from orbit_sdk.shared.outbox import statements
 from orbit_sdk.shared.outbox.cancels import behind_cancels_statement
@@ -184,7 +184,7 @@ class OutboxTable(Table[DueEntry]):
         """Delete the entries, and return how many rows were deleted."""
         connection, entries = connections[self._using], OutboxEntry.objects.using(self._using).filter(id__in=ids)
         # The project may have foreign keys to the entries, or receivers of their deletion.
-        if not ids or connection.vendor != "mysql" or not Collector(self._using).can_fast_delete(entries):
+        if not ids or connection.vendor != "mysql" or not can_delete_in_sql(entries, self._using):
             return entries.delete()[0]
         return statements.delete(connection, ids)
 

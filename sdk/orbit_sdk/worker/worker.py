@@ -22,6 +22,7 @@ from orbit_sdk.internals import asgiref, python
 from orbit_sdk.internals.checking import expect
 from orbit_sdk.internals.django import check_django
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
+from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.events import EventLog
@@ -35,7 +36,6 @@ from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.messages import Profile
-from orbit_sdk.worker.stop_signals import stop_signals
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 from orbit_sdk.worker.zombies import collecting_zombies
 

@@ -8,7 +8,7 @@ import pytest
 
 COMMAND = """
 import asyncio, signal, sys, threading
-from orbit_project.serving import stop_signals
+from tasks_app.shared import stop_signals
 
 number, stop_signals.DUPLICATE_SECONDS = map(int, sys.argv[1:])
 signal.signal(number, signal.SIG_DFL)

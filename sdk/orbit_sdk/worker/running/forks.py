@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Protocol
 
+from orbit_sdk.shared.stop_signals import STOP_SIGNALS
 from orbit_sdk.worker.running import django_connections
-from orbit_sdk.worker.stop_signals import STOP_SIGNALS
 
 
 class _HasDescriptor(Protocol):

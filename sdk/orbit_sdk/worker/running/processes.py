@@ -25,6 +25,7 @@ from typing import Any, NoReturn
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.internals.python import is_importing_main_module
+from orbit_sdk.shared.stop_signals import STOP_SIGNALS
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.publishing import ChildPublisher
@@ -37,7 +38,6 @@ from orbit_sdk.worker.running.execution import KnownOutcome, execute
 from orbit_sdk.worker.running.forks import detach_on_fork, guarded_forks
 from orbit_sdk.worker.running.overseers import to_worker
 from orbit_sdk.worker.session.lease_clock import elapsed
-from orbit_sdk.worker.stop_signals import STOP_SIGNALS
 
 IDLE_SECONDS = 5.0  # without a job, after which a child calls `Routine.on_idle`
 PROGRESS_SECONDS = 0.2  # between two progress messages of a child

@@ -12,6 +12,7 @@ from dataclasses import astuple
 from typing import Self
 
 from orbit_sdk.errors import OrbitError
+from orbit_sdk.shared.stop_signals import handle_stop_signals, stop_signals
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.memory import resident_kib
 from orbit_sdk.worker.pulse import Beat
@@ -19,7 +20,6 @@ from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.forks import detach_on_fork
 from orbit_sdk.worker.runtime import WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
-from orbit_sdk.worker.stop_signals import STOP_SIGNALS, stop_signals
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
 from orbit_sdk.worker.supervision.leftovers import abandon_leftovers
@@ -56,9 +56,7 @@ class SupervisedProcess:
         """Run `worker` until it reaches a limit or is stopped. Return the number of attempts left unfinished."""
         self._is_working = True
         # A service manager signals every process, so a repeated signal must not cut the drain short.
-        for number in STOP_SIGNALS:
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                signal.signal(number, lambda *_: self._request_stop())
+        handle_stop_signals(lambda *_: self._request_stop())
         self._send(Notice.CONFIGURED)
         limit, used = self._recycling.max_memory_mib, resident_kib() // 1024
         if limit is not None and used >= limit:
@@ -74,8 +72,8 @@ class SupervisedProcess:
             self._send(Notice.REFUSED)
             raise
         finally:
-            for number in STOP_SIGNALS:  # Python removes handlers as it exits, and a signal would look like a crash.
-                signal.signal(number, signal.SIG_IGN)
+            # Python removes handlers as it exits, and a signal would look like a crash.
+            handle_stop_signals(signal.SIG_IGN)
             # A thread that a task left behind must not delay the replacement.
             abandon_leftovers(at=elapsed() + LEFTOVER_SECONDS, status=0 if unfinished == 0 else 1)
             limit_exit_time(status=0 if unfinished == 0 else 1, after=LEFTOVER_SECONDS)

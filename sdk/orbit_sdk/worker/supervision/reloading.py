@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from orbit_sdk.worker.stop_signals import SIGNAL_POLL_SECONDS, stop_signals
+from orbit_sdk.shared.stop_signals import SIGNAL_POLL_SECONDS, stop_signals
 from orbit_sdk.worker.zombies import collecting_zombies
 
 _SKIPPED = {"__pycache__", "node_modules", "site-packages"}

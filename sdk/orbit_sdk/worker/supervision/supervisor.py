@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.pulse import Beat
-from orbit_sdk.worker.stop_signals import stop_signals
 from orbit_sdk.worker.supervision.child import Child, Notice
 from orbit_sdk.worker.worker import Worker
 from orbit_sdk.worker.zombies import collecting_zombies

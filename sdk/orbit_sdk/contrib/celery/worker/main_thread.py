@@ -7,9 +7,9 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
+from orbit_sdk.shared.stop_signals import SIGNAL_POLL_SECONDS
 from orbit_sdk.worker.running.django_connections import fresh_connections
 from orbit_sdk.worker.running.forks import guarded_forks
-from orbit_sdk.worker.stop_signals import SIGNAL_POLL_SECONDS
 
 
 class MainThread:

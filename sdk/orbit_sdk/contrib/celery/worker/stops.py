@@ -1,15 +1,13 @@
 """Gives the signals that reach `celery worker` the meaning that they have in Celery."""
 
-import math
 import os
 import signal
-import time
 
 from celery.apps.worker import install_cry_handler, install_rdb_handler
 
 from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
+from orbit_sdk.shared.stop_signals import STOP_SIGNALS, DuplicateFilter
 from orbit_sdk.worker.announcing import ExtensibleWorker
-from orbit_sdk.worker.stop_signals import DUPLICATE_SECONDS
 
 
 class Stops:
@@ -18,11 +16,11 @@ class Stops:
     def __init__(self, controller: Controller, worker: ExtensibleWorker) -> None:
         self._controller = controller
         self._worker = worker
-        self._received_at: dict[int, float] = {}
+        self._received: dict[int, DuplicateFilter] = {}  # Signals differ in meaning, so each has its own filter.
 
     def install(self) -> None:
         """The worker must be running."""
-        numbers = [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT]
+        numbers = [*STOP_SIGNALS, signal.SIGQUIT]
         if not os.isatty(1):  # Closing a terminal must not restart the worker in the background.
             numbers.append(signal.SIGHUP)
         for number in numbers:
@@ -32,15 +30,14 @@ class Stops:
 
     @property
     def is_requested(self) -> bool:
-        return bool(self._received_at)
+        return bool(self._received)
 
     def _handle(self, number: int, frame: object) -> None:
-        if time.monotonic() < self._received_at.get(number, -math.inf) + DUPLICATE_SECONDS:
-            return
         is_remapped = number == signal.SIGTERM and os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
-        is_second_interrupt = number == signal.SIGINT and number in self._received_at
+        is_second_interrupt = number == signal.SIGINT and number in self._received
         is_first, name = not self.is_requested, signal.Signals(number).name
-        self._received_at[number] = time.monotonic()
+        if not self._received.setdefault(number, DuplicateFilter()).admit():
+            return
         if number == signal.SIGQUIT or is_remapped or is_second_interrupt:
             self._stop_cold(name)
         elif is_first or self._controller.shutdown.sig == "SIGHUP":

@@ -42,9 +42,9 @@ from orbit_sdk.contrib.django.server.process import NodeDidNotStart, NodeProcess
 from orbit_sdk.credentials import FILE_VARIABLE
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.states import Policy
 from orbit_sdk.version import VERSION
-from orbit_sdk.worker.stop_signals import stop_signals
 
 USER = "orbit"
 PROGRAM = "orbit-server"

@@ -18,7 +18,7 @@ from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.shared.driver_errors import REFUSED_LOGIN_SECONDS_MAX
-from orbit_sdk.worker.stop_signals import exit_on_stop_signal, request_stop
+from orbit_sdk.shared.stop_signals import exit_on_stop_signal, request_stop
 
 _log = logging.getLogger("orbit_sdk.node")
 PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes the next free port.

@@ -18,8 +18,8 @@ from orbit_sdk.contrib.django.server.package_source import (
     server_extras,
 )
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.stop_signals import exit_on_stop_signal
 from orbit_sdk.version import VERSION
-from orbit_sdk.worker.stop_signals import exit_on_stop_signal
 
 
 class Command(BaseCommand):

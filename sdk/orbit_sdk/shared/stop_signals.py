@@ -4,10 +4,12 @@ One request often arrives twice: a terminal or a service manager signals every p
 forwards its own copy. Signals within DUPLICATE_SECONDS of a request belong to that request.
 """
 
+import asyncio
 import atexit
 import math
 import os
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -29,20 +31,15 @@ def stop_signals(callback: Callable[[], None] = lambda: None) -> Iterator[list[i
     Duplicates are ignored even after the block, because an idle program can leave it before they arrive.
 
     `callback` interrupts the main thread at any point, so it must take no lock: `Event.set()` would wait forever for an
-    `Event.wait()` that it has interrupted. A SIGINT that was ignored stays ignored: a shell script ignores it for
-    `command &`, so that Ctrl-C stops only the foreground command.
+    `Event.wait()` that it has interrupted.
     """
     requests = _Requests(callback)
-    previous = {}
-    if threading.current_thread() is threading.main_thread():
-        for number in STOP_SIGNALS:
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                previous[number] = signal.signal(number, requests)
+    previous = handle_stop_signals(requests) if threading.current_thread() is threading.main_thread() else {}
     try:
         yield requests.received
     finally:
         for number, handler in previous.items():
-            _restore(number, handler, requests.duplicates_until)
+            _restore(number, handler, requests.duplicates.until)
 
 
 @contextmanager
@@ -56,6 +53,34 @@ def exit_on_stop_signal() -> Iterator[None]:
         yield
 
 
+def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
+    """Run `callback` in the event loop, once for each request, whichever thread receives the signal.
+
+    Duplicates are ignored even after the loop has closed, which would remove a handler of `add_signal_handler`.
+    """
+
+    def pass_to_loop() -> None:
+        if loop.is_closed():
+            _pass_on(requests.received[-1], signal.SIG_DFL)
+        else:
+            loop.call_soon_threadsafe(callback)
+
+    requests = _Requests(pass_to_loop)
+    _wake_on_signals(loop)
+    for number in handle_stop_signals(requests):
+        signal.siginterrupt(number, False)  # A database driver may not retry an interrupted system call.
+
+
+def handle_stop_signals(handler: _Handler) -> dict[int, _Handler]:
+    """Install `handler`, and return the handlers that it replaces.
+
+    A signal that was ignored stays ignored: a shell script ignores SIGINT for `command &`, so that Ctrl-C stops only
+    the foreground command.
+    """
+    numbers = [number for number in STOP_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    return {number: signal.signal(number, handler) for number in numbers}
+
+
 def request_stop() -> None:
     """Stop this program as SIGTERM does, unless it is already stopping. Safe to call from any thread."""
     handler = signal.getsignal(signal.SIGTERM)
@@ -65,17 +90,30 @@ def request_stop() -> None:
 
 
 @dataclass
+class DuplicateFilter:
+    """Tells a new request from the duplicates of the previous one."""
+
+    until: float = -math.inf
+
+    def admit(self) -> bool:
+        """Note a signal, and return whether it is a new request."""
+        now = time.monotonic()
+        if now < self.until:
+            return False
+        self.until = now + DUPLICATE_SECONDS
+        return True
+
+
+@dataclass
 class _Requests:
-    """The signal handler of one `stop_signals` block."""
+    """A signal handler that calls `callback` once for each request."""
 
     callback: Callable[[], None]
     received: list[int] = field(default_factory=list)
-    duplicates_until: float = -math.inf
+    duplicates: DuplicateFilter = field(default_factory=DuplicateFilter)
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        now = time.monotonic()
-        if now >= self.duplicates_until:
-            self.duplicates_until = now + DUPLICATE_SECONDS
+        if self.duplicates.admit():
             self.received.append(number)
             self.callback()
 
@@ -89,8 +127,12 @@ class _DeferredHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if time.monotonic() >= self.until:
-            signal.signal(number, self.handler)
-            signal.raise_signal(number)
+            _pass_on(number, self.handler)
+
+
+def _pass_on(number: int, handler: _Handler) -> None:
+    signal.signal(number, handler)
+    signal.raise_signal(number)
 
 
 def _restore(number: int, handler: _Handler, duplicates_until: float) -> None:
@@ -101,10 +143,22 @@ def _restore(number: int, handler: _Handler, duplicates_until: float) -> None:
     signal.signal(number, _DeferredHandler(handler, duplicates_until) if expects_duplicates else handler)
 
 
+def _wake_on_signals(loop: asyncio.AbstractEventLoop) -> None:
+    """Handlers run in the main thread, which would sleep through a signal that another thread receives."""
+    reader, writer = socket.socketpair()
+    for end in (reader, writer):
+        end.setblocking(False)
+        atexit.register(end.close)
+    loop.add_reader(reader, reader.recv, 4096)
+    signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+    atexit.register(signal.set_wakeup_fd, -1)
+
+
 @atexit.register
 def _ignore_duplicates_at_exit() -> None:
     """Python removes its handlers before it unloads modules. A duplicate would then replace the exit status."""
     for number in STOP_SIGNALS:
-        handler = signal.getsignal(number)
-        if isinstance(handler, _DeferredHandler) and time.monotonic() < handler.until:
-            signal.signal(number, signal.SIG_IGN)
+        match signal.getsignal(number):
+            case _DeferredHandler(until=until) | _Requests(duplicates=DuplicateFilter(until=until)):
+                if time.monotonic() < until:
+                    signal.signal(number, signal.SIG_IGN)

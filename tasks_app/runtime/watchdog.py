@@ -16,6 +16,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
+from tasks_app.shared.exit_timer import ExitTimer
+
 logger = logging.getLogger(__name__)
 
 CHECK_SECONDS: Final = 5.0
@@ -74,7 +76,7 @@ def _watch() -> None:
 
 def _exit(detail: str, error: BaseException | None) -> NoReturn:
     try:
-        threading.Timer(LOG_SECONDS, os._exit, [EXIT_STATUS]).start()  # The log itself may be what hangs.
+        ExitTimer(EXIT_STATUS).start(LOG_SECONDS)  # The log itself may be what hangs.
         logger.critical("background work has stopped, so the process exits", extra={"detail": detail}, exc_info=error)
     finally:
         os._exit(EXIT_STATUS)

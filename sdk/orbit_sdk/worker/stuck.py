@@ -1,17 +1,10 @@
 """Finds handlers that keep running after their attempt has ended. Python cannot kill a thread or a coroutine."""
 
-import os
-import sys
-import threading
-import time
-from contextlib import suppress
-
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS
 
 GRACE_SECONDS = 5.0  # How long a handler has to stop after its attempt has ended.
-EXIT_SECONDS = 5.0  # How long the interpreter has to exit after WorkerStuck.
 
 
 class WorkerStuck(OrbitError):
@@ -58,22 +51,3 @@ class StuckHandlers:
                 self._stuck.add(attempt)
                 found.append(attempt)
         return found
-
-
-def limit_exit_time(status: int = 1, *, after: float = 0.0) -> None:
-    """Once the interpreter begins to exit, end the process with `status` in `after` + EXIT_SECONDS.
-
-    Python joins the threads of every ThreadPoolExecutor first, and a stuck handler may be using one.
-    """
-    exiting = threading.Event()
-
-    def end_process() -> None:
-        exiting.wait()
-        time.sleep(after + EXIT_SECONDS)
-        with suppress(OSError, ValueError):  # Standard output may be closed.
-            sys.stdout.flush()
-        os._exit(status)
-
-    threading.Thread(target=end_process, name="orbit-exit", daemon=True).start()
-    # `atexit` is too late: its functions run after the threads are joined.
-    threading._register_atexit(exiting.set)  # type: ignore[attr-defined]

@@ -26,6 +26,7 @@ from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.exiting import limit_exit_time
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
 from orbit_sdk.worker.json_output import use_json_output
@@ -36,7 +37,7 @@ from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.messages import Profile
-from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
+from orbit_sdk.worker.stuck import WorkerStuck
 from orbit_sdk.worker.zombies import collecting_zombies
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -14,15 +14,15 @@ from typing import Self
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.shared.stop_signals import handle_stop_signals, stop_signals
 from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.exiting import abandon_leftovers, flush_stdout, limit_exit_time
 from orbit_sdk.worker.memory import resident_kib
 from orbit_sdk.worker.pulse import Beat
 from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.forks import detach_on_fork
 from orbit_sdk.worker.runtime import WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
-from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
+from orbit_sdk.worker.stuck import WorkerStuck
 from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
-from orbit_sdk.worker.supervision.leftovers import abandon_leftovers
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions
 from orbit_sdk.worker.worker import Worker
 
@@ -143,6 +143,5 @@ def restarting_when_stuck(command: Sequence[str]) -> Iterator[None]:
     except WorkerStuck:
         if sys.platform == "win32":  # There, the new program would have another process id.
             raise
-        with suppress(OSError, ValueError):  # Standard output may be closed.
-            sys.stdout.flush()
+        flush_stdout()
         os.execv(command[0], list(command))  # noqa: S606

@@ -1,0 +1,51 @@
+"""Keeps the threads, pools and processes that tasks have left running from delaying a worker's exit."""
+
+import atexit
+import multiprocessing
+import os
+import sys
+import threading
+import time
+from contextlib import suppress
+
+from orbit_sdk.internals.python import before_joining_threads, run_atexit_handlers
+from orbit_sdk.shared.exit_timer import ExitTimer
+from orbit_sdk.worker.session.lease_clock import elapsed
+
+EXIT_SECONDS = 5.0  # How long the interpreter has for an exit that may hang.
+JOIN_SECONDS_MIN = 1.0  # Idle pools need a moment to end.
+
+
+def abandon_leftovers(*, at: float, status: int) -> None:
+    """When the interpreter exits, let it wait for them only until `at`, a value of `elapsed`."""
+    exiting, joined = threading.Event(), threading.Event()
+    timer = ExitTimer(status)
+
+    def abandon() -> None:
+        exiting.wait()
+        time.sleep(max(JOIN_SECONDS_MIN, min(at - elapsed(), threading.TIMEOUT_MAX / 2)))
+        for child in multiprocessing.active_children():
+            child.kill()
+        if not joined.wait(JOIN_SECONDS_MIN):  # The thread of a process pool ends with its processes.
+            timer.start(EXIT_SECONDS)
+            run_atexit_handlers()  # They send buffered spans and error reports, and can block.
+            flush_stdout()
+            os._exit(status)
+
+    threading.Thread(target=abandon, name="orbit-exit", daemon=True).start()
+    before_joining_threads(exiting.set)
+    atexit.register(joined.set)
+
+
+def limit_exit_time(status: int = 1, *, after: float = 0.0) -> None:
+    """Once the interpreter begins to exit, end the process with `status` in `after` + EXIT_SECONDS.
+
+    Python joins the threads of every ThreadPoolExecutor first, and a stuck handler may be using one.
+    """
+    timer = ExitTimer(status, before_exit=flush_stdout)
+    before_joining_threads(lambda: timer.start(after + EXIT_SECONDS))
+
+
+def flush_stdout() -> None:
+    with suppress(OSError, ValueError):  # It may be closed.
+        sys.stdout.flush()

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 from unittest.mock import Mock
 
@@ -297,3 +298,18 @@ def test_a_sent_task_is_signaled_and_canceled_by_its_id_without_reaching_orbit(w
     world.send()
 
     assert (world.signals(), world.states()) == (["approved"], ["CANCELED"])
+
+
+def test_a_full_queue_postpones_a_cancel_and_the_commands_behind_it(tasks, world, monkeypatch):
+    result = tasks.add.enqueue(1)
+    result.cancel()
+    result.cancel()
+    full = ApiError(code="QUEUE_FULL", status=429, message="full", retry_after_ms=600_000)
+    monkeypatch.setattr(InMemoryOrbit, "submit_task", Mock(side_effect=full))
+    monkeypatch.setattr(node_relay, "accept_some", Mock(return_value=[errors.QueueFull(retry_after_ms=600_000)]))
+    earliest = timezone.now() + timedelta(seconds=600)
+
+    world.send()
+
+    postponed = OutboxCommand.objects.filter(state="PENDING", next_attempt_at__gte=earliest)
+    assert list(postponed.values_list("attempts", "error_code")) == [(1, "QUEUE_FULL")] * 2

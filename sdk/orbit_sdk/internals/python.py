@@ -5,7 +5,7 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable
-from multiprocessing import process, resource_tracker, util
+from multiprocessing import popen_fork, process, resource_tracker, util
 from typing import TypeVar
 
 from orbit_sdk.internals.checking import Names
@@ -20,6 +20,7 @@ FORK_NAMES = (
 WORKER_NAMES = (
     Names("atexit", ("_clear", "_run_exitfuncs")),
     Names("logging:root.manager", ("loggerDict",)),
+    Names("multiprocessing.popen_fork", ("Popen",)),
     Names("multiprocessing.resource_tracker", ("ensure_running",)),
     Names("multiprocessing.util", ("_exit_function",)),
     Names("threading", ("_register_atexit", "_shutdown")),
@@ -45,6 +46,11 @@ def forget_atexit_handlers() -> None:
 def run_fork_handlers() -> None:
     """Libraries such as kombu register these with `multiprocessing`, to drop their inherited connections."""
     util._run_after_forkers()  # type: ignore[attr-defined]
+
+
+def child_handle_class() -> type:
+    """Its instances have the `pid` and the `returncode` of a child of `multiprocessing`."""
+    return popen_fork.Popen
 
 
 def start_resource_tracker() -> None:

@@ -7,17 +7,18 @@ import os
 import subprocess
 from contextlib import suppress
 from functools import cache, wraps
-from multiprocessing import popen_fork
 from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
+
+from orbit_sdk.internals.python import child_handle_class
 
 
 class OwnChildren:
     def __init__(self) -> None:
         self._owners: WeakValueDictionary[int, object] = WeakValueDictionary()
         self._record_instances(subprocess.Popen)
-        self._record_instances(popen_fork.Popen)
+        self._record_instances(child_handle_class())
         self._earlier = _all_children()  # Any of them may have an owner.
 
     def pids(self) -> set[int]:

@@ -6,13 +6,16 @@ as a wrapper that calls `function(*args)`.
 
 import ast
 import inspect
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
+from tokenize import TokenError
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from orbit_sdk.tasks.definitions import Definition, definition_of
+_STARTED_AT = time.time()
 
 
 class OwnArguments(NamedTuple):
@@ -40,9 +43,8 @@ def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
     wrapped, closure = getattr(wrapper, "__wrapped__", None), _closure_of(wrapper)
     if not closure or not isinstance(wrapper, FunctionType):
         return None if wrapped is None else Forwarding(wrapped)
-    if (definition := definition_of(wrapper)) is None:
+    if (source := _source_of(wrapper)) is None:
         return None if wrapped is None else Forwarding(wrapped, is_doubtful=True)
-    source = _Source(definition)
     if wrapped is not None:
         return source.forwarding(wrapped, source.calls_of([name for name in closure if closure[name] is wrapped]))
     called = [name for name in closure if any(map(source.own_arguments, source.calls_of([name])))]
@@ -60,11 +62,35 @@ def _closure_of(function: object) -> dict[str, object]:
     return closure
 
 
+def _source_of(function: FunctionType) -> "_Source | None":
+    code = function.__code__
+    try:
+        # A closure's source is indented, and dedent() fails on a multi-line string.
+        tree = ast.parse(f"if True:\n{inspect.getsource(code)}")
+    except (OSError, SyntaxError, TokenError):  # The file is missing, or has changed since its import.
+        return None
+    match tree.body:
+        case [ast.If(body=[ast.FunctionDef() | ast.AsyncFunctionDef() as definition])] if (
+            definition.name == code.co_name
+        ):
+            return _Source(definition, is_doubtful=_may_have_changed(Path(code.co_filename)))
+    return None
+
+
+def _may_have_changed(file: Path) -> bool:
+    """A deploy can keep a file's modification time, or switch a link to a folder that already exists."""
+    try:
+        statuses = [file.stat(), *(path.lstat() for path in (file, *file.parents) if path.is_symlink())]
+    except OSError:
+        return True
+    return any(status.st_ctime >= _STARTED_AT for status in statuses)
+
+
 class _Source:
     """The body of a wrapper."""
 
-    def __init__(self, found: Definition) -> None:
-        definition, self._is_exact = found
+    def __init__(self, definition: ast.FunctionDef | ast.AsyncFunctionDef, *, is_doubtful: bool) -> None:
+        self._is_doubtful = is_doubtful
         self._nodes = [node for statement in definition.body for node in ast.walk(statement)]
         self._args = definition.args.vararg.arg if definition.args.vararg else None
         self._kwargs = definition.args.kwarg.arg if definition.args.kwarg else None
@@ -86,7 +112,7 @@ class _Source:
             changes_any_keyword=any(map(self._changes_any_keyword, self._nodes)),
             mentions=frozenset(strings | keywords),
             only_forwards=are_plain and uses == len(variables) * len(calls),
-            is_doubtful=not self._is_exact,
+            is_doubtful=self._is_doubtful,
         )
 
     def own_arguments(self, call: ast.Call) -> OwnArguments | None:

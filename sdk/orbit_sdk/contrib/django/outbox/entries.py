@@ -159,7 +159,8 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
             if not different:
                 return
             differences.append(different)
-    causes = set(min(differences, key=len))
+    fewest = min(differences, key=len)
+    causes = set(fewest)
     if "payload" in causes and "priority" in differences[0] and not (definition and definition.explains(["priority"])):
         causes.add("priority")  # In the other forms, a Django task's priority differs only inside the payload.
     raise _conflict(stored, sorted(causes)) from None

@@ -1,6 +1,7 @@
 """A deploy that replaces a decorator's file does not affect a process that has already imported it."""
 
 import runpy
+import time
 from uuid import UUID
 
 import pytest
@@ -87,7 +88,17 @@ def test_a_task_that_is_defined_after_the_change_accepts_a_valid_call(orbit, app
 
 
 @pytest.mark.smoke
-def test_a_decorator_that_only_moved_in_its_file_is_found(orbit, app, define, file, injecting):
-    EDITS["moved"](file)
+def test_switching_a_link_to_an_older_release_refuses_no_valid_call(orbit, app, define, tmp_path, monkeypatch):
+    for release in ("older", "newer"):
+        (tmp_path / release).mkdir()
+    EDITS["more arguments"](tmp_path / "older/decorators.py")
+    (tmp_path / "newer/decorators.py").write_text(SOURCE)
+    current = tmp_path / "current"
+    current.symlink_to("newer")
+    injecting = runpy.run_path(str(current / "decorators.py"))["injecting"]
+    time.sleep(0.05)  # The file system's clock is coarse.
+    current.unlink()
+    current.symlink_to("older")
+    monkeypatch.setattr("orbit_sdk.tasks.wrappers._STARTED_AT", current.lstat().st_ctime)
 
-    assert run(orbit, app, define(unique=True)(injecting(sync_typed)).enqueue_many(equal_calls())) == [7]
+    assert run(orbit, app, define(injecting(sync)).enqueue_many([([7], {})])) == [7]

@@ -103,10 +103,18 @@ LIBRARY_TESTS = (
 PROJECT_TESTS = tuple(
     str(path.relative_to(ROOT)) for path in sorted(ROOT.glob("tests/**/project_*.py")) if path.parent.name != "support"
 )
+CELERY_PROJECT_TESTS = tuple(path for path in PROJECT_TESTS if "/celery/" in path)
+DJANGO_PROJECT_TESTS = tuple(path for path in PROJECT_TESTS if path not in CELERY_PROJECT_TESTS)
 DJANGO_MATRIX = {
     "workflow": ON_NEWER_DJANGO,
-    # These tests start PostgreSQL themselves, so that one run has all three engines.
-    "projects": [Part("Django projects", MYSQL, "", 2, PROJECT_TESTS, has_projects=True)],
+    "projects": [
+        # These tests start PostgreSQL themselves, so that one run has all three engines.
+        Part("Django projects", MYSQL, "", 2, DJANGO_PROJECT_TESTS, has_projects=True),
+        *(
+            Part("Celery projects", engine, "", paths=CELERY_PROJECT_TESTS, has_projects=True)
+            for engine in (POSTGRESQL, MYSQL)
+        ),
+    ],
     "sdk": [
         Part(
             f"SDK on Python {NEWEST_PYTHON}",

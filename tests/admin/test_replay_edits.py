@@ -78,6 +78,7 @@ class TestCorrectSignal:
         assert records(order.pk) == before
         assert Step.objects.get(task=replay_of(order), name="signal:approved").decided_by == operator.user.username
 
+    @pytest.mark.smoke
     def test_waiting_again_discards_the_signal_and_its_deadline(self, order: Task, operator: Client):
         send(operator, "task.correct-signal", order, correction="wait", payload="{", steps="keep")
 

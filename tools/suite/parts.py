@@ -67,8 +67,13 @@ OLD_RELEASES = [
 ]
 WHOLE = [*CURRENT, *OLD_RELEASES]
 
-# A project enqueues and runs Django's and Celery's tasks. The other parts do that on Django 5.2.
-WORKFLOW_TESTS = ("tests/sdk/contrib/django/test_shop.py", "tests/sdk/contrib/celery/test_guide.py")
+# A project enqueues and runs Django's and Celery's tasks, and an operator replays one.
+# The other parts do that on Django 5.2.
+WORKFLOW_TESTS = (
+    "tests/sdk/contrib/django/test_shop.py",
+    "tests/sdk/contrib/celery/test_guide.py",
+    "tests/admin/test_replay_edits.py",
+)
 ON_NEWER_DJANGO = [
     Part(f"workflow on Django {django}", POSTGRESQL, "smoke", paths=WORKFLOW_TESTS, django=django)
     for django in ("6.0", "6.1")

@@ -123,7 +123,7 @@ class Records:
 def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     prefix = gathers.key_prefix(task_id)
     receipts = IdempotencyRecord.objects.filter(
-        namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")),
+        namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")[:1]),
         operation=Operation.TASK_SUBMIT,
         idempotency_key__range=(prefix, f"{prefix}~"),
     )

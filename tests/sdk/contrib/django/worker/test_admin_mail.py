@@ -8,6 +8,7 @@ import threading
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 from urllib.parse import urlencode
 
@@ -239,9 +240,11 @@ def test_the_projects_logging_decides_which_failed_attempts_django_mails(
     monkeypatch.setattr(logging.getLogger(compat.package), "parent", parent)
     monkeypatch.setattr(parent, "propagate", True)
     monkeypatch.setattr(parent, "handlers", [] if configured else [mail_handler()])  # Django's default
-    settings.LOGGING_CONFIG, settings.LOGGING = "logging.config.dictConfig", {}
+    # Overriding the real settings would make Django 6.1 configure the logging of this process again.
+    declared = SimpleNamespace(LOGGING_CONFIG="logging.config.dictConfig", LOGGING={})
+    monkeypatch.setattr("orbit_sdk.contrib.django.worker.error_mail.settings", declared)
     if configured is not None:
-        settings.LOGGING = {"loggers": {configured: {"handlers": ["mail_admins"]}}}
+        declared.LOGGING = {"loggers": {configured: {"handlers": ["mail_admins"]}}}
         logging.getLogger(configured).addHandler(own := mail_handler())
         request.addfinalizer(lambda: logging.getLogger(configured).removeHandler(own))
     with orbit_in_memory() as orbit:

@@ -103,7 +103,10 @@ class Command(BaseCommand):
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
     if report.continues is None:
-        groups = {"Tasks in the backup": report.kept, "Scheduled runs due since the backup": report.scheduled}
+        groups = {
+            "Affected tasks in the backup": report.kept,
+            "Scheduled runs due since the backup": report.scheduled,
+        }
     else:
         groups = {}
         yield f"Already recovered at {format_rfc3339(report.continues)}. After another restore, add --again."

@@ -244,7 +244,7 @@ class TestFindingTheTable:
 
         with monkeypatch.context() as patch:
             patch.setitem(connections.settings, "direct", connections.settings["default"])
-            assert not [one for one in run_checks() if one.id == "orbit_sdk.E003"]
+            assert not [one for one in run_checks(databases=[]) if one.id == "orbit_sdk.E003"]
 
     def test_a_missing_table_is_named(self, monkeypatch):
         monkeypatch.setattr(CompletionRecord._meta, "db_table", "absent")

@@ -238,9 +238,10 @@ def test_the_immediate_backend_keeps_the_types(settings):
     assert task(steps=True, takes_context=True)(parent).enqueue().return_value == [ORDER]
 
 
-def test_the_dummy_backend_keeps_the_types(settings):
+def test_the_dummy_backend_keeps_the_types(settings, monkeypatch):
     settings.TASKS = {"default": {"BACKEND": f"{package}.backends.dummy.DummyBackend"}}
     defined = task(echo)
+    monkeypatch.setitem(globals(), "echo", defined)  # Django 6.1 copies a task by importing it.
 
     assert defined.enqueue(ORDER).args == defined.get_backend().results[0].args == [ORDER]
 

@@ -175,9 +175,10 @@ def test_a_gather_and_a_flow_get_their_own_results(orbit, app):
 
 
 @pytest.mark.parametrize("backend", ["immediate.ImmediateBackend", "dummy.DummyBackend"])
-def test_the_test_backends_of_django_ignore_it(settings, backend):
+def test_the_test_backends_of_django_ignore_it(settings, monkeypatch, backend):
     settings.TASKS = settings_of(f"{compat.Task.__module__.removesuffix('.base')}.backends.{backend}")
     unique = task(unique=True)(sync)
+    monkeypatch.setitem(globals(), "sync", unique)  # Django 6.1 copies a task by importing it.
 
     assert unique.enqueue(1).id != unique.enqueue(1).id
     assert not OutboxEntry.objects.exists()

@@ -105,7 +105,7 @@ def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> Non
 
 
 def _suits(value: object, default: object) -> bool:
-    """Whether `value` could be meant for a parameter with this default. Only flags, numbers and text are told apart."""
+    """Whether `value` could be meant for a parameter with this default. It compares only flags, numbers and text."""
     kinds = {_KINDS.get(type(value)), _KINDS.get(type(default))}
     return None in kinds or len(kinds) == 1 or (isinstance(default, bool) and value in (0, 1))
 

@@ -1,6 +1,7 @@
 """Tells a worker that runs with `--burst` whether anything is left for it.
 
 One statement reads every kind of work. With several, a task could move from one kind to another unseen.
+The clock is read before that statement, so a row that was due when it was written counts at any time.
 """
 
 from collections.abc import Collection
@@ -60,6 +61,7 @@ def find(
     waits = Wait.objects.alias(queue=Subquery(Task.objects.filter(pk=OuterRef("task_id")).values("queue_id")))
     parents = waits.filter(~Exists(live_child), child_id__isnull=False, queue__in=list(is_paused))
 
+    is_to_be_asked = Q(due_at__lte=now_us) | Q(due_at=F("opened_at"))
     is_being_asked = Q(asked_at__isnull=False, answered_at=None) | Q(asked_at__gt=F("answered_at"))
     inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=list(is_paused), handler_ref__in=served)
 
@@ -67,7 +69,7 @@ def find(
         When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),
         When(Exists(unswept) | Exists(plans) | Exists(parents), then=Value(Due.MAINTENANCE.value)),
         When(Exists(held_back), then=Value(Due.TASKS.value)),
-        When(Exists(inquiries.filter(Q(due_at__lte=now_us) | is_being_asked)), then=Value(Due.INQUIRIES.value)),
+        When(Exists(inquiries.filter(is_to_be_asked | is_being_asked)), then=Value(Due.INQUIRIES.value)),
         default=Value(Due.NOTHING.value),
     )
     return Due(Namespace.objects.annotate(due=kind).values_list("due", flat=True).get(pk=namespace.pk))
@@ -85,8 +87,8 @@ def _served(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> Quer
 def _held_back(now_us: int) -> QuerySet[Task]:
     """Tasks that are SCHEDULED only because a worker has postponed them, or because their restarts are throttled."""
     pause = FairnessKey.objects.filter(queue=OuterRef("queue"), fairness_key=OuterRef("fairness_key"), paused=True)
-    is_due = Q(wait__attempt=F("attempts"), wait__until__lte=now_us)
-    return Task.objects.filter(is_due, ~Exists(pause), state=TaskState.SCHEDULED)
+    is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
+    return Task.objects.filter(is_due, ~Exists(pause), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 
 
 def _unblocked(namespace: Namespace) -> QuerySet[Task]:

@@ -4,8 +4,12 @@ import pytest
 from django.utils import timezone
 
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.tasks import due_work
+from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tasks.workflows.children import ParentWaker
-from tasks_app.models import HandlerPause
+from tasks_app.models import Handler, HandlerPause
+from tasks_app.rules.attempt_items import Declaration, StartItem
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.tasks_app import factories as f
 
@@ -92,3 +96,29 @@ def test_a_wait_counts_only_if_the_task_has_not_asked_for_it(tenant, due):
 
     f.pause(tenant)
     assert due() == "NOTHING"
+
+
+@pytest.fixture
+def clock_read_earlier(tenant, monkeypatch):
+    """What the test does happens between the request's reading of the clock and its statement."""
+    read_at = database_now_us() - f.SECOND
+    monkeypatch.setattr(due_work, "database_now_us", lambda: read_at)
+
+
+@pytest.mark.usefixtures("clock_read_earlier")
+def test_a_restart_that_is_throttled_during_the_request_counts(tenant, due, monkeypatch):
+    monkeypatch.setattr(waits, "_throttled_due_at", lambda tx, row, due_at: due_at + f.SECOND)
+    offer = f.running(tenant)
+    f.finish(offer, f.Report.WAITING, wait=f.Wait(f.now(), (), False), error_code="OSError")
+
+    assert (f.row(offer).state, due()) == ("SCHEDULED", "TASKS")
+
+
+@pytest.mark.usefixtures("clock_read_earlier")
+def test_an_inquiry_that_is_opened_during_the_request_counts(tenant, due):
+    offer = f.reserved(tenant)
+    reconciles = {Handler.objects.get(handler="h").pk: Declaration(reconcile_after_ms=0)}
+    attempts.move([StartItem(f.held(offer), f.starter(tenant, declarations=reconciles))])
+    f.lose(offer)
+
+    assert due() == "INQUIRIES"

@@ -63,16 +63,19 @@ class Burst:
         if not self.health.is_connected:
             raise OrbitError("the worker is not connected to Orbit")
         for _ in range(QUIET_ROUNDS):
-            # Orbit is asked first: if it says that no task runs, the outbox has everything that tasks have enqueued.
-            has_work = self._has_work()
-            if self.send(has_work) or has_work:
+            if not self._is_quiet():
                 self._update_if_due()
                 return False
             self._do_chores(self.chores)
-        if self._has_work():
+        if not self._is_quiet():  # A task may have become due and run during the chores.
             return False
         self.finish()
         return True
+
+    def _is_quiet(self) -> bool:
+        # Orbit is asked first: if it says that no task runs, the outbox has everything that tasks have enqueued.
+        has_work = self._has_work()
+        return not self.send(has_work) and not has_work
 
     def _has_work(self) -> bool:
         due = self._ask()

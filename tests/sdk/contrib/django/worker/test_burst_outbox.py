@@ -12,7 +12,7 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.worker import burst
 from orbit_sdk.testing import InMemoryOrbit
-from orbit_sdk.worker.supervision.burst import Burst
+from orbit_sdk.worker.supervision.burst import QUIET_ROUNDS, Burst
 
 pytestmark = [pytest.mark.django_db, pytest.mark.each_engine]
 HOUR = timedelta(hours=1)
@@ -64,3 +64,17 @@ def test_it_erases_ended_tasks_whose_check_is_not_due(monkeypatch):
 
     assert OutboxEntry.objects.get(request__contains="secret").key == "waiting"
     assert OutboxCommand.objects.count() == 1
+
+
+@pytest.mark.parametrize("earlier_rounds", range(QUIET_ROUNDS))
+def test_it_sends_what_a_task_enqueues_during_the_chores(outbox, monkeypatch, earlier_rounds):
+    rounds = iter(range(QUIET_ROUNDS))
+
+    def chore():
+        if next(rounds) == earlier_rounds:
+            entries.add("next", SubmitTask("work", "h", None))
+
+    monkeypatch.setattr(Burst, "_ask", lambda self: "NOTHING")
+
+    assert not Burst(Mock(), Mock(), Mock(), send=outbox.send, chores=[chore])._has_finished()
+    assert OutboxEntry.objects.get().state == "SENT"

@@ -363,7 +363,7 @@ class Context:
         """Submit a child task. By default, it uses the parent's queue, priority and fairness key.
 
         For a Django task or an App task, pass its arguments in place of the payload (or as `args`) and in `kwargs`. It
-        uses its own queue and options, except `key` and an App task's `priority`.
+        uses its own queue and options, except `key`.
 
         The idempotency key is derived from the parent's task ID and the call's sequence number (or `key`, which must be
         unique among the parent's children), so a retried parent does not create duplicates. A submission with an

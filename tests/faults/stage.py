@@ -326,9 +326,7 @@ class Stage(abc.ABC):
             if code := node.stop():
                 self.result.broken.append(f"{node.url} ended with {code}")
             failures = Counter(
-                _headline(str(event.get("exception", event.get("event"))))[:300]
-                for event in node.log_events()
-                if event.get("level") in ("error", "critical")
+                _summary(event)[:300] for event in node.log_events() if event.get("level") in ("error", "critical")
             )
             self.result.lines += [f"{node.url} logged {count} times: {what}" for what, count in failures.items()]
             self.result.broken += [
@@ -338,6 +336,13 @@ class Stage(abc.ABC):
             ]
         for proxy in self.proxies:
             proxy.close()
+
+
+def _summary(event: Mapping[str, object]) -> str:
+    """A run that passes deletes its logs, so this must name the cause. Twisted's failures have it in `traceback`."""
+    if "traceback" in event:
+        return f"{event['event']} ({_headline(str(event['traceback']))})"
+    return _headline(str(event.get("exception", event.get("event"))))
 
 
 def _headline(logged: str) -> str:

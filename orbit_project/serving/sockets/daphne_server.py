@@ -49,6 +49,26 @@ class OrbitPort(tcp.Port):
     def doRead(self) -> None:
         self.numberAccepts = server_limits.ACCEPTS_PER_TURN
         super().doRead()
+        self._accept_only_with_spare()
+
+    def _accept_only_with_spare(self) -> None:
+        """Without free descriptors, Twisted releases a spare one to turn clients away, and a thread may take it.
+
+        Twisted would never replace it, and would call `accept` in a busy loop during this and every later shortage.
+        """
+        if tcp._reservedFD.available():
+            self.startReading()
+        else:
+            self.stopReading()
+            LOOP.call_later(server_limits.TICK_SECONDS, self._replace_spare)
+
+    def _replace_spare(self) -> None:
+        if self.connected and not self.disconnecting:
+            try:
+                tcp._reservedFD.reserve()
+            except OSError as error:  # Twisted handles only the limit of the process, not that of the system.
+                telemetry.accept_failed(error)
+            self._accept_only_with_spare()
 
 
 class OrbitFactory(http.HTTPFactory):
@@ -244,4 +264,7 @@ class OrbitServer(Server):
 def _log_twisted_failure(event: dict[str, Any]) -> None:
     """Forwards only the failures from Twisted's log."""
     if failure := event.get("log_failure"):
-        telemetry.twisted_failed(failure.getTraceback())
+        if event.get("log_source") is tcp._reservedFD:
+            telemetry.accept_failed(failure.value)
+        else:
+            telemetry.twisted_failed(failure.getTraceback())

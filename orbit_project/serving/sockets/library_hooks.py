@@ -14,7 +14,7 @@ from twisted.web import http
 
 # For each library class, the names that its own code must use.
 HOOKS: Final[Mapping[type, tuple[str, ...]]] = {
-    tcp.Port: ("numberAccepts", "transport"),
+    tcp.Port: ("_reservedFD", "numberAccepts", "transport"),
     tcp.Server: ("_tempDataBuffer", "dataBuffer", "pauseProducing", "resumeProducing", "startWriting", "stopWriting"),
     http.Request: ("chunked", "requestDone", "sentLength", "startedWriting"),
     http.HTTPChannel: (

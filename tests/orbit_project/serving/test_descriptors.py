@@ -1,7 +1,12 @@
-"""Connections never take the file descriptors that the database needs."""
+"""Connections never take the file descriptors that the database needs, and a node recovers from having none."""
+
+import os
+import resource
+from pathlib import Path
 
 import pytest
 
+from tests.orbit_project.serving.conftest import StartNode, head
 from tests.support.python import run_python
 from tests.support.server import ROOT
 
@@ -32,3 +37,24 @@ def test_a_door_has_what_it_wants_or_its_share(
     asked = [str(number) for number in (soft, hard, wanted, beside)]
     done = run_python("-c", ASK, *asked, env={}, cwd=ROOT, timeout=60)
     assert done.stdout.split() == [str(allowed), str(raised_to)]
+
+
+def test_node_gets_its_spare_descriptor_back_after_a_shortage(start_node: StartNode):
+    """A limit of 0 has the effect of a thread that takes the spare descriptor while Twisted has released it."""
+    node = start_node()
+    pid = node.process.pid
+
+    def null_descriptors() -> int:
+        return [os.path.realpath(link) for link in Path(f"/proc/{pid}/fd").iterdir()].count(os.devnull)
+
+    before = null_descriptors()
+    soft, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (0, hard))
+    waiting = node.connect(head("GET /livez"))
+    node.await_line("Too many open files")
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (soft, hard))
+
+    assert waiting.read_reply().status == 200
+    assert null_descriptors() == before
+    assert "connections cannot be accepted" in node.log
+    assert "internal server error" not in node.log

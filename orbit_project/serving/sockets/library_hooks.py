@@ -25,7 +25,7 @@ HOOKS: Final[Mapping[type, tuple[str, ...]]] = {
     WebSocketProtocol: (
         *("_dataReceived", "_raw_query_string", "application_queue", "create_application", "maxFramePayloadSize"),
         *("maxMessagePayloadSize", "onClose", "onFrameEnd", "onMessage", "onOpen", "onOpenHandshakeTimeout"),
-        *("sendData", "sendHttpErrorResponse"),
+        *("droppedByMe", "sendCloseFrame", "sendData", "sendHttpErrorResponse"),
     ),
 }
 

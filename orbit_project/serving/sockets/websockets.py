@@ -181,6 +181,11 @@ class OrbitWebSocket(WebSocketProtocol):
                 return
         self.transport.write(data)
 
+    def sendCloseFrame(self, *args: Any, **kwargs: Any) -> None:
+        super().sendCloseFrame(*args, **kwargs)
+        if self.droppedByMe:  # If this frame made `sendData` abort, Autobahn has set the state back to closing.
+            self.state = self.STATE_CLOSED
+
     def dataReceived(self, data: bytes) -> None:
         self._dataReceived(data)
 

@@ -166,6 +166,15 @@ def test_reader_that_stops_is_cut_at_the_limit_of_unsent_bytes(start_node: Start
     node.await_line("too much unsent data")
 
 
+def test_close_frame_that_exceeds_the_limit_of_unsent_bytes_cuts_quietly(start_node: StartNode) -> None:
+    node = start_node(UNSENT_BYTES_MAX=0, HANDSHAKE_SECONDS=600)
+    node.connect(handshake("/v1/brim"))
+    node.await_line("too much unsent data")
+    node.terminate()
+    assert node.process.wait(30) == 0
+    assert "internal server error" not in node.log
+
+
 def test_steady_reader_gets_everything_however_much_it_is(node: TinyNode) -> None:
     with connect(f"{node.ws_url}/v1/flood/300", max_size=None) as websocket:
         assert sum(len(websocket.recv()) for _ in range(300)) == 300 * 65536

@@ -163,6 +163,9 @@ async def websocket(scope: dict[str, Any], receive: Any, send: Any) -> None:
             await send({"type": "websocket.send", "bytes": PAGE})
     if kind == "pour":  # many senders at once, which is what back-pressure of one does not stop
         await asyncio.gather(*(send({"type": "websocket.send", "bytes": PAGE}) for _ in range(int(argument))))
+    if kind == "brim":  # closes while the write buffer is full
+        await send({"type": "websocket.send", "bytes": PAGE})
+        await send({"type": "websocket.close"})
     if kind == "lazy":
         await asyncio.sleep(float(argument))
     while (message := await receive())["type"] != "websocket.disconnect":

@@ -14,6 +14,7 @@ from django.test import Client
 from pytest_django.live_server_helper import LiveServer
 
 from tests.admin.world import World
+from tests.browser.watched_browser import WatchedBrowser
 from tests.tasks_app.factories import Tenant
 from tools.suite.preparation import chromium
 
@@ -43,7 +44,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 # Not for longer than these tests: with Playwright's loop in the thread, no other test can run one of its own.
 @pytest.fixture(scope="package")
-def browser() -> Iterator[Any]:
+def chromium_process() -> Iterator[Any]:
     from playwright.sync_api import sync_playwright
 
     # Playwright keeps a loop in this thread, and Django then takes every query here for one from a coroutine.
@@ -52,6 +53,14 @@ def browser() -> Iterator[Any]:
         opened = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
         yield opened
         opened.close()
+
+
+@pytest.fixture
+def browser(chromium_process: Any) -> Iterator[WatchedBrowser]:
+    """Fails the test if any of its pages had a script error or an unexpected banner."""
+    watched = WatchedBrowser(chromium_process)
+    yield watched
+    assert watched.faults == set()
 
 
 @pytest.fixture

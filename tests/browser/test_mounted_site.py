@@ -72,7 +72,6 @@ def test_an_operator_follows_an_outbox_entry_to_its_failed_task_and_replays_it(s
     site.web("broken.enqueue().id")
     page = visit(f"/admin/login/?next={OUTBOX}", "operate_orbit", "view_outboxentry")
     faults = []
-    page.on("pageerror", lambda error: faults.append(str(error)))
     page.on("response", lambda got: faults.append(got.url) if got.status >= 400 and "favicon" not in got.url else None)
     eventually(lambda: page.reload() and page.inner_text(".field-task_state") == "Failed")
     assert page.inner_text(".field-task_attempts") == "1"
@@ -108,7 +107,8 @@ def test_a_staff_member_is_told_which_permissions_exist(visit, picture):
     picture(page, "mounted-denied")
 
 
-def test_a_removed_permission_takes_effect_at_the_next_request(site, visit):
+def test_a_removed_permission_takes_effect_at_the_next_request(site, visit, browser):
+    browser.allowed_banners.add("denied")
     page = visit(TASKS, "operate_orbit")
     submit = page.get_by_role("link", name="Submit task").get_attribute("href")
     assert page.request.get(submit).status == 200
@@ -120,7 +120,8 @@ def test_a_removed_permission_takes_effect_at_the_next_request(site, visit):
     assert page.reload().status == 403
 
 
-def test_the_menu_and_the_denial_lead_back_to_the_project(site, visit, picture):
+def test_the_menu_and_the_denial_lead_back_to_the_project(site, visit, browser, picture):
+    browser.allowed_banners.add("denied")
     page = visit("/orbit/", "view_orbit")
     page.get_by_role("link", name="Back to your site").first.click()
     page.wait_for_url(f"{site.url}/admin/")

@@ -88,7 +88,6 @@ def test_operators_and_workers_use_orbit_under_a_prefix(world: World, failed, br
     with browser.new_context(ignore_https_errors=True, locale="en-GB") as context:
         context.add_cookies([{"name": name, "value": value, "url": origin} for name, value in PROJECT_COOKIES.items()])
         page = context.new_page()
-        page.on("pageerror", lambda error: faults.append(str(error)))
         page.on("response", lambda got: faults.append(f"{got.status} {got.url}") if got.status >= 400 else None)
 
         page.goto(site + detail(failed))

@@ -32,19 +32,22 @@ async function loadCounts(page) {
 // the user types, has rows or text selected, or navigates by keyboard.
 const REFRESH_MS = 5000;
 const refreshMs = () => Number(document.querySelector("[data-orbit-refresh-ms]")?.dataset.orbitRefreshMs ?? REFRESH_MS);
-const LIVE_PARTS = ["#nav-sidebar-apps", "#changelist-form", "[data-orbit-live]", "#content-main > form > div"];
+const LIVE_PARTS = ["#nav-sidebar-apps", "#changelist-form", "[data-orbit-live]", "#content-main > form > div", ".orbit-paging"];
 // A page stops refreshing once its live part is marked "ended".
 const isLive = () => document.querySelector("#changelist-form, [data-orbit-live]:not([data-orbit-live=ended])");
 const isInUse = () =>
   document.hidden || !getSelection().isCollapsed ||
-  document.querySelector("#content :active") || // Replacing a button while it is pressed would lose the click.
-  document.querySelector("input:not([type=checkbox]):focus, textarea:focus, select:focus, .action-select:checked, #content :focus-visible");
+  document.querySelector("#main :active") || // Replacing a button while it is pressed would lose the click.
+  document.querySelector("input:not([type=checkbox]):focus, textarea:focus, select:focus, .action-select:checked, #content :focus-visible, .orbit-paging :focus-visible");
 const REFRESH_TIMEOUT_MS = 60000;
 let refreshes = 0;
 async function refresh() {
   const began = Date.now();
   if (!isInUse()) {
-    const failure = await update().catch(() => "unavailable");
+    const failure = await update().catch((error) => {
+      reportError(error);
+      return "error";
+    });
     showRefreshFailure(failure);
     // The session expired or the object was deleted. Each further request could queue another message about that.
     if (failure === "redirected") return;
@@ -59,10 +62,11 @@ async function update() {
     headers: { "X-Orbit-Refresh": "1" },
     redirect: "manual", // A login page on another origin would look like a network error.
     signal: AbortSignal.timeout(REFRESH_TIMEOUT_MS),
-  });
+  }).catch(() => null);
+  if (!response) return "unavailable";
   if (response.type === "opaqueredirect") return "redirected";
   if (!response.ok) return [401, 403].includes(response.status) ? "denied" : "unavailable";
-  const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
+  const fresh = new DOMParser().parseFromString(await response.text().catch(() => ""), "text/html");
   if (!fresh.getElementById("orbit-refresh-failures")) return "unavailable"; // such as a proxy's maintenance page
   await loadCounts(fresh); // The previous counts stay visible in the meantime.
   replaceLiveParts(fresh);
@@ -76,6 +80,7 @@ function showRefreshFailure(failure) {
   const banner = document.getElementById("orbit-refresh-failures").content.querySelector(`[data-orbit-stale=${failure}]`);
   document.getElementById("content").prepend(banner.cloneNode(true));
 }
+const scrollAreas = (part) => [part, ...part.querySelectorAll(":has(> table)")];
 function replaceLiveParts(fresh) {
   if (isInUse()) return;
   for (const part of LIVE_PARTS) {
@@ -83,9 +88,12 @@ function replaceLiveParts(fresh) {
     if (!now || !next || now.innerHTML === next.innerHTML) continue;
     const open = [...now.querySelectorAll("details")].map((one) => one.open);
     next.querySelectorAll("details").forEach((one, place) => { one.open = open[place] ?? one.open; });
+    const offsets = scrollAreas(now).map((area) => [area.scrollLeft, area.scrollTop]);
     now.replaceWith(document.adoptNode(next));
-    const checkboxes = document.querySelectorAll("#changelist-form tr input.action-select");
-    if (part === "#changelist-form" && checkboxes.length && window.Actions) window.Actions(checkboxes);
+    scrollAreas(next).forEach((area, place) => area.scrollTo(...(offsets[place] ?? [0, 0])));
+    // The theme connects "select all" and the counter only to the rows that the page was loaded with.
+    const checkboxes = next.querySelectorAll("tr input.action-select");
+    if (part === "#changelist-form" && checkboxes.length) window.Actions(checkboxes, { parent: next });
   }
 }
 // Ignore a second click on a submit button. After going back, the form can be sent again; the server detects repeats.

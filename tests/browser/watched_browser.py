@@ -1,0 +1,33 @@
+"""A browser that records the script errors and "out of date" banners of every page that it opens."""
+
+from typing import Any
+
+_PREFIX = "orbit-banner:"
+# A banner counts once it is painted, because leaving a page also aborts its refresh.
+_REPORT_BANNERS = f"""
+new MutationObserver(() => {{
+  const banner = document.querySelector("[data-orbit-stale]");
+  if (banner) requestAnimationFrame(() => console.debug("{_PREFIX}" + banner.dataset.orbitStale));
+}}).observe(document, {{ childList: true, subtree: true }});
+"""
+
+
+class WatchedBrowser:
+    """A test that provokes a banner first adds its `data-orbit-stale` value to `allowed_banners`."""
+
+    def __init__(self, browser: Any) -> None:
+        self._browser = browser
+        self.allowed_banners: set[str] = set()
+        self.faults: set[str] = set()
+
+    def new_context(self, **options: Any) -> Any:
+        context = self._browser.new_context(**options)
+        context.add_init_script(_REPORT_BANNERS)
+        context.on("weberror", lambda event: self.faults.add(f"script error: {event.error.message}"))
+        context.on("console", self._record_banner)
+        return context
+
+    def _record_banner(self, message: Any) -> None:
+        kind = message.text.removeprefix(_PREFIX)
+        if message.text.startswith(_PREFIX) and kind not in self.allowed_banners:
+            self.faults.add(f"unexpected banner: {kind}")

@@ -4,6 +4,7 @@ import asyncio
 import os
 import socket
 from argparse import SUPPRESS, ArgumentParser
+from collections.abc import Callable
 from typing import Any
 
 from django.conf import settings
@@ -24,6 +25,7 @@ from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import readiness
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
+HTTP_ROLES = ("api", "admin")  # These run no work, and let operators prepare a copy.
 
 
 class Command(BaseCommand):
@@ -68,14 +70,14 @@ class Command(BaseCommand):
             raise CommandError(str(error)) from None
         if handover is not None:
             self._apply_address(address)
-            self._run(Receiver(socket.socket(fileno=handover)), roles, drain_timeout)
+            run_node(Receiver(socket.socket(fileno=handover)), roles, drain_timeout, self._print_ready)
             return
         processes = processes or self._one_process_per_core()
-        listener = _bind(address)
+        listener = bind(address)
         self._apply_address(Address(*listener.getsockname()[:2]))
         self._check_database()
         if processes == 1:
-            self._run(listener, roles, drain_timeout)
+            run_node(listener, roles, drain_timeout, self._print_ready)
         else:
             self._supervise(listener, roles, drain_timeout, processes)
 
@@ -87,14 +89,6 @@ class Command(BaseCommand):
         if cores > PROCESSES_MAX:
             self.stderr.write(f"--processes 0: found {cores} cores; starting the maximum of {PROCESSES_MAX} processes")
         return min(cores, PROCESSES_MAX)
-
-    def _run(self, source: socket.socket | Receiver, roles: tuple[str, ...], drain_timeout: float) -> None:
-        start_tracing_if_enabled()
-        if not {"api", "admin"}.issuperset(roles):  # These run no work, and let operators prepare a copy.
-            CopyGuard().install()
-        node = compose(roles, is_multiprocess=isinstance(source, Receiver))
-        with pooling(settings.ORBIT.database_connections):
-            node.run(source, drain_seconds=drain_timeout, on_ready=self._print_ready)
 
     def _supervise(self, listener: socket.socket, roles: tuple[str, ...], drain_timeout: float, processes: int) -> None:
         length_max = NODE_ID_LENGTH_MAX - PROCESS_LENGTH
@@ -136,10 +130,22 @@ class Command(BaseCommand):
         self.stdout.flush()
 
 
-def _bind(address: Address) -> socket.socket:
+def run_node(
+    source: socket.socket | Receiver, roles: tuple[str, ...], drain_seconds: float, on_ready: Callable[[], None]
+) -> None:
+    """Serves in this process until SIGTERM or SIGINT."""
+    start_tracing_if_enabled()
+    if not set(HTTP_ROLES).issuperset(roles):
+        CopyGuard().install()
+    node = compose(roles, is_multiprocess=isinstance(source, Receiver))
+    with pooling(settings.ORBIT.database_connections):
+        node.run(source, drain_seconds=drain_seconds, on_ready=on_ready)
+
+
+def bind(address: Address, family: socket.AddressFamily = socket.AF_UNSPEC) -> socket.socket:
     """Returns a socket that is bound but not yet listening. Port 0 picks a free port."""
     try:
-        found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        found = socket.getaddrinfo(address.host, address.port, family, socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         family, kind, protocol, _, resolved = found[0]
         listener = socket.socket(family, kind, protocol)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,0 +1,53 @@
+"""Restarts a node when Django's file watcher sees a change.
+
+Django's own loop runs the server in a daemon thread and kills it. A node needs the main thread for its signals, and
+must stop in order: otherwise its reserved tasks wait, and the admin site reports it as silent.
+"""
+
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+
+from django.utils import autoreload
+
+from tasks_app.shared.stop_signals import request_stop, stop_signals
+
+RELOAD_STATUS = 3  # Django's. Its own `runserver` takes the place of either process while an app cannot be imported.
+
+
+def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], None]], None]) -> None:
+    """Runs `load` and then `serve` in a child process. `serve` calls its argument once it handles SIGTERM."""
+    if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) != "true":
+        sys.exit(_run_children())
+    try:
+        autoreload.check_errors(load)()
+    except Exception:
+        autoreload.run_with_reloader(autoreload.raise_last_exception)  # prints the error, and waits for a change
+        return
+    changed = threading.Event()
+    serve(threading.Thread(target=_stop_on_change, args=[changed], name="orbit-reloader", daemon=True).start)
+    if changed.is_set():
+        sys.exit(RELOAD_STATUS)
+
+
+def _run_children() -> int:
+    """Starts this command again after each reload, and forwards requests to stop. Returns the exit status."""
+    environ = {**os.environ, autoreload.DJANGO_AUTORELOAD_ENV: "true"}
+    while True:
+        child = subprocess.Popen(autoreload.get_child_arguments(), env=environ, close_fds=False)  # noqa: S603
+        with stop_signals(child.terminate) as received:
+            status = child.wait()
+        if received:
+            return 0
+        if status != RELOAD_STATUS:
+            return status
+
+
+def _stop_on_change(changed: threading.Event) -> None:
+    try:
+        autoreload.get_reloader().run(threading.main_thread())
+    except SystemExit:  # This is how the watcher reports a change.
+        changed.set()
+        request_stop()

@@ -115,6 +115,13 @@ def unknown_path(request: HttpRequest) -> HttpResponse:
     return refusal_response(request, errors.NotFound("no such path"))
 
 
+@csrf_exempt
+def unserved_socket(request: HttpRequest) -> HttpResponse:
+    """A node that serves a WebSocket's path answers before Django, so this runs only on other servers."""
+    message = "this server does not serve this WebSocket: connect to `manage.py orbit_serve` with the matching role"
+    return refusal_response(request, errors.NotFound(message))
+
+
 # -- Django's own error pages, for requests that never reach a view: `handler400` … `handler500` of the project
 
 

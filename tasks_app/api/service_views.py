@@ -10,6 +10,8 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from tasks_app.api.errors import safe_only, unknown_path
 from tasks_app.api.local_requests import is_local
 from tasks_app.api.metrics import EXPORTED_REGISTRY
+from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, seconds_ago
+from tasks_app.models import Node, NodeState
 from tasks_app.runtime import readiness
 
 
@@ -21,13 +23,23 @@ def live(request: HttpRequest) -> HttpResponse:
 
 @safe_only
 def ready(request: HttpRequest) -> HttpResponse:
-    """Readiness probe. Returns 503 with the reasons if the node is not ready. `?verbose` lists every check."""
+    """Readiness probe. Returns 503 with the reasons if the node is not ready.
+
+    `?verbose` lists every check, and `?roles` the roles of all running nodes.
+    """
     found = readiness.findings()
     reasons = [f"{name}: {problem}" for name, problem in found.items() if problem is not None]
     document: dict[str, Any] = {"status": "unavailable", "reasons": reasons} if reasons else {"status": "ok"}
     if "verbose" in request.GET:
         document["checks"] = {name: problem or "ok" for name, problem in found.items()}
+    if "roles" in request.GET and not reasons:
+        document["roles"] = _running_roles()
     return JsonResponse(document, status=503 if reasons else 200, headers={"Cache-Control": "no-store"})
+
+
+def _running_roles() -> list[str]:
+    nodes = Node.objects.filter(heartbeat_at__gte=seconds_ago(SILENT_NODE_SECONDS)).exclude(state=NodeState.STOPPED)
+    return sorted({role for roles in nodes.values_list("roles", flat=True) for role in roles.split()})
 
 
 @safe_only

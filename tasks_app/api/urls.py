@@ -17,7 +17,7 @@ from tasks_app.api import (
     task_views,
     unknown_views,
 )
-from tasks_app.api.errors import unknown_path
+from tasks_app.api.errors import unknown_path, unserved_socket
 
 
 class SegmentConverter(StringConverter):
@@ -79,4 +79,4 @@ urlpatterns = [
     path("v1/plans/<segment:plan_id>:trigger", plan_views.PlanTrigger.as_view()),
 ]
 
-unknown = [re_path(r"^v1(?:/.*)?$", unknown_path)]
+unknown = [re_path(r"^v1/(?:workers|nodes)/connect$", unserved_socket), re_path(r"^v1(?:/.*)?$", unknown_path)]

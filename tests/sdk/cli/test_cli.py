@@ -397,6 +397,7 @@ def test_doctor_says_what_to_do(api: FakeApi, orbit: Orbit, tmp_path: Path) -> N
     (tmp_path / "credentials.json").chmod(0o644)
     api.success({"status": "ok"})
     api.failure(401, "UNAUTHENTICATED")
+    api.failure(426, "INVALID_ARGUMENT")
 
     done = orbit("doctor")
 

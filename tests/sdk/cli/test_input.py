@@ -196,5 +196,6 @@ def test_doctor_works_with_a_crlf_env_file(api: FakeApi, orbit: Orbit, monkeypat
     monkeypatch.setenv("ORBIT_CREDENTIALS_FILE", "credentials.json\r")
     api.success({"status": "ok"})
     api.page()
+    api.failure(426, "INVALID_ARGUMENT")
 
     assert orbit("doctor").code == 0

@@ -81,6 +81,7 @@ def _examine() -> Iterator[Finding]:
     yield from found
     if not found[0].fix:  # the credential can be checked only if the node answers
         yield _permissions()
+        yield from _workers(credentials)
 
 
 def _credentials(credentials: Credentials) -> Finding:
@@ -97,9 +98,7 @@ def _credentials(credentials: Credentials) -> Finding:
 
 def _node(credentials: Credentials) -> Iterator[Finding]:
     try:
-        proxy = proxy_for(credentials.url) if credentials.use_proxy else None
-        with httpx2.Client(transport=httpx2.HTTPTransport(proxy=proxy)) as http:
-            response = http.get(f"{credentials.url}/readyz", timeout=10.0)
+        response = _get(credentials, "/readyz")
     except (ConfigError, httpx2.InvalidURL, ValueError):  # their messages may quote a proxy's password
         fix = f"check {URL_VARIABLE}, HTTP_PROXY, HTTPS_PROXY and ALL_PROXY for typos and carriage returns"
         yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
@@ -130,6 +129,28 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
             else ""
         )
         yield Finding("clock", f"{skew:.0f} s from the node's", fix)
+
+
+def _workers(credentials: Credentials) -> Iterator[Finding]:
+    """Reports an address that serves only HTTP. That is a valid setup if a node elsewhere serves the workers."""
+    try:
+        if _get(credentials, "/v1/workers/connect").status_code != httpx2.codes.NOT_FOUND:
+            return
+        roles = _get(credentials, "/readyz?roles").json().get("roles")  # Servers before 1.8.0 list none.
+    except (httpx2.HTTPError, ValueError) as error:  # A proxy may drop the one path, or answer the other itself.
+        yield Finding("workers", f"not checked: {error}")
+        return
+    if roles is None or "workers" in roles:
+        yield Finding("workers", "not served at this address; connect them to that of `orbit_serve`")
+    else:
+        fix = "run `manage.py orbit_serve` with the roles workers and maintenance, and connect workers to its address"
+        yield Finding("workers", "no running server accepts workers, so no task can run", fix)
+
+
+def _get(credentials: Credentials, path: str) -> httpx2.Response:
+    proxy = proxy_for(credentials.url) if credentials.use_proxy else None
+    with httpx2.Client(transport=httpx2.HTTPTransport(proxy=proxy)) as http:
+        return http.get(credentials.url + path, timeout=10.0)
 
 
 def _permissions() -> Finding:

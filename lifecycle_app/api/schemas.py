@@ -1,12 +1,13 @@
 """JSON Schemas of the lifecycle's API."""
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from lifecycle_app import limits
 from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
+from tasks_app.api.examples import YOUR_ID
 from tasks_app.api.openapi import Parameter, add_components
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.wire.json_schema import (
@@ -108,9 +109,18 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         ),
     ),
 }
-add_components(COMPONENTS)
+_EXAMPLES: Final[Mapping[str, dict[str, Any]]] = {
+    "OperationRequest": {"gid": 7, "name": "Holiday photos", "requester": "ana"},
+    "OperationReconcileRequest": {
+        "operation_id": YOUR_ID,
+        "state": "UNKNOWN",
+        "decision": "SUBMITTED",
+        "reason": "The upstream lists the download.",
+    },
+}
+add_components(COMPONENTS, _EXAMPLES)
 
-GID_IN_PATH: Final = Parameter("gid", _GID, "A decimal integer.", required=True, location="path")
-REQUESTER_IN_PATH: Final = Parameter("requester", _REQUESTER, required=True, location="path")
+GID_IN_PATH: Final = Parameter("gid", _GID, "A decimal integer.", required=True, location="path", example=7)
+REQUESTER_IN_PATH: Final = Parameter("requester", _REQUESTER, required=True, location="path", example="ana")
 STATE: Final = Parameter("state", _STATE, "Can be repeated.", repeats=True)
 REQUESTER: Final = Parameter("requester", _REQUESTER, "Return only the operations of this requester.")

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from drf_spectacular.utils import extend_schema
 
 from tasks_app import limits
+from tasks_app.api.examples import EXAMPLES, instructions
 from tasks_app.api.schema_components import COMPONENTS
 from tasks_app.api.schema_components.common import KEY
 from tasks_app.states import Action
@@ -55,10 +56,13 @@ class Parameter:
     required: bool = False
     repeats: bool = False
     location: str = "query"
+    example: str | int | None = None
 
     def document(self) -> Schema:
         schema = array_of(self.schema) if self.repeats else self.schema
         document = {"name": self.name, "in": self.location, "required": self.required, "schema": schema}
+        if self.example is not None:
+            document["example"] = self.example
         return {**document, "description": self.description} if self.description else document
 
 
@@ -104,6 +108,7 @@ IDEMPOTENCY_KEY: Final = Parameter(
     ),
     required=True,
     location="header",
+    example="example-1",
 )
 
 
@@ -161,7 +166,7 @@ class operation:
             "responses": {str(status): responses[status] for status in sorted(responses)},
         }
         if self.body_schema:
-            document["requestBody"] = {"required": bool(self.body), "content": _content(ref(self.body_schema))}
+            document["requestBody"] = _request_body(self.body_schema, is_required=bool(self.body))
         handler.orbit_operation = self  # type: ignore[attr-defined]
         return extend_schema(operation=document)(handler)
 
@@ -170,6 +175,13 @@ def operation_of(view: type, method: str) -> operation | None:
     """Returns the declaration of a view's HTTP method, if it has one. HEAD uses the declaration of GET."""
     name = "get" if method == "HEAD" else method.lower()
     return getattr(getattr(view, name, None), "orbit_operation", None)
+
+
+def _request_body(name: str, *, is_required: bool) -> Schema:
+    document: Schema = {"required": is_required, "content": _content(ref(name), example=EXAMPLES[name])}
+    if description := instructions(EXAMPLES[name]):
+        document["description"] = description
+    return document
 
 
 def _error_response(status: int) -> Schema:
@@ -181,12 +193,13 @@ def _error_response(status: int) -> Schema:
     return document
 
 
-def _content(schema: Schema) -> Schema:
-    return {"application/json": {"schema": schema}}
+def _content(schema: Schema, **more: Any) -> Schema:
+    return {"application/json": {"schema": schema, **more}}
 
 
-def add_components(components: Mapping[str, Schema]) -> None:
-    """Registers the schemas of another app's operations."""
+def add_components(components: Mapping[str, Schema], examples: Mapping[str, dict[str, Any]]) -> None:
+    """Registers the schemas of another app's operations, and an example of each request body."""
+    EXAMPLES.update(examples)
     for name, schema in components.items():
         if COMPONENTS.setdefault(name, schema) != schema:
             raise ValueError(f"the component {name} already has a different definition")

@@ -32,9 +32,9 @@ _START_RATE: Final[Schema] = request_object(
 _QUEUE_SETTINGS: Final[Mapping[str, Schema]] = {
     "max_unfinished": _LIMIT,
     "max_running": _LIMIT,
-    "start_rate": nullable(_START_RATE),
+    "start_rate": nullable(ref("StartRate")),
     "key_max_running": described(_LIMIT, "The most reserved and running tasks of each fairness key."),
-    "key_start_rate": described(nullable(_START_RATE), "The start rate of each fairness key."),
+    "key_start_rate": described(nullable(ref("StartRate")), "The start rate of each fairness key."),
     "weight": integer(limits.QUEUE_WEIGHT_MIN, limits.QUEUE_WEIGHT_MAX),
     "default_priority": nullable(PRIORITY),
     "retry_priority": one_of(RetryPriority.values),
@@ -45,11 +45,13 @@ _KEY_SETTINGS: Final[Mapping[str, Schema]] = {
         limits.KEY_WEIGHT_MIN, limits.KEY_WEIGHT_MAX, description="The key's share of the slots. Defaults to 1."
     ),
     "max_running": described(_LIMIT, "If null, the queue's `key_max_running` applies."),
-    "start_rate": described(nullable(_START_RATE), "If null, the queue's `key_start_rate` applies."),
+    "start_rate": described(nullable(ref("StartRate")), "If null, the queue's `key_start_rate` applies."),
     "paused": BOOLEAN,
 }
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
+    # Inline, generators would give `Queue.key_start_rate` and `QueueKey.start_rate` the same class name.
+    "StartRate": _START_RATE,
     "QueueRequest": request_object(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
     "QueueChange": request_object(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),
     "PauseRequest": request_object(reason=REASON),

@@ -1,6 +1,8 @@
 """The OpenAPI document says what the views do."""
 
 import re
+from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -39,6 +41,24 @@ def test_generated_types_begin_with_tasks_and_hide_no_type_of_the_language():
     assert (next(iter(document()["paths"])), document()["servers"][0]["url"]) == ("/v1/tasks", "/")
     messages = {name.title().replace("_", "") for name in worker_schema()["$defs"]}
     assert not {"Error", "Event", "Object", "Request", "Response"} & {*document()["components"]["schemas"], *messages}
+
+
+def class_names(name: str, schema: Any) -> Iterator[str]:
+    """Client generators name an inline object or enum after the path that leads to it."""
+    if schema.get("type") == "object" or "enum" in schema:
+        yield name
+    for member, inner in schema.get("properties", {}).items():
+        yield from class_names(name + member.title().replace("_", ""), inner)
+    for number, inner in enumerate([*schema.get("anyOf", ()), *schema.get("oneOf", ())]):
+        yield from class_names(f"{name}Type{number}", inner)
+    if "items" in schema:
+        yield from class_names(f"{name}Item", schema["items"])
+
+
+def test_no_two_generated_classes_get_the_same_name():
+    shapes = document()["components"]["schemas"]
+    names = Counter(one for name, schema in shapes.items() for one in class_names(name, schema))
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_every_method_of_every_endpoint_is_in_the_document():

@@ -10,6 +10,7 @@ from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
 from lifecycle_app.admin.decisions import DECISION_ACTIONS, node_name
+from lifecycle_app.admin.deletion import RETRY_DELETION
 from lifecycle_app.admin.evidence import line
 from lifecycle_app.admin.pages import status_label
 from lifecycle_app.domain.reconciliation import Right as LifecycleRight
@@ -38,6 +39,7 @@ REFUSALS = (
     gettext_noop("no such operation"),
     gettext_noop("no other storage node of the namespace is connected"),
     gettext_noop("no upstream is configured"),
+    gettext_noop("the operation has no failed deletion to retry"),
 )
 _TONES = {IntentState.SUBMITTED: "success", IntentState.UNKNOWN: "warning", IntentState.DELETE_PENDING: "warning"}
 
@@ -96,7 +98,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
     search_fields = ("=gid", "=operation_id", "=task__requester")
     search_help_text = _("Search by exact gid, operation ID or requester.")
     payload_fields = ("evidence", "tombstone")
-    object_actions = DECISION_ACTIONS
+    object_actions = (RETRY_DELETION, *DECISION_ACTIONS)
     panel_template = "admin/lifecycle_app/operationintent/panel.html"
     list_before_template = "admin/lifecycle_app/operationintent/tabs.html"
     keyset = "operation_id"  # ordered by creation time, so a lookup does not move an intent in the list

@@ -2,14 +2,16 @@
 
 from lifecycle_app.domain import transitions
 from lifecycle_app.domain.operations import ABSENT
+from lifecycle_app.domain.reconciliation import Right
 from lifecycle_app.domain.transitions import AuditContext
-from lifecycle_app.models import Delivery, LifecycleTask
+from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
 from lifecycle_app.states import NOT_CERTAIN, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.operators.rights import Operator, require_own_namespace
 from tasks_app.errors import FailedPrecondition, NotFound
 
 
@@ -36,7 +38,9 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         if intent.state == IntentState.SUBMITTED:
             context = AuditContext(actor, "operation.delete")
             transitions.move(tx, intent, IntentState.DELETE_PENDING, context, delete_operation_id=ids.new_id(tx.now_us))
-        if task.status != DisplayStatus.DELETE_PENDING:
+        if task.status == DisplayStatus.DELETE_FAILED:
+            _send_again(tx, intent, task, actor)
+        elif task.status != DisplayStatus.DELETE_PENDING:
             transitions.set_status(tx, intent, task, DisplayStatus.DELETE_PENDING, delivery=Delivery.WAITING)
         crash_points.point("lifecycle.delete.before_requested")
 
@@ -48,3 +52,31 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
 
     run_transaction(run, on_unknown=lambda: run_transaction(retry_unless_committed))
     crash_points.point("lifecycle.delete.requested")
+
+
+def retry_as_operator(operator: Operator, namespace_id: str, gid: int, *, operation_id: str, reason: str) -> None:
+    """Repeats the failed deletion of the generation that the operator saw. It never starts a deletion.
+
+    Raises PermissionDenied, NotFound (another tenant's), FailedPrecondition (that generation has no failed deletion).
+    """
+    operator.require(Right.RECONCILE)
+    require_own_namespace(operator, namespace_id, ABSENT)
+
+    def retry_if_failed(tx: Tx) -> bool:
+        intent = transitions.lock_generation(namespace_id, gid, operation_id, [IntentState.DELETE_PENDING])
+        if intent is None or (task := transitions.lock_task(intent)).status != DisplayStatus.DELETE_FAILED:
+            return False
+        _send_again(tx, intent, task, operator.actor, reason)
+        return True
+
+    def run(tx: Tx) -> bool:
+        if not retry_if_failed(tx):
+            raise FailedPrecondition("the operation has no failed deletion to retry")
+        return True
+
+    run_transaction(run, on_unknown=lambda: run_transaction(retry_if_failed))
+
+
+def _send_again(tx: Tx, intent: OperationIntent, task: LifecycleTask, actor: Actor, reason: str | None = None) -> None:
+    transitions.set_status(tx, intent, task, DisplayStatus.DELETE_PENDING, delivery=Delivery.WAITING)
+    transitions.write_audit(tx, intent, AuditContext(actor, "operation.retry_delete", reason))

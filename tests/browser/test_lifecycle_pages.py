@@ -10,6 +10,7 @@ from lifecycle_app.domain import operations, recovery
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import Decision, StorageProtocol
 from tests.browser.conftest import overflow
+from tests.browser.refreshing import assert_refreshes, hold_refreshes
 from tests.lifecycle_app.conftest import site, upstream_play
 from tests.lifecycle_app.site import Site, failure, progress
 
@@ -62,6 +63,9 @@ def a_full_house(site: Site) -> dict[str, str]:
         "everything": pages["operationintent"] + "?waiting=all",
         "unknown": change(site.intent(GID)),
         "failed-delete": change(site.intent(GID + 4)),
+        "retry": reverse(
+            "admin:lifecycle_app_operationintent_action", args=[site.intent(GID + 4).pk, "retry-deletion"]
+        ),
         "tombstone": change(site.intent(GID + 7)),
         "row": change(row),
         "node": change(StorageNode.objects.get(name="storage-1")),
@@ -73,13 +77,16 @@ def a_full_house(site: Site) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(("width", "language"), [("desktop", "en"), ("phone", "zh-hans")])
-def test_every_page_fits_the_window_and_throws_nothing(
+def test_every_page_fits_the_window_refreshes_and_throws_nothing(
     site: Site, log_in: Callable[..., Any], picture: Any, width: str, language: str
 ):
     places = a_full_house(site)
     page = log_in("admin", width=width, language=language, dark=language == "zh-hans")
+    hold_refreshes(page)
     for name, address in places.items():
         page.goto(address)
+        if "/do/" not in address:
+            assert_refreshes(page)
         picture(page, f"lifecycle-{name}-{width}-{language}")
         assert overflow(page) <= 0, f"{name} is {overflow(page)} pixels too wide"
         assert page.faults == [], name

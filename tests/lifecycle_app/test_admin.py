@@ -18,7 +18,8 @@ from django.utils import translation
 
 from lifecycle_app.admin.decisions import DECISION_ACTIONS
 from lifecycle_app.admin.intents import OperationIntentAdmin
-from lifecycle_app.domain import operations, storage_nodes
+from lifecycle_app.domain import deletion, operations, storage_nodes
+from lifecycle_app.domain.reconciliation import Right
 from lifecycle_app.domain.upkeep import offline_storage_nodes
 from lifecycle_app.evidence import Kind, with_entry
 from lifecycle_app.models import OperationIntent, StorageNode
@@ -27,6 +28,8 @@ from tasks_app.admin.actions import AdminAction
 from tasks_app.admin.tenant_scope import NO_TENANT
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
+from tasks_app.errors import FailedPrecondition, NotFound, PermissionDenied
+from tasks_app.models import AuditEntry
 from tests.lifecycle_app.site import GID, Site, alive, failure, progress
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant
@@ -343,6 +346,56 @@ class TestRights:
         stranger = client_of(user())
         assert stranger.get(reverse(LIST)).status_code == 403
         assert stranger.get(detail_address(intent)).status_code in (302, 403)
+
+
+class TestRetryingADeletion:
+    @pytest.fixture(autouse=True)
+    def failed_deletion(self, site: Site) -> None:
+        self.operation_id, self.node = site.delivered(GID)
+        self.delete_id = site.delete(GID)
+        site.commands(self.node)
+        site.report(self.node, failure(GID, self.delete_id))
+        self.page = detail_address(site.intent(GID))
+        self.address = self.page.replace("/change/", "/do/retry-deletion/")
+        self.form = {"seen": self.operation_id, "key": "k", "reason": "The disk is back"}
+
+    def test_the_node_is_asked_again_once_and_the_retry_is_audited(self, site: Site, client: Client, operator: User):
+        assert self.address in text(client.get(self.page))
+        assert site.commands(self.node) == []
+
+        first, second = (text(client.post(self.address, self.form, follow=True)) for _ in range(2))
+
+        assert "Orbit will ask the storage node" in first and self.address not in first
+        assert "no failed deletion" in second
+        (command,) = site.commands(self.node)
+        assert self.delete_id in repr(command) and site.shown(GID) == "DELETE_PENDING"
+        entry = AuditEntry.objects.get(action="operation.retry_delete")
+        assert (entry.actor, entry.reason) == (operator.username, "The disk is back")
+
+    def test_a_repeated_request_is_audited_too(self, site: Site):
+        site.delete(GID), site.delete(GID)
+        assert site.audited(GID).count("operation.retry_delete") == 1
+
+    def test_the_page_requires_the_permission_and_a_reason(self, site: Site, client: Client):
+        viewer = client_of(user("view_operationintent"))
+        assert self.address not in text(viewer.get(self.page))
+        assert viewer.post(self.address, self.form).status_code == 403
+        assert "reason" in client.post(self.address, self.form | {"reason": " "}).context["form"].errors
+        assert site.shown(GID) == "DELETE_FAILED"
+
+    def test_the_domain_checks_permission_tenant_generation_and_state(self, site: Site):
+        allowed = rights.Operator("ana", frozenset({Right.RECONCILE.value}), None, None)
+        foreign = dataclasses.replace(allowed, application_ids=frozenset({make_tenant().application_id}))
+        other_id = site.submitted(GID + 1).operation_id
+        for who, gid, operation_id, error in (
+            (rights.Operator("ana", frozenset(), None, None), GID, self.operation_id, PermissionDenied),
+            (foreign, GID, self.operation_id, NotFound),
+            (allowed, GID, other_id, FailedPrecondition),
+            (allowed, GID + 1, other_id, FailedPrecondition),
+        ):
+            with pytest.raises(error):
+                deletion.retry_as_operator(who, site.namespace_id, gid, operation_id=operation_id, reason="again")
+        assert (site.shown(GID), site.state(GID + 1)) == ("DELETE_FAILED", "SUBMITTED")
 
 
 class TestTenants:

@@ -24,7 +24,8 @@ FLAGS = [
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
     "--font-render-hinting=none",  # the headless shell then lays text out as the full browser does
 ]
-WIDTHS = {"desktop": (1280, 900), "phone": (390, 844)}
+# The narrowest window in which every version of the theme opens the menu.
+WIDTHS = {"desktop": (1281, 900), "phone": (390, 844)}
 PASSWORD = "a long enough password"  # noqa: S105
 WAIT_MS = 20_000
 

@@ -47,19 +47,18 @@ def test_a_list_gets_new_rows_and_pages_and_select_all_still_works(world: World,
     picture(page, "refreshed-selection")
 
 
-def test_a_refresh_does_not_move_a_list_on_a_phone(world: World, log_in, picture):
+def test_cells_on_a_phone_have_labels_before_and_after_a_refresh(world: World, log_in, picture):
     world.ready(), world.failed()
     page = log_in("operator", "about:blank", width="phone")
     hold_refreshes(page)
     page.goto(TASKS)
-    picture(page, "list-phone")
-    last_cell = page.locator("#result_list td").last
-    last_cell.scroll_into_view_if_needed()
-    left = last_cell.bounding_box()["x"]
+    label = "getComputedStyle(document.querySelector('.field-priority'), '::before').content.toLowerCase()"
+    assert page.evaluate(label) == '"priority"'
 
     assert_refreshes(page)
 
-    assert last_cell.bounding_box()["x"] == pytest.approx(left, abs=30)  # The width of "2 seconds ago" can change.
+    assert page.evaluate(label) == '"priority"'
+    picture(page, "list-phone")
 
 
 def test_a_page_refreshes_after_an_action(world: World, log_in):

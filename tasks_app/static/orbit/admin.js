@@ -12,8 +12,14 @@ document.addEventListener("click", (event) => {
   navigator.clipboard.writeText(source.textContent).then(() => button.classList.add("orbit-copied"));
 });
 addEventListener("DOMContentLoaded", () => {
+  labelCells(document);
   loadCounts(document).then(() => isLive() && setTimeout(refresh, refreshMs()));
 });
+// On a narrow screen, each cell of a list shows its column's title. Newer versions of the theme do not supply it.
+function labelCells(page) {
+  const titles = [...page.querySelectorAll("#result_list thead th")].map((one) => one.querySelector(".text")?.textContent.trim());
+  for (const cell of page.querySelectorAll("#result_list .data-row > *")) cell.dataset.label ??= titles[cell.cellIndex] ?? "";
+}
 // A page leaves out counts that take long, and links to a page that has them. This puts them in place of the link.
 async function loadCounts(page) {
   const link = page.querySelector("[data-orbit-counts-link]");
@@ -69,6 +75,7 @@ async function update() {
   const fresh = new DOMParser().parseFromString(await response.text().catch(() => ""), "text/html");
   if (!fresh.getElementById("orbit-refresh-failures")) return "unavailable"; // such as a proxy's maintenance page
   await loadCounts(fresh); // The previous counts stay visible in the meantime.
+  labelCells(fresh);
   replaceLiveParts(fresh);
   return null;
 }
@@ -80,7 +87,6 @@ function showRefreshFailure(failure) {
   const banner = document.getElementById("orbit-refresh-failures").content.querySelector(`[data-orbit-stale=${failure}]`);
   document.getElementById("content").prepend(banner.cloneNode(true));
 }
-const scrollAreas = (part) => [part, ...part.querySelectorAll(":has(> table)")];
 function replaceLiveParts(fresh) {
   if (isInUse()) return;
   for (const part of LIVE_PARTS) {
@@ -88,9 +94,7 @@ function replaceLiveParts(fresh) {
     if (!now || !next || now.innerHTML === next.innerHTML) continue;
     const open = [...now.querySelectorAll("details")].map((one) => one.open);
     next.querySelectorAll("details").forEach((one, place) => { one.open = open[place] ?? one.open; });
-    const offsets = scrollAreas(now).map((area) => [area.scrollLeft, area.scrollTop]);
     now.replaceWith(document.adoptNode(next));
-    scrollAreas(next).forEach((area, place) => area.scrollTo(...(offsets[place] ?? [0, 0])));
     // The theme connects "select all" and the counter only to the rows that the page was loaded with.
     const checkboxes = next.querySelectorAll("tr input.action-select");
     if (part === "#changelist-form" && checkboxes.length) window.Actions(checkboxes, { parent: next });

@@ -57,10 +57,9 @@ def print_label(order: int) -> str:
     return f"label-{order}"
 
 
-def main() -> None:
+def main(books: Path) -> None:
     signal.alarm(SCENE_SECONDS)  # overall timeout
     run = secrets.token_hex(4)
-    books = Path(tempfile.mkdtemp()) / "payments"
     with OrbitClient.from_env() as orbit:
         queue_id = orbit.create_queue(f"steps-{run}").queue_id
         safe = RetryPolicy.safe()
@@ -96,4 +95,5 @@ if __name__ == "__main__":
     if len(sys.argv) > 1:
         worker(sys.argv[1], Path(sys.argv[2])).run(quiet=True)
     else:
-        main()
+        with tempfile.TemporaryDirectory() as folder:
+            main(Path(folder) / "payments")

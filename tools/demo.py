@@ -1,4 +1,4 @@
-"""`make demo`: installs Orbit, starts a node, runs a few tasks and explains what happens."""
+"""`make demo`: installs Orbit, starts a node, runs a few tasks, kills a worker and reconciles its task."""
 
 import platform
 import sqlite3
@@ -74,7 +74,7 @@ def run_example(name: str, url: str, credentials: Path = CREDENTIALS, python: Pa
 
 
 def show(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT, python: Path = PYTHON) -> None:
-    """Three steps: a node by `command`, and two examples that `python` runs against it."""
+    """Four steps: a node by `command`, and three examples that `python` runs against it."""
     with ExitStack() as stack:
         node = start(steps, stack, Node(environ, command=command))
         with steps.step("priority") as step:
@@ -84,16 +84,18 @@ def show(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT, pyt
             step.result = "\n".join(EXPECTED_PRIORITY)
         with steps.step("batch") as step:
             step.result = "\n".join(run_example("batch", node.url, python=python))
+        with steps.step("crash") as step:
+            step.result = "\n".join(run_example("steps", node.url, python=python))
 
 
 def main() -> None:
-    steps = Steps(f"Orbit demo · Python {platform.python_version()} · SQLite (no server needed)", 6)
+    steps = Steps(f"Orbit demo · Python {platform.python_version()} · SQLite (no server needed)", 7)
     environ = debug_environ(ORBIT_DATABASE_URL=DATABASE_URL)
     environment.ensure_step(steps, environment.RUN_GROUPS)
     set_up(steps, environ)
     show(steps, environ)
-    print("     this showed:  accepted tasks survive a crash; a worker runs a task only with a lease;")
-    print("                   no task with an unknown outcome was retried")
+    print("     this showed:  higher priorities run first; a batch that is sent again adds no tasks;")
+    print("                   a killed worker's task is UNKNOWN until it is reconciled")
     print(" Admin site:  make run   then open the login link that it prints (single use, valid for 10 minutes)")
     print(" Try it:      .venv/bin/orbit --help · API documentation at /docs/ while `make run` is running")
     print(f" Done in {steps.seconds():.1f} s. Nothing is left running; var/ can be deleted.")

@@ -42,7 +42,7 @@ def make(target: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_demo_shows_the_seeds_two_lines_leaves_nothing_running_and_the_doctor_content():
+def test_the_demo_runs_tasks_reconciles_a_killed_one_and_leaves_nothing_running():
     before = processes_of_this_checkout()
 
     done = make("demo")
@@ -51,6 +51,9 @@ def test_the_demo_shows_the_seeds_two_lines_leaves_nothing_running_and_the_docto
     assert "submitted_priorities=0,9,4 executed_priorities=9,4,0" in done.stdout
     assert "completed=3 attempts_per_task=1 worker_drained=true" in done.stdout
     assert "REJECTED" in done.stdout
+    assert "UNKNOWN: did 'charge' happen? Its worker was killed" in done.stdout
+    assert "SUCCEEDED: payment-4711" in done.stdout
+    assert "charged once" in done.stdout
     assert (ROOT / "var" / "demo.credentials.json").stat().st_mode & 0o777 == 0o600
     assert processes_of_this_checkout() - before == set()
     examined = make("doctor")

@@ -45,7 +45,7 @@ def test_the_client_of_the_python_tutorial_gets_its_workers_result(shell: Shell)
 @pytest.mark.smoke
 @pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="needs curl and jq")
 def test_the_http_tutorial_submits_a_task_and_reads_its_result(shell: Shell) -> None:
-    _, submit, read_state, _, read_result = blocks("without-django/http.md", "sh")
+    _, submit, read_state, _, read_result, _ = blocks("without-django/http.md", "sh")
     _, _, worker, _ = blocks("without-django/python.md", "python")
 
     assert shell.bash(submit + read_state).stdout == "READY\n"

@@ -7,18 +7,21 @@ assignment or one that a later Python adds, makes the answer unknown.
 import builtins
 import dis
 import inspect
+import types
 from collections import ChainMap
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from types import FunctionType, MethodType
-from typing import NamedTuple
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
 
 UNKNOWN = object()  # a value that only running the function would give
 _NULL = object()  # the interpreter's placeholder next to a callee
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST")
 _CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
-_COMPUTING = ("LOAD_CONST", "LOAD_SMALL_INT", "BUILD_", "BINARY_", "FORMAT_", "CONVERT_", "LIST_", "DICT_", "CALL_INTR")
+_CONSTANTS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
+_COMPUTING = (*_CONSTANTS, "BUILD_", "BINARY_", "FORMAT_", "CONVERT_", "LIST_", "DICT_", "CALL_INTR")
 _WITHOUT_VALUE = ("RESUME", "NOP", "EXTENDED_ARG", "COPY_FREE_VARS", "PRECALL", "POP_TOP")
 
 
@@ -50,7 +53,7 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
             return None if function.__code__.co_exceptiontable else calls
         if name.startswith(_LOADS):
             names = step.argval if isinstance(step.argval, tuple) else [step.argval]
-            stack += [_NULL] * (growth - len(names)) + [variables.get(one, UNKNOWN) for one in names]
+            stack += [_NULL] * (growth - len(names)) + [_imported(variables.get(one, UNKNOWN)) for one in names]
         elif name == "PUSH_NULL":
             stack.append(_NULL)
         elif name in ("LOAD_ATTR", "LOAD_METHOD"):
@@ -73,7 +76,24 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
 
 def value_of(found: object) -> object:
     """Look up an Attribute without running a property. Unlike `isinstance`, `type` does not load a lazy object."""
-    return inspect.getattr_static(found.owner, found.name, UNKNOWN) if type(found) is Attribute else found
+    if type(found) is not Attribute:
+        return found
+    value = inspect.getattr_static(found.owner, found.name, UNKNOWN)
+    if _LAZY_IMPORT and value is UNKNOWN and type(found.owner) is ModuleType and "__getattr__" not in vars(found.owner):
+        return _loaded(partial(getattr, found.owner, found.name))  # `lazy import a.b` leaves no placeholder in `a`.
+    return _imported(value)
+
+
+def _imported(value: Any) -> object:
+    """The name in a `lazy import` holds a placeholder until its first use."""
+    return _loaded(value.resolve) if type(value) is _LAZY_IMPORT else value
+
+
+def _loaded(load: Callable[[], object]) -> object:
+    try:
+        return load()
+    except Exception:  # The callback raises this again when it runs, and is reported then.
+        return UNKNOWN
 
 
 def _variables(function: FunctionType, *, with_defaults: bool) -> Mapping[str, object]:

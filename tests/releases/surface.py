@@ -24,9 +24,7 @@ from typing import Any
 
 Entry = tuple[str, Iterable[str]]
 
-# Every name in the `__all__` of these packages is public.
-PACKAGES = ("orbit_sdk", "orbit_sdk.app", "orbit_sdk.models", "orbit_sdk.testing", "orbit_sdk.worker")
-# Names that the documentation uses and no package exports. A release is recorded with those that it has.
+# Names that the documentation uses and no module exports. A release is recorded with those that it has.
 DOCUMENTED = {
     "orbit_sdk.contrib.celery": ["Unsupported"],
     "orbit_sdk.contrib.django": ["OrbitBackend", "Task", "TaskContext", "TaskResult", "task"],
@@ -63,8 +61,7 @@ def main() -> None:
 
 
 def python_names() -> Iterator[Entry]:
-    exported = {package: getattr(importlib.import_module(package), "__all__", []) for package in PACKAGES}
-    for module_name, names in [*exported.items(), *DOCUMENTED.items()]:
+    for module_name, names in [*exports(), *DOCUMENTED.items()]:
         if importlib.util.find_spec(module_name) is None:
             continue
         module = importlib.import_module(module_name)
@@ -76,6 +73,14 @@ def python_names() -> Iterator[Entry]:
                 yield from class_members(name, value)
             elif callable(value):
                 yield f"call {name}", parameters(value)
+
+
+def exports() -> Iterator[Entry]:
+    """Every name in the `__all__` of any of the SDK's modules is public."""
+    for path in sorted(Path("sdk/orbit_sdk").rglob("*.py")):
+        if re.search(r"^__all__\b", path.read_text(), re.MULTILINE):
+            name = ".".join(path.with_suffix("").parts[1:]).removesuffix(".__init__")
+            yield name, importlib.import_module(name).__all__
 
 
 def class_members(name: str, cls: type) -> Iterator[Entry]:

@@ -31,7 +31,7 @@ class ExtensibleWorker(Worker):
                 raise ConfigError(f"a worker has at most {HELLO_QUEUES_MAX} queues")
             self.queue_ids = [*self.queue_ids, queue_id]
         profile = self._profile()
-        self._call_soon(lambda runtime: runtime.intake.announce(profile))
+        self._call_soon(lambda runtime: runtime.announce(profile))
 
     def use_pool(self, version: str, options: PoolOptions) -> None:
         """Give the handlers of this version their own child processes."""

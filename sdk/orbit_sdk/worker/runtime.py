@@ -174,6 +174,33 @@ class Runtime:
     def child_pids(self) -> list[int]:
         return self._pools.pids()
 
+    # -- Controls, which must be called in the event loop
+
+    def stop(self) -> None:
+        """Drain and exit. A second call exits immediately."""
+        self.shutdown.stop()
+
+    def drain(self) -> None:
+        """Like the first `stop`, however often it is called."""
+        self.shutdown.drain()
+
+    @property
+    def drain_ends_at(self) -> float | None:
+        """When the drain times out, on the clock of leases. None before a drain."""
+        return self.shutdown.drain_ends_at
+
+    @drain_ends_at.setter
+    def drain_ends_at(self, value: float | None) -> None:
+        self.shutdown.drain_ends_at = value
+
+    def pause(self, paused: bool) -> None:
+        """Stop or resume taking new tasks."""
+        self.intake.pause(paused)
+
+    def announce(self, profile: Profile) -> None:
+        """Reconnect with other queues or handlers."""
+        self.intake.announce(profile)
+
     # -- Tasks and callbacks in the event loop
 
     async def _tick(self) -> None:

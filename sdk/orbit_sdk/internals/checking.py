@@ -7,13 +7,14 @@ import logging
 import pkgutil
 import sys
 from collections.abc import Callable, Iterable
+from importlib import metadata
 from typing import Any, NamedTuple
 
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.version import VERSION
 
 _log = logging.getLogger("orbit_sdk.internals")
-_ADVICE = "Upgrade orbit-sdk, or go back to a version that it supports."
+ADVICE = "Upgrade orbit-sdk, or go back to a version that it supports."
 
 
 class Names(NamedTuple):
@@ -24,18 +25,23 @@ class Names(NamedTuple):
 
 def require(table: Iterable[Names]) -> None:
     """For names without which this process cannot work. Raises ConfigError."""
-    if problems := _problems(table):
-        raise ConfigError(f"orbit-sdk {VERSION} cannot start: {problems}. {_ADVICE}")
+    if problems := "; ".join(problems_in(table)):
+        raise ConfigError(f"orbit-sdk {VERSION} cannot start: {problems}. {ADVICE}")
 
 
 def expect(table: Iterable[Names]) -> None:
     """For names that this process may never use. Logs a warning."""
-    if problems := _problems(table):
-        _log.warning("Parts of orbit-sdk %s may fail: %s. %s", VERSION, problems, _ADVICE)
+    warn("; ".join(problems_in(table)))
 
 
-def _problems(table: Iterable[Names]) -> str:
-    return "; ".join(f"{_library_of(names.owner)} lacks {lack}" for names in table if (lack := _missing(names)))
+def warn(problems: str | None) -> None:
+    if problems:
+        _log.warning("Parts of orbit-sdk %s may fail: %s. %s", VERSION, problems, ADVICE)
+
+
+def problems_in(table: Iterable[Names]) -> list[str]:
+    """Each names a library, its version and what it lacks."""
+    return [f"{_library_of(names.owner)} lacks {lack}" for names in table if (lack := _missing(names))]
 
 
 def _missing(names: Names) -> str:
@@ -53,4 +59,7 @@ def _library_of(owner: str) -> str:
     package = owner.replace(":", ".").partition(".")[0]
     if package in sys.stdlib_module_names:
         return f"Python {sys.version.split()[0]}"
-    return f"{package} {getattr(sys.modules.get(package), '__version__', '(version unknown)')}"
+    try:
+        return f"{package} {metadata.version(package)}"  # PyMySQL's `__version__` imitates that of mysqlclient.
+    except metadata.PackageNotFoundError:
+        return f"{package} (version unknown)"

@@ -3,6 +3,10 @@
 from collections.abc import Callable
 from typing import Any
 
+from orbit_sdk.internals.checking import Names
+
+NAMES = (Names("psycopg_pool:ConnectionPool", ("_check",), lambda kind: kind(open=False, name="orbit-check")),)
+
 
 def health_check_of(pool: object) -> Callable[[Any], None] | None:
     return getattr(pool, "_check", None)

@@ -2,6 +2,10 @@
 
 from typing import Any
 
+from orbit_sdk.internals.checking import Names
+
+NAMES = (Names("pymysql.connections:Connection", ("_sock",), lambda kind: kind(defer_connect=True)),)
+
 
 def owner_of_descriptor(session: object) -> Any:
     """PyMySQL's socket. The sessions of other drivers have `fileno()` themselves."""

@@ -2,16 +2,18 @@
 
 import atexit
 import logging
+import sys
 import threading
 import weakref
 from collections.abc import Callable
-from multiprocessing import popen_fork, process, resource_tracker, util
+from multiprocessing import process, resource_tracker, util
 from typing import TypeVar
 
 from orbit_sdk.internals.checking import Names
 
 T = TypeVar("T")
 
+NEWEST_TESTED = (3, 15)
 FORK_NAMES = (
     Names("multiprocessing.process", ("_children",)),
     Names("multiprocessing.util", ("_finalizer_registry", "_run_after_forkers", "Finalize")),
@@ -20,12 +22,23 @@ FORK_NAMES = (
 WORKER_NAMES = (
     Names("atexit", ("_clear", "_run_exitfuncs")),
     Names("logging:root.manager", ("loggerDict",)),
-    Names("multiprocessing.popen_fork", ("Popen",)),
     Names("multiprocessing.resource_tracker", ("ensure_running",)),
     Names("multiprocessing.util", ("_exit_function",)),
     Names("threading", ("_register_atexit", "_shutdown")),
     Names("weakref:WeakSet", ("data",), lambda kind: kind()),
+    *(() if sys.platform == "win32" else (Names("multiprocessing.popen_fork", ("Popen",)),)),
 )
+
+
+def untested_version() -> str | None:
+    """A warning for a Python whose bytecode and frames may differ in ways that no missing name reveals."""
+    if sys.implementation.name == "cpython" and sys.version_info[:2] <= NEWEST_TESTED:
+        return None
+    running, newest = (".".join(map(str, version)) for version in (sys.version_info[:2], NEWEST_TESTED))
+    return (
+        f"Python {running} ({sys.implementation.name}) is untested, so a crash could lose the tasks that an atomic "
+        f"task enqueues with on_commit. The newest tested version is CPython {newest}"
+    )
 
 
 # -- Starting a child
@@ -50,6 +63,8 @@ def run_fork_handlers() -> None:
 
 def child_handle_class() -> type:
     """Its instances have the `pid` and the `returncode` of a child of `multiprocessing`."""
+    from multiprocessing import popen_fork  # Windows cannot import it.
+
     return popen_fork.Popen
 
 

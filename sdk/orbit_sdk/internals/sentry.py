@@ -1,7 +1,17 @@
-"""The private option of Sentry's SDK, which only some versions have."""
+"""What Orbit needs of Sentry's SDK. Without it, the arguments of sensitive tasks reach Sentry unmasked."""
 
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any
+
+from orbit_sdk.internals.checking import Names
+
+# Every supported version has these options. It has the other hooks only if it sends their kinds of data.
+_HOOKS = ("before_breadcrumb", "before_send")
+NAMES = (
+    Names("sentry_sdk:get_client", ("is_active", "options"), lambda get_client: get_client()),
+    Names("sentry_sdk.consts:DEFAULT_OPTIONS", _HOOKS, lambda options: SimpleNamespace(**options)),
+)
 
 
 def configured_hook(options: Mapping[str, Any], name: str) -> Any:

@@ -18,8 +18,8 @@ from orbit_sdk.credentials import Credentials, UnknownQueue
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, UnverifiableResponse
-from orbit_sdk.internals import asgiref, python
-from orbit_sdk.internals.checking import expect
+from orbit_sdk.internals import asgiref, optional, python
+from orbit_sdk.internals.checking import expect, warn
 from orbit_sdk.internals.django import check_django
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
 from orbit_sdk.shared.stop_signals import stop_signals
@@ -237,7 +237,7 @@ class Worker:
                 return await self._runtime.run()
         finally:
             self._left_stuck_handlers = self._runtime.has_stuck_handlers
-            self._drain_ends_at = self._runtime.shutdown.drain_ends_at or 0.0
+            self._drain_ends_at = self._runtime.drain_ends_at or 0.0
             self._runtime = None
             if self.background:
                 await asyncio.to_thread(jobs.close)
@@ -270,11 +270,11 @@ class Worker:
 
     def stop(self) -> None:
         """Start draining. A second call stops immediately. Safe to call from any thread or a signal handler."""
-        self._call_soon(lambda runtime: runtime.shutdown.stop())
+        self._call_soon(Runtime.stop)
 
     def drain(self) -> None:
         """Start draining. Unlike `stop`, this never cuts a drain short. Safe to call from any thread."""
-        self._call_soon(lambda runtime: runtime.shutdown.drain())
+        self._call_soon(Runtime.drain)
 
     def close(self) -> int:
         """Drain, wait for the background thread, and return the number of attempts left unfinished.
@@ -299,11 +299,11 @@ class Worker:
 
     def pause(self) -> None:
         """Stop taking new tasks. Running tasks continue."""
-        self._call_soon(lambda runtime: runtime.intake.pause(True))
+        self._call_soon(lambda runtime: runtime.pause(True))
 
     def resume(self) -> None:
         """Take new tasks again after `pause`."""
-        self._call_soon(lambda runtime: runtime.intake.pause(False))
+        self._call_soon(lambda runtime: runtime.pause(False))
 
     @property
     def drain_timeout(self) -> float:
@@ -412,7 +412,9 @@ def _look_up(credentials: Credentials, queue: str) -> str:
 
 
 def _check_libraries() -> None:
+    warn(python.untested_version())
     expect(python.WORKER_NAMES)
+    expect(optional.names_in_use())
     if is_in_a_django_project():
         check_django()
         expect(asgiref.NAMES)

@@ -30,6 +30,10 @@ from orbit_sdk.internals import asgiref, checking, python
 check_worker()
 checking.require(asgiref.NAMES + python.FORK_NAMES + python.WORKER_NAMES)
 """
+SYSTEM_CHECKS = """
+from django.core.management import call_command
+call_command("check", tags=["compatibility"])
+"""
 REMOVALS = """
 from celery.app import trace
 from django.core.management import BaseCommand
@@ -45,10 +49,11 @@ def run(program):
 
 @pytest.mark.smoke
 def test_the_installed_libraries_have_every_name():
-    ended = run(WEB_PROCESS + WORKER_CHECKS)
+    ended = run(WEB_PROCESS + WORKER_CHECKS + SYSTEM_CHECKS)
 
     assert ended.returncode == 0, ended.stderr
     assert " lacks " not in ended.stderr
+    assert "no issues" in ended.stdout
 
 
 def test_a_web_process_starts_without_the_names_that_stop_a_worker():
@@ -62,6 +67,17 @@ def test_a_web_process_starts_without_the_names_that_stop_a_worker():
     assert f"may fail: celery {celery.__version__} lacks celery.app.trace.LOG_RECEIVED." in ended.stderr
     needed = "celery.app.trace.setup_worker_optimizations"
     assert f"cannot start: celery {celery.__version__} lacks {needed}." in ended.stderr
+
+
+def test_check_warns_about_a_celery_that_would_stop_every_worker():
+    later = "celery.VERSION, celery.__version__ = (6, 0, 0), '6.0.0'"
+
+    ended = run(REMOVALS + WEB_PROCESS + later + SYSTEM_CHECKS)
+
+    assert ended.returncode == 0, ended.stderr
+    warning = "(orbit_celery.W010) Workers may fail: celery"
+    assert f"{warning} {celery.__version__} lacks celery.app.trace.setup_worker_optimizations." in ended.stderr
+    assert f"{warning} 6.0.0 is outside the supported range" in ended.stderr
 
 
 def test_no_template_is_forked_if_its_children_could_not_start(monkeypatch):

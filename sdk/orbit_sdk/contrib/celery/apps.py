@@ -4,7 +4,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from django.apps import AppConfig, apps
-from django.core.checks import register
+from django.core.checks import Tags, register
 from django.core.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ class OrbitCeleryConfig(AppConfig):
         internals.check_project()
         transactions.install()
         register(checks.check_celery)
+        register(checks.check_libraries, Tags.compatibility)
 
     def orbit_library(self, alias: str) -> "TaskLibrary | None":
         from orbit_sdk.contrib.celery.project import orbit_backend

@@ -15,7 +15,7 @@ from django.db import connections, router
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.ignored_settings import check_ignored
 from orbit_sdk.contrib.celery.installation import BACKEND_ADVICE, CONTROL
-from orbit_sdk.contrib.celery.internals import all_apps
+from orbit_sdk.contrib.celery.internals import all_apps, library_problems
 from orbit_sdk.contrib.celery.options import NAMES, options_of
 from orbit_sdk.contrib.celery.package_checks import check_packages
 from orbit_sdk.contrib.celery.project import (
@@ -36,6 +36,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.internals.checking import ADVICE
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.submission_rules import check_submission
 
@@ -68,6 +69,11 @@ def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield message
     if problem := unclear_choice(app, all_apps()):  # Importing the tasks may have created more apps.
         yield Warning(problem, hint=CHOICE_ADVICE, id="orbit_celery.W007")
+
+
+def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    for problem in library_problems():
+        yield Warning(f"Workers may fail: {problem}.", hint=ADVICE, id="orbit_celery.W010")
 
 
 def _other_broker(app: Celery) -> CheckMessage:

@@ -1,13 +1,13 @@
 """Answers Celery's remote control commands from the project's database."""
 
 import signal
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
 from celery import Celery
 from celery.app.control import Control
-from celery.platforms import signals
 from kombu import Connection
 from kombu.matcher import match
 
@@ -110,10 +110,16 @@ def _stamps_in(headers: object) -> Mapping[str, Any]:
 
 
 def _signal_number(given: str | int) -> int:
-    number = int(signals.signum(given))
-    if number not in (signal.SIGTERM, signal.SIGKILL, signal.SIGUSR1):
-        raise unsupported(f"revoke() with the signal {given}", "Use SIGTERM, SIGKILL or SIGUSR1")
-    return number
+    """The signal is for the worker's system. POSIX fixes the numbers of SIGTERM and SIGKILL, but not of SIGUSR1."""
+    numbers = {"SIGTERM": 15, "SIGKILL": 9}
+    if sys.platform != "win32":
+        numbers["SIGUSR1"] = int(signal.SIGUSR1)
+    for name, number in numbers.items():
+        if given in (number, name, name.removeprefix("SIG")):
+            return number
+    if sys.platform == "win32":
+        raise unsupported(f"revoke() with the signal {given} on Windows", "Use SIGTERM or SIGKILL")
+    raise unsupported(f"revoke() with the signal {given}", "Use SIGTERM, SIGKILL or SIGUSR1")
 
 
 def _refuse(command: str) -> NoReturn:

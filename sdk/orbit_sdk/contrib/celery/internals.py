@@ -11,6 +11,7 @@ from functools import cache, cached_property, partial
 from typing import Any
 
 import billiard
+import celery
 from celery import Celery, Task, _state
 from celery.app import annotations, trace
 from celery.app.task import Context
@@ -21,7 +22,7 @@ from celery.worker.request import Request
 from kombu import Connection, pools
 from kombu.resource import Resource
 
-from orbit_sdk.internals.checking import Names, expect, require
+from orbit_sdk.internals.checking import Names, expect, problems_in, require
 from orbit_sdk.internals.python import members_of
 
 Around = Callable[[Callable[[], Any]], Any]  # gets a call, and makes it or replaces it
@@ -47,6 +48,7 @@ _WORKER_NAMES = (
 )
 # `Controller` overrides or calls these.
 _WORKER_HOOKS = ("Blueprint", "install_platform_tweaks", "on_before_init", "on_close", "on_consumer_ready", "on_start")
+_WORKER_CLASS = Names("celery.apps.worker:Worker", _WORKER_HOOKS)
 _OTHER_NAMES = (
     Names("celery._state", ("_get_current_app",)),
     Names("celery.app.annotations", ("_first_match", "_first_match_any")),
@@ -64,16 +66,28 @@ _OTHER_NAMES = (
 
 
 def check_project() -> None:
-    """It looks at one of the project's apps, because creating an app has side effects."""
-    expect(_OTHER_NAMES)
-    if apps := all_apps():
-        expect([Names("celery.app.base:Celery", ("_fixups", "_tasks"), lambda kind: apps[0])])
+    expect(_project_names())
 
 
 def check_worker() -> None:
     """Raises ConfigError."""
     require(_WORKER_NAMES)
-    expect([Names("celery.apps.worker:Worker", _WORKER_HOOKS)])
+    expect([_WORKER_CLASS])
+
+
+def library_problems() -> list[str]:
+    """For the system check. pip enforces the range of versions only if the SDK is installed with its extra."""
+    problems = problems_in([*_project_names(), *_WORKER_NAMES, _WORKER_CLASS])
+    if not (5, 3, 6) <= celery.VERSION[:3] < (6,):
+        problems.append(f"celery {celery.__version__} is outside the supported range, >=5.3.6,<6")
+    return problems
+
+
+def _project_names() -> Iterator[Names]:
+    """It looks at one of the project's apps, because creating an app has side effects."""
+    yield from _OTHER_NAMES
+    if apps := all_apps():
+        yield Names("celery.app.base:Celery", ("_fixups", "_tasks"), lambda kind: apps[0])
 
 
 # -- Apps

@@ -11,6 +11,7 @@ from urllib.parse import unquote
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 from django.urls import get_script_prefix, is_valid_path
 
@@ -25,6 +26,8 @@ from orbit_sdk.contrib.django.destinations import main_policy
 from orbit_sdk.contrib.django.mounts import mounts
 from orbit_sdk.contrib.django.outbox_checks import check_tenant_apps, check_unread_outboxes
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.internals import asgiref, django, optional, python
+from orbit_sdk.internals.checking import ADVICE, problems_in
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.settled import SIGNATURE_WARNING, can_follow, signature_of
@@ -68,6 +71,20 @@ def check_celery_app(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     url = os.environ.get(name) or getattr(settings, name, None) or getattr(settings, "BROKER_URL", None)
     if str(url).startswith("orbit://") and not apps.is_installed(app):
         yield Error(f"Celery's broker orbit:// needs {app!r} in INSTALLED_APPS.", id="orbit_sdk.E004")
+
+
+@register(Tags.compatibility)
+def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Also check what only a worker uses, so that the problem shows before a deployment."""
+    if untested := python.untested_version():
+        yield Warning(f"{untested}.", hint=ADVICE, id="orbit_sdk.W040")
+    names = [*python.WORKER_NAMES, *python.FORK_NAMES, *django.NAMES, *asgiref.NAMES, *optional.names_in_use()]
+    with suppress(ImproperlyConfigured):  # A project that only uses the outbox needs no tasks library.
+        from orbit_sdk.contrib.django.compat import package
+
+        names += django.task_names(package)
+    for problem in problems_in(names):
+        yield Warning(f"{problem}, which Orbit needs to work safely.", hint=ADVICE, id="orbit_sdk.W041")
 
 
 @register(deploy=True)

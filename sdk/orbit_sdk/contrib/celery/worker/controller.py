@@ -19,6 +19,7 @@ from kombu.asynchronous.timer import Timer
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
 from orbit_sdk.contrib.celery.messages import VERSION
 from orbit_sdk.contrib.celery.project import all_tasks
@@ -57,6 +58,8 @@ class Controller(CeleryWorker):
     heartbeat_seconds = 5.0
 
     def __init__(self, app: Celery, **options: Any) -> None:
+        if sys.platform == "win32":  # Time limits, termination and cold shutdowns need POSIX signals.
+            raise unsupported("workers for Celery tasks on Windows", "Run the worker in WSL 2 or a container")
         internals.check_worker()
         self.timer = Timer()
         self.shutdown = Shutdown()
@@ -97,7 +100,7 @@ class Controller(CeleryWorker):
             yield
 
     def start_processes(self, stack: ExitStack) -> None:
-        can_fork = sys.platform not in ("darwin", "win32")  # The libraries of macOS do not survive a fork.
+        can_fork = sys.platform != "darwin"  # The libraries of macOS do not survive a fork.
         if self.has_children and can_fork and getattr(self, "pool_start_method", "fork") == "fork":
             signals.worker_before_create_process.send(sender=self)
             close_before_fork()

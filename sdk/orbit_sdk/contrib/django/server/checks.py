@@ -2,15 +2,22 @@
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from django.conf import settings
-from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.checks import CheckMessage, Error, Tags, Warning, register
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import DatabaseInMemory
 from orbit_sdk.contrib.django.server.discovery import own_url
-from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, invalid_settings, server_version
+from orbit_sdk.contrib.django.server.installed import (
+    ServerNotInstalled,
+    invalid_settings,
+    library_problem,
+    require_platform,
+    server_version,
+)
 from orbit_sdk.contrib.django.server.options import WEAK_KEY, NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.version import VERSION
@@ -38,6 +45,22 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             yield from _check_server(place, node)
 
 
+@register(Tags.compatibility, deploy=True)
+def check_server_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Only for deployments, because importing the server's libraries would delay every management command."""
+    for alias, backend in orbit_backends().items():
+        with suppress(ConfigError):  # `check_nodes` reports these, and a server of another version.
+            require_platform()
+            node = node_options(backend.options)
+            if node and node.is_embedded and _version_of(node) == VERSION and (problem := library_problem(node)):
+                message = f"TASKS[{alias!r}]: the server cannot start with the installed libraries. {problem}"
+                yield Warning(message, id="orbit_sdk.W042")
+
+
+def _version_of(node: NodeOptions) -> str:
+    return server_version(node.python) if node.python else VERSION
+
+
 def _is_development() -> bool:
     """Django's test runner turns DEBUG off, but not in the settings module."""
     module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
@@ -46,8 +69,9 @@ def _is_development() -> bool:
 
 def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:
     try:
+        require_platform()
         problems = invalid_settings(node)
-        version = server_version(node.python) if node.python else VERSION
+        version = _version_of(node)
     except ServerNotInstalled as error:
         yield Warning(f"{place}: {error}", hint="Only `manage.py orbit` needs the server.", id="orbit_sdk.W021")
         return

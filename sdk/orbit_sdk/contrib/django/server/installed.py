@@ -22,12 +22,19 @@ from orbit_sdk.errors import ConfigError
 # With -P, modules in the project's folder cannot shadow the server's dependencies.
 _SERVER = ("-P", "-m", "orbit_project.command")
 _VALIDATOR = ("-P", "-m", "orbit_project.config")
+_LIBRARY_CHECK = ("-P", "-c", "import orbit_project.serving.sockets.library_hooks as hooks; hooks.require_hooks()")
 _LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "[::1]")
 _WILDCARD_ADDRESSES = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (each with its loopback address)
 
 
 class ServerNotInstalled(ConfigError):
     """The Python environment that must run the server does not contain it."""
+
+
+def require_platform() -> None:
+    """Raises ServerNotInstalled."""
+    if sys.platform == "win32":
+        raise ServerNotInstalled("a node does not run on Windows; use WSL 2 or a container")
 
 
 def server_command(node: NodeOptions) -> list[str]:
@@ -57,7 +64,7 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
     own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
     return {
         "ORBIT_LOG_LEVEL": "WARNING",  # INFO logs every request, which would bury the worker's log.
-        **(isolated_environment() if node.python else inherited_environment() | _import_path()),
+        **_python_environment(node),
         **node.server_settings,
         "ORBIT_DEBUG": "0",
         "ORBIT_DATABASE_URL": node.database_url or derived_url(),
@@ -73,6 +80,15 @@ def invalid_settings(node: NodeOptions) -> list[str]:
     command = [_python(node), *_VALIDATOR]
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
     return done.stderr.splitlines() if done.returncode else []
+
+
+def library_problem(node: NodeOptions) -> str | None:
+    """Why the server would refuse to start with the libraries in its environment. Raises ServerNotInstalled."""
+    command, environ = [_python(node), *_LIBRARY_CHECK], _python_environment(node)
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
+    if done.returncode == 0:
+        return None
+    return done.stderr.strip().rpartition("\n")[2] or f"Importing them ended with status {done.returncode}."
 
 
 def predates_heartbeats() -> bool:
@@ -115,6 +131,10 @@ def _python(node: NodeOptions) -> str:
     server_version(node.python)
     # With the directory resolved, a running node keeps its files when `orbit_install` activates others.
     return str(node.python.parent.resolve() / node.python.name)
+
+
+def _python_environment(node: NodeOptions) -> dict[str, str]:
+    return isolated_environment() if node.python else inherited_environment() | _import_path()
 
 
 def _import_path() -> dict[str, str]:

@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -42,8 +41,7 @@ def production_node(
     if node is None:
         yield
         return
-    if sys.platform == "win32":
-        raise ConfigError("a node does not run on Windows; use WSL 2 or a container")
+    installed.require_platform()
     server = installed.server_command(node)
     discovery.require_table()
     if node.is_derived:

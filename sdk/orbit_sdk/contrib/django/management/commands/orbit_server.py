@@ -12,7 +12,7 @@ from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.development import DevelopmentNode
-from orbit_sdk.contrib.django.server.installed import server_command, server_environment
+from orbit_sdk.contrib.django.server.installed import require_platform, server_command, server_environment
 from orbit_sdk.contrib.django.server.options import node_options, project_folder
 from orbit_sdk.errors import ConfigError
 
@@ -30,6 +30,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, backend: str, server_arguments: list[str], **options: Any) -> None:
         try:
+            require_platform()
             server, environ = _server_command(backend, server_arguments)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None

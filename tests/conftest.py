@@ -2,6 +2,7 @@
 
 import gc
 import signal
+from collections.abc import Generator
 
 import hypothesis
 import pytest
@@ -9,6 +10,7 @@ from django.urls import clear_script_prefix
 from django.utils import timezone, translation
 
 from tests.support import engine, selection
+from tests.support.python import HAS_MYSQL_DRIVER
 
 # A machine that is busy with other tests makes no property false.
 hypothesis.settings.register_profile("orbit", deadline=None)
@@ -26,6 +28,15 @@ pytest_plugins = ["tests.support.fixtures"]
 def pytest_report_header() -> str:
     where = "a file of its own" if engine.chosen_engine() == engine.SQLITE else str(engine.database_server())
     return f"orbit: engine {engine.chosen_engine()} ({where})"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """The extra `dev` has no MySQL driver, and one module that fails to import would stop the whole run."""
+    report = yield
+    if not HAS_MYSQL_DRIVER and report.failed and "No module named 'MySQLdb'" in report.longreprtext:
+        report.outcome, report.longrepr = "skipped", (report.nodeid, 1, "needs the extra `mysql`")
+    return report
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

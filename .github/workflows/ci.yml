@@ -29,6 +29,12 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 22
+      - name: Install micromamba, with which the tests get the newest Python
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
       - name: Prepare Debian's Python and git
         run: |
           apt-get update

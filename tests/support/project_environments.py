@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 REQUIREMENTS = ROOT / "requirements" / "projects"
 FOLDER = ROOT / "var" / "projects"
 SERVER_REQUIREMENTS = ROOT / "requirements" / "django"
-DJANGO_6_PYTHON, NEWEST_PYTHON = "3.12", "3.14"
+DJANGO_6_PYTHON, SDK_PYTHON, NEWEST_PYTHON = "3.12", "3.14", "3.15"
 _INSTALL = ("-m", "pip", "install", "--no-input", "--disable-pip-version-check", "--no-deps", "--no-compile")
 _IS_SUITABLE = "import ensurepip, sqlite3, ssl, sys; sys.exit(sys.version_info < ({}, {}))"
 
@@ -67,10 +67,10 @@ def server_python(django_version: str) -> Path:
     return python
 
 
-def newest_python() -> Path:
-    """Return a Python of the version NEWEST_PYTHON that runs the SDK's tests. Raises EnvironmentUnavailable."""
+def sdk_python() -> Path:
+    """Return a Python of the version SDK_PYTHON that runs the SDK's tests. Raises EnvironmentUnavailable."""
     groups = [ROOT / "requirements" / f"{group}.txt" for group in TEST_GROUPS]
-    python = environment(FOLDER / f"sdk-{NEWEST_PYTHON}", groups, base_python(NEWEST_PYTHON))
+    python = environment(FOLDER / f"sdk-{SDK_PYTHON}", groups, base_python(SDK_PYTHON))
     (_site_packages(python) / "sdk.pth").write_text(f"{SDK}\n")
     return python
 
@@ -135,7 +135,7 @@ def base_python(version: str) -> Path:
 
 
 def _installed_pythons() -> Iterator[Path]:
-    on_path = (shutil.which(name) for name in ("python3.12", "python3.13", "python3.14", "python3"))
+    on_path = (shutil.which(name) for name in ("python3.12", "python3.13", "python3.14", "python3.15", "python3"))
     pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
     yield Path(sys.executable)
     yield from (Path(found) for found in on_path if found is not None)

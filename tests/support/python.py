@@ -6,6 +6,7 @@ program is started, a test uses `subprocess`.
 
 import atexit
 import functools
+import importlib.util
 import multiprocessing
 import os
 import re
@@ -24,13 +25,14 @@ MANAGE = str(Path(__file__).resolve().parents[2] / "manage.py")
 LIBRARIES, ORBIT = "tests.support.preload.libraries", "tests.support.preload.orbit"
 # Libraries read variables when they are imported, so the imported Orbit serves only an environment of these.
 PLAIN_VARIABLE = re.compile(r"ORBIT_\w+|PATH|HOME|TMPDIR|LANG|PYTHONUNBUFFERED")
+HAS_MYSQL_DRIVER = importlib.util.find_spec("MySQLdb") is not None
 _starting = threading.Lock()
 
 
 @functools.cache
 def _fork_server(preload: str) -> forkserver.ForkServer:
     server = forkserver.ForkServer()
-    server.set_forkserver_preload([preload])
+    server.set_forkserver_preload([preload] if HAS_MYSQL_DRIVER else [])  # Both modules import the driver.
     return server
 
 

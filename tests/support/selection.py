@@ -1,4 +1,4 @@
-"""Decides on which engines a test runs, and whether `make test` leaves it to `make test-all`."""
+"""Decides on which engines a test runs, and whether `make test` or CI leaves it to `make test-all`."""
 
 from collections.abc import Mapping, Set
 
@@ -23,6 +23,17 @@ ABOVE_THE_DOMAIN = tuple(
         *("tasks_app/api/", "tasks_app/management/"),
     )
 )
+# The slow tests above the domain that CI runs on each of their engines.
+REPEATED_IN_CI = (
+    # One workflow, with a server and a worker.
+    "tests/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
+    # Stored data: upgrades, migrations, copies and restores.
+    "tests/releases/",
+    *(f"tests/orbit_project/test_{name}.py" for name in ("migrate", "migration_rendering", "database_copies")),
+    "tests/sdk/contrib/django/test_restore.py",
+    # It skips itself unless the project uses SQLite.
+    "tests/sdk/contrib/celery/test_surroundings.py::test_async_code_that_is_locked_out_by_its_test_case_gets_advice",
+)
 # The markers of every test. It is set only if pytest was given no paths.
 WHOLE_SUITE = pytest.StashKey[dict[str, set[str]]]()
 
@@ -37,6 +48,8 @@ def mark(items: list[pytest.Item], engine: str) -> None:
             item.add_marker("other_engine")
         elif not is_quick(item.nodeid, markers, engine):
             item.add_marker("extended")
+            if is_slow_repeat(item.nodeid, markers, engine):
+                item.add_marker("slow_repeat")
     if items and items[0].config.args_source is pytest.Config.ArgsSource.TESTPATHS:
         items[0].config.stash[WHOLE_SUITE] = tests
 
@@ -60,6 +73,13 @@ def is_quick(test: str, markers: Set[str], engine: str) -> bool:
     if "main_job" in markers and "slow" not in markers and _is_of_domain(test, markers):
         return True
     return "smoke" in markers and engine == (POSTGRESQL if POSTGRESQL in engines_of(test, markers) else SQLITE)
+
+
+def is_slow_repeat(test: str, markers: Set[str], engine: str) -> bool:
+    """Whether CI leaves a test out on this engine, because it starts slow processes and also runs on PostgreSQL."""
+    is_repeat = engine != POSTGRESQL and POSTGRESQL in engines_of(test, markers)
+    is_kept = _is_of_domain(test, markers) or test.startswith(REPEATED_IN_CI)
+    return is_repeat and "slow" in markers and not is_kept
 
 
 def areas_without_quick_test(tests: Mapping[str, Set[str]]) -> list[str]:

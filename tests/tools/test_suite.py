@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.support.project_environments import django_versions
-from tests.support.selection import WHOLE_SUITE, areas_without_quick_test, engines_of
+from tests.support.selection import REPEATED_IN_CI, WHOLE_SUITE, areas_without_quick_test, engines_of, is_slow_repeat
 from tools.suite import parts
 from tools.suite.__main__ import argument_parser, choose
 from tools.suite.runner import can_start
@@ -53,7 +53,36 @@ def test_fault_runs_wait_for_the_other_parts():
 def test_ci_runs_the_main_workflow_on_each_django():
     chosen = choose(*argument_parser().parse_known_args(["--all", "--rest"]))
 
-    assert {part.django or "5.2" for part in chosen} == set(django_versions())
+    *pinned, _newest = django_versions()  # The wheels are installed with the newest.
+    assert {part.django or "5.2" for part in chosen} == set(pinned)
+    assert any(part.has_wheels and part.paths == parts.WORKFLOW_TESTS for part in chosen)
+
+
+@pytest.mark.parametrize(
+    ("folder", "markers", "engines"),
+    [
+        ("faults", "processes each_engine slow", "postgresql"),
+        ("sdk", "database server_only slow", "postgresql"),
+        ("faults", "processes each_engine", "mysql postgresql sqlite"),
+        ("releases", "processes each_engine slow", "mysql postgresql sqlite"),
+        ("tasks_app/domain", "database slow", "mysql postgresql sqlite"),
+        ("faults", "processes mariadb_only slow", "mysql"),
+        ("faults", "processes sqlite_only slow", "sqlite"),
+        ("sdk", "slow", "sqlite"),
+    ],
+)
+def test_ci_leaves_out_only_repeats_of_slow_process_tests(folder, markers, engines):
+    test = f"tests/{folder}/test_a.py::test_b", set(markers.split())
+
+    assert sorted(engine for engine in engines_of(*test) if not is_slow_repeat(*test, engine)) == engines.split()
+
+
+def test_the_tests_that_ci_repeats_by_name_exist(pytestconfig):
+    if WHOLE_SUITE not in pytestconfig.stash:
+        pytest.skip("needs the whole suite to be collected")
+    tests = pytestconfig.stash[WHOLE_SUITE]
+
+    assert [name for name in REPEATED_IN_CI if not any(test.startswith(name) for test in tests)] == []
 
 
 @pytest.mark.smoke

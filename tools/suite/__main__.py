@@ -20,9 +20,9 @@ def main() -> int:
         return 0
     began = time.monotonic()
     chosen = choose(options, arguments)
-    if chromium() is None and any(part.title == parts.IN_A_BROWSER.title for part in chosen):
+    if chromium() is None and any(part.needs_browser for part in chosen):
         print("skipped: the browser tests, which need Chromium   (apt-get install chromium-headless-shell)")
-        chosen = [part for part in chosen if part.title != parts.IN_A_BROWSER.title]
+        chosen = [part for part in chosen if not part.needs_browser]
 
     results = [result for result in runner.run(chosen, arguments) if result.counts or result.has_failed]
     if not results:
@@ -42,7 +42,7 @@ def choose(options: argparse.Namespace, arguments: list[str]) -> list[Part]:
     elif names_tests:
         chosen = parts.WHOLE
     elif options.rest:
-        chosen = [*(part.narrowed("extended") for part in parts.CURRENT), *parts.ON_NEWER_DJANGO]
+        chosen = parts.REST_OF_CI
     elif options.all:
         chosen = [*parts.WHOLE, *matrix]
     else:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from tests.support.project_environments import NEWEST_PYTHON
+from tests.support.project_environments import SDK_PYTHON
 from tools.steps import ROOT
 
 POSTGRESQL, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
@@ -16,13 +16,18 @@ class Part:
     processes: int = 0  # with 0, pytest's own process runs the tests
     paths: tuple[str, ...] = ()
     django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
-    has_newest_python: bool = False
+    has_sdk_python: bool = False
+    has_wheels: bool = False  # runs outside the checkout, on what `tools.suite.wheels` installs
     has_projects: bool = False  # Its tests start programs in other environments.
     is_serial: bool = False  # runs alone, after the other parts
 
     @property
     def name(self) -> str:
         return f"{self.title} ({self.engine})"
+
+    @property
+    def needs_browser(self) -> bool:
+        return "tests/browser" in self.paths
 
     def narrowed(self, markers: str) -> "Part":
         return replace(self, selection=f"({self.selection}) and {markers}")
@@ -74,10 +79,24 @@ WORKFLOW_TESTS = (
     "tests/sdk/contrib/celery/test_guide.py",
     "tests/admin/test_replay_edits.py",
 )
-ON_NEWER_DJANGO = [
-    Part(f"workflow on Django {django}", POSTGRESQL, "smoke", paths=WORKFLOW_TESTS, django=django)
-    for django in ("6.0", "6.1")
+ON_DJANGO_6_0 = Part("workflow on Django 6.0", POSTGRESQL, "smoke", paths=WORKFLOW_TESTS, django="6.0")
+# The SDK's tests that depend on the version of Python.
+PYTHON_TESTS = (
+    "tests/sdk/contrib/django/atomic",
+    "tests/sdk/real/test_atomic_tasks.py::test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues",
+    "tests/sdk/test_lazy_annotations.py",
+)
+FROM_WHEELS = [
+    Part(f"wheels: {title}", engine, selection, paths=paths, has_wheels=True)
+    for title, engine, selection, paths in (
+        # The command that creates the example week is not packaged.
+        ("browser", POSTGRESQL, "browser", ("tests/browser", "--ignore=tests/browser/test_example_week.py")),
+        ("README and SDK", SQLITE, "", ("tests/test_readme.py", "tests/tools/installed_wheels.py", *PYTHON_TESTS)),
+        ("README", MYSQL, HERE, ("tests/test_readme.py",)),
+        ("workflow", POSTGRESQL, "smoke", WORKFLOW_TESTS),
+    )
 ]
+REST_OF_CI = [*(part.narrowed("extended and not slow_repeat") for part in CURRENT), *FROM_WHEELS, ON_DJANGO_6_0]
 
 # The tests that depend most on Django's ORM, schema editor and database backends.
 DATABASE_TESTS = tuple(
@@ -111,7 +130,8 @@ PROJECT_TESTS = tuple(
 CELERY_PROJECT_TESTS = tuple(path for path in PROJECT_TESTS if "/celery/" in path)
 DJANGO_PROJECT_TESTS = tuple(path for path in PROJECT_TESTS if path not in CELERY_PROJECT_TESTS)
 DJANGO_MATRIX = {
-    "workflow": ON_NEWER_DJANGO,
+    "wheels": FROM_WHEELS,
+    "workflow": [ON_DJANGO_6_0],
     "projects": [
         # These tests start PostgreSQL themselves, so that one run has all three engines.
         Part("Django projects", MYSQL, "", 2, DJANGO_PROJECT_TESTS, has_projects=True),
@@ -122,12 +142,12 @@ DJANGO_MATRIX = {
     ],
     "sdk": [
         Part(
-            f"SDK on Python {NEWEST_PYTHON}",
+            f"SDK on Python {SDK_PYTHON}",
             SQLITE,
             "not slow and not processes",
             processes=2,
             paths=("tests/sdk",),
-            has_newest_python=True,
+            has_sdk_python=True,
         )
     ],
     # 5.2 has the oldest version of every library, and 6.1 the newest.

@@ -8,7 +8,6 @@ import os
 import shutil
 import sqlite3
 from contextlib import ExitStack
-from pathlib import Path
 
 from orbit_project.config.setting_text import without_password
 from tests.support import project_environments
@@ -16,7 +15,9 @@ from tests.support.mariadb import MariaDBUnavailable, start_private_mariadb
 from tests.support.postgres import PostgresUnavailable, private_postgres
 from tools import environment, system_packages
 from tools.steps import StepFailed, Steps
+from tools.suite import wheels
 from tools.suite.parts import Part
+from tools.suite.wheels import Installation
 
 SERVER_VARIABLES = {"mysql": "ORBIT_TEST_MYSQL_URL", "postgresql": "ORBIT_TEST_POSTGRES_URL"}
 
@@ -32,14 +33,16 @@ def prepare() -> None:
     environment.ensure_step(steps, (*environment.TEST_GROUPS, *for_browsers))
 
 
-def python_for(part: Part) -> Path:
-    """Return the Python that runs a part, after building its environments if needed. Raises StepFailed."""
+def installation_for(part: Part) -> Installation:
+    """Return the installation that a part tests, after building its environments if needed. Raises StepFailed."""
     try:
         if part.has_projects:
             project_environments.build_all()
-        if part.has_newest_python:
-            return project_environments.newest_python()
-        return project_environments.server_python(part.django) if part.django else environment.PYTHON
+        if part.has_wheels:
+            return wheels.install()
+        if part.has_sdk_python:
+            return Installation(project_environments.sdk_python())
+        return Installation(project_environments.server_python(part.django) if part.django else environment.PYTHON)
     except project_environments.EnvironmentUnavailable as reason:
         raise StepFailed(str(reason), next_command="make test-django") from reason
 

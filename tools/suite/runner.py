@@ -8,12 +8,12 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 
 from tools.steps import LOGS, ROOT, emptied, relative
 from tools.suite.parts import Part
-from tools.suite.preparation import python_for, start_engine
+from tools.suite.preparation import installation_for, start_engine
 from tools.suite.summary import Result
+from tools.suite.wheels import Installation
 
 PROCESSES_MAX = 5
 POLL_SECONDS = 0.2
@@ -27,12 +27,12 @@ def run(parts: Sequence[Part], arguments: Sequence[str]) -> Iterator[Result]:
         waiting = sorted(parts, key=lambda part: part.is_serial)
         builder = ThreadPoolExecutor(1)  # Later parts' environments are downloaded while the first parts run.
         stack.callback(builder.shutdown, cancel_futures=True)
-        pythons = {part: builder.submit(python_for, part) for part in waiting}
+        builds = {part: builder.submit(installation_for, part) for part in waiting}
         running: list[Pytest] = []
         while waiting or running:
-            if waiting and pythons[waiting[0]].done() and can_start(waiting[0], [one.part for one in running]):
+            if waiting and builds[waiting[0]].done() and can_start(waiting[0], [one.part for one in running]):
                 part = waiting.pop(0)
-                running.append(Pytest(part, pythons[part].result(), environs[part.engine], arguments))
+                running.append(Pytest(part, builds[part].result(), environs[part.engine], arguments))
                 stack.callback(running[-1].stop)
                 print(f" started  {part.name:<36}  log: {relative(running[-1].log)}")
             time.sleep(POLL_SECONDS)
@@ -58,7 +58,7 @@ def names_paths(arguments: Sequence[str]) -> bool:
 class Pytest:
     """The process that runs one part."""
 
-    def __init__(self, part: Part, python: Path, environ: Mapping[str, str], arguments: Sequence[str]) -> None:
+    def __init__(self, part: Part, orbit: Installation, environ: Mapping[str, str], arguments: Sequence[str]) -> None:
         self.part = part
         stem = "-".join(re.findall(r"\w+", f"test {part.name.lower()}"))
         self.log = emptied(LOGS / f"{stem}.txt")
@@ -71,9 +71,9 @@ class Pytest:
         paths = () if names_paths(arguments) else part.paths
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                [python, "-m", "pytest", "-m", part.selection, *sharing, *reporting, *paths, *arguments],
+                [orbit.python, "-m", "pytest", "-m", part.selection, *sharing, *reporting, *paths, *arguments],
                 env={**environ, "ORBIT_TEST_DJANGO": part.django},
-                cwd=ROOT,
+                cwd=orbit.folder,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -14,5 +14,6 @@ setup(
     version=run_path(f"{SHARED}/version.py")["VERSION"],
     packages=[*find_packages(include=APPS, exclude=FOLDERS), *FOLDERS],
     package_dir=FOLDERS,
+    include_package_data=False,  # Otherwise, setuptools warns that each folder of these files is not a package.
     package_data={"": [f"**/*.{kind}" for kind in ("html", "css", "js", "svg", "mo")]},
 )

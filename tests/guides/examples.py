@@ -1,13 +1,11 @@
 """Finds the examples of a guide, and records which of them this process has taken."""
 
+import os
 import re
 import textwrap
 from functools import cache
 from pathlib import Path
 
-_DOCS = Path(__file__).parents[2] / "docs"
-PAGES = {path.stem: path for path in sorted(_DOCS.glob("guides/*.md"))}
-PAGES |= {name: _DOCS / f"without-django/{name}.md" for name in ("handlers", "client", "app")}
 _BLOCK = re.compile(r"```(\w*)\n(.*?)```", re.DOTALL)
 _INLINE_COMMAND = re.compile(r"`((?:python )?(?:manage\.py\s+orbit_(?:cli|server)|orbit)\s[^`]+)`")
 _DATA = ("text", "json", "http")
@@ -38,6 +36,14 @@ class Guide:
         assert len(found) == 1, f"{len(found)} examples contain {part!r}"
         self.not_run -= found
         return found.pop()
+
+
+def pages_in(docs):
+    guides = {path.stem: path for path in sorted(docs.glob("guides/*.md"))}
+    return guides | {name: docs / f"without-django/{name}.md" for name in ("handlers", "client", "app")}
+
+
+PAGES = pages_in(Path(os.environ.get("DOCS_FOLDER", Path(__file__).parents[2] / "docs")))
 
 
 @cache

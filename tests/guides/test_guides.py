@@ -1,18 +1,21 @@
-"""Runs every example of the guides in one Django project with `NODE`. `project/checks.py` has the expectations."""
+"""Runs every example of the guides in one Django project with `NODE`. `project/checks.py` has the expectations.
+
+The guides of the latest release run with its own expectations and the current code.
+"""
 
 import json
 import shutil
 import subprocess
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
-from tests.guides.examples import PAGES, Guide
+from tests.guides.examples import Guide, pages_in
+from tests.releases.deployment import LATEST, checkout_of
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
 from tests.support.sdk.node_project import SECONDS, project_on
-from tests.support.server import free_port
+from tests.support.server import ROOT, free_port
 
 # These lines start a program that uses neither Django nor Orbit. tests/test_webhook_receiver.py runs it.
 NOT_RUN = ("export WEBHOOK_SECRET=", "python3 examples/webhook_receiver.py")
@@ -29,15 +32,18 @@ def start(project, stack, name, *arguments):
 @pytest.mark.database
 @pytest.mark.timeout(900)
 @pytest.mark.postgresql_only("is what most projects use")
-def test_every_example_does_what_its_guide_says(tmp_path, subtests):
-    pages = list(PAGES)
+@pytest.mark.parametrize("release", ["current", LATEST])
+def test_every_example_does_what_its_guide_says(release, tmp_path, subtests):
+    source = ROOT if release == "current" else checkout_of(release)
+    pages = list(pages_in(source / "docs"))
     with ExitStack() as stack:
         url = stack.enter_context(private_database("guides"))
         copy_schema(url)
         project = project_on(url, tmp_path, stack)
+        project.environ["DOCS_FOLDER"] = str(source / "docs")
         project.environ["STRICT_BIND"] = f"127.0.0.1:{free_port()}"
         (tmp_path / "settings.py").rename(tmp_path / "base_settings.py")
-        shutil.copytree(Path(__file__).with_name("project"), tmp_path, dirs_exist_ok=True)
+        shutil.copytree(source / "tests/guides/project", tmp_path, dirs_exist_ok=True)
         project.manage("migrate", "--run-syncdb")
         start(project, stack, "service", "orbit", "--concurrency", "1").wait_until_ready()
         strict = start(project, stack, "strict", "orbit", "--backend", "strict")

@@ -1,7 +1,7 @@
 """The recorded releases. To add one: `python -m tests.releases.archive COMMIT`.
 
-Each has two files in `recorded/`: its source code with its guides, and its public interface. They are committed because
-shallow clones and source archives have no git history.
+Each has two files in `recorded/`: its source code with its guides and their checks, and its public interface. They are
+committed because shallow clones and source archives have no git history.
 """
 
 import argparse
@@ -22,7 +22,7 @@ ROOT = HERE.parents[1]
 RECORDED = HERE / "recorded"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in RECORDED.glob("*.tar.xz"))
 CODE = ("manage.py", "orbit_project", "tasks_app", "workers_app", "lifecycle_app", "sdk/orbit_sdk")
-MANUAL = ("README.md", "docs/guides")
+MANUAL = ("README.md", "docs/guides", "docs/without-django", "tests/guides/project")
 LEFT_OUT = (":!*/templates/*", ":!*/locale/*", ":!*/static/*")
 
 

@@ -1,4 +1,4 @@
-"""Data of each release works with the current code. The releases' own code writes the data."""
+"""Data of each release works with the current code, and current data with the latest release."""
 
 import json
 import os
@@ -10,7 +10,15 @@ import pytest
 
 from orbit_project.config.database_urls import parse_database_url
 from tests.releases.archive import ROOT, version_of
-from tests.releases.deployment import RELEASED_SERVERS, Programs, checkout_of, deployed, features, releases_since
+from tests.releases.deployment import (
+    LATEST,
+    RELEASED_SERVERS,
+    Programs,
+    checkout_of,
+    deployed,
+    features,
+    releases_since,
+)
 from tests.support.databases import private_database
 from tests.support.deadlines import end_current_leases
 from tests.support.ports import free_port
@@ -42,8 +50,8 @@ def database_setting(url: str) -> str:
     return json.dumps({"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login})
 
 
-def project_with_server(name: str, release: str, database_url: str, folder: Path) -> Programs:
-    programs = Programs(checkout_of(release), folder, url="", credentials=folder / "unused")
+def project_with_server(name: str, checkout: Path, database_url: str, folder: Path) -> Programs:
+    programs = Programs(checkout, folder, url="", credentials=folder / "unused")
     programs.includes_server = True
     programs.environ |= {
         "DJANGO_SETTINGS_MODULE": f"{name}.settings",
@@ -59,6 +67,38 @@ def assert_periods_are_kept(release: str, report: str) -> None:
         periods |= {"succeeded": 7, "generated keys": 7}
     for kind, days in periods.items():
         assert f"{kind}: 0 would be deleted (kept for {days} days)" in report
+
+
+def check_bank_across_a_deploy(programs: Programs, next_checkout: Path, project_database: str) -> None:
+    with programs.running(*ORBIT) as service:
+        programs.run("-m", "bank.phases", "leave_tasks")
+        (node,) = nodes_of(service.pid)
+        service.kill()
+        os.kill(node, signal.SIGKILL)
+    programs.run("-m", "bank.phases", "leave_outbox_entries")
+
+    programs.checkout = next_checkout
+    end_current_leases(project_database)
+    programs.run("-m", "django", "migrate")
+
+    with programs.running(*ORBIT):
+        programs.run("-m", "bank.phases", "check_tasks")
+    programs.run("-m", "django", "orbit_server", "orbit_check")
+
+
+def check_billing_across_a_deploy(programs: Programs, next_checkout: Path) -> None:
+    programs.run("-m", "billing.phases", "migrate")
+    with programs.running(*ORBIT, "--queue", "default", "--queue", "celery"):
+        programs.run("-m", "billing.phases", "leave_tasks")
+    programs.run("-m", "billing.phases", "leave_outbox_entries")
+
+    programs.checkout = next_checkout
+    programs.run("-m", "billing.phases", "migrate")
+    (programs.folder / "upgraded").touch()
+
+    with programs.running(*ORBIT):
+        programs.run("-m", "billing.phases", "check_tasks")
+    programs.run("-m", "django", "orbit_server", "orbit_check")
 
 
 @pytest.mark.parametrize("release", RELEASED_SERVERS)
@@ -99,23 +139,12 @@ def test_work_stored_by_a_release_is_finished_after_an_upgrade(
 def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
     release: str, project_database: str, tmp_path: Path
 ) -> None:
-    programs = project_with_server("bank", release, project_database, tmp_path)
+    programs = project_with_server("bank", checkout_of(release), project_database, tmp_path)
     programs.run("-m", "django", "migrate", "--run-syncdb")
     assert version_of(release) in programs.run("-m", "django", "orbit_server", "shell", "--command", PRINT_VERSION)
-    with programs.running(*ORBIT) as service:
-        programs.run("-m", "bank.phases", "leave_tasks")
-        (node,) = nodes_of(service.pid)
-        service.kill()
-        os.kill(node, signal.SIGKILL)
-    programs.run("-m", "bank.phases", "leave_outbox_entries")
 
-    programs.checkout = ROOT
-    end_current_leases(project_database)
-    programs.run("-m", "django", "migrate")
+    check_bank_across_a_deploy(programs, ROOT, project_database)
 
-    with programs.running(*ORBIT):
-        programs.run("-m", "bank.phases", "check_tasks")
-    programs.run("-m", "django", "orbit_server", "orbit_check")
     assert_periods_are_kept(release, programs.run("-m", "django", "orbit_server", "orbit_prune", "--dry-run"))
 
 
@@ -125,16 +154,25 @@ def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
 def test_a_project_with_celery_finishes_its_work_after_an_upgrade(
     release: str, project_database: str, tmp_path: Path
 ) -> None:
-    programs = project_with_server("billing", release, project_database, tmp_path)
-    programs.run("-m", "billing.phases", "migrate")
-    with programs.running(*ORBIT, "--queue", "default", "--queue", "celery"):
-        programs.run("-m", "billing.phases", "leave_tasks")
-    programs.run("-m", "billing.phases", "leave_outbox_entries")
+    programs = project_with_server("billing", checkout_of(release), project_database, tmp_path)
 
-    programs.checkout = ROOT
-    programs.run("-m", "billing.phases", "migrate")
-    (tmp_path / "upgraded").touch()
+    check_billing_across_a_deploy(programs, ROOT)
 
-    with programs.running(*ORBIT):
-        programs.run("-m", "billing.phases", "check_tasks")
-    programs.run("-m", "django", "orbit_server", "orbit_check")
+
+@pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
+def test_the_latest_release_finishes_the_work_of_a_killed_project_after_a_rollback(
+    project_database: str, tmp_path: Path
+) -> None:
+    programs = project_with_server("bank", ROOT, project_database, tmp_path)
+    programs.run("-m", "django", "migrate", "--run-syncdb")
+
+    check_bank_across_a_deploy(programs, checkout_of(LATEST), project_database)
+
+    assert version_of(LATEST) in programs.run("-m", "django", "orbit_server", "shell", "--command", PRINT_VERSION)
+
+
+@pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
+def test_the_latest_release_finishes_celery_work_after_a_rollback(project_database: str, tmp_path: Path) -> None:
+    programs = project_with_server("billing", ROOT, project_database, tmp_path)
+
+    check_billing_across_a_deploy(programs, checkout_of(LATEST))

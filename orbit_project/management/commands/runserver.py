@@ -26,6 +26,10 @@ PORT_MAX = 65_535
 
 class Command(runserver.Command):
     help = "Run one node for development, and restart it when the code changes. In production, use orbit_serve."
+    # Django sets these from the arguments.
+    addr: str
+    port: str
+    use_ipv6: bool
 
     def run(self, **options: Any) -> None:
         if int(self.port) > PORT_MAX:

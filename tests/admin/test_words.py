@@ -4,6 +4,7 @@ import ast
 import gettext
 import re
 from functools import cache
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,11 @@ CATALOGS = (*SERVER_CATALOGS, "sdk/orbit_sdk/contrib/django/locale")
 MARKERS = {"_", "gettext", "gettext_lazy", "gettext_noop", "ngettext", "ngettext_lazy", "pgettext", "pgettext_lazy"}
 CONTEXT_SEPARATOR = "\x04"
 THEME = ("Light", "Dark", "System", "Filters", "Apply Filters", "Reset filters", "Type to search", "Next", "Previous")
+ONLY_IN_OLDEST_THEME = {
+    *("Expand row", "Loading more results...", "More actions", "No recent searches", "Select all rows"),
+    "No results matching your query",
+    "This page yielded into no results. Create a new item or reset your filters.",
+}
 _STRING = r"""u?(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
 _CALL = re.compile(rf"\b(?:[np]?gettext|_)\({_STRING}(?:, {_STRING})*")
 
@@ -76,6 +82,8 @@ def unused(messages: set[str]) -> set[str]:
     theme_folder = (Path(unfold.__file__).parent,)
     theme = "".join(sources(theme_folder, ".html") + sources(theme_folder, ".py"))
     remaining = messages - own_messages() - default_errors - choices
+    if version("django-unfold") != "0.91.0":
+        remaining -= ONLY_IN_OLDEST_THEME
     return {one for one in remaining if not re.search(rf"""(trans|translate|_\() ?["']{re.escape(one)}["']""", theme)}
 
 

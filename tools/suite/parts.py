@@ -80,9 +80,10 @@ WORKFLOW_TESTS = (
     "tests/admin/test_replay_edits.py",
 )
 ON_DJANGO_6_0 = Part("workflow on Django 6.0", POSTGRESQL, "smoke", paths=WORKFLOW_TESTS, django="6.0")
-# The SDK's tests that depend on the version of Python.
-PYTHON_TESTS = (
+# The SDK's tests that depend most on the versions of Python and the libraries.
+SDK_TESTS = (
     "tests/sdk/contrib/django/atomic",
+    "tests/sdk/internals/test_checks.py",
     "tests/sdk/real/test_atomic_tasks.py::test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues",
     "tests/sdk/test_lazy_annotations.py",
 )
@@ -91,7 +92,7 @@ FROM_WHEELS = [
     for title, engine, selection, paths in (
         # The command that creates the example week is not packaged.
         ("browser", POSTGRESQL, "browser", ("tests/browser", "--ignore=tests/browser/test_example_week.py")),
-        ("README and SDK", SQLITE, "", ("tests/test_readme.py", "tests/tools/installed_wheels.py", *PYTHON_TESTS)),
+        ("README and SDK", SQLITE, "", ("tests/test_readme.py", "tests/tools/installed_wheels.py", *SDK_TESTS)),
         ("README", MYSQL, HERE, ("tests/test_readme.py",)),
         ("workflow", POSTGRESQL, "smoke", WORKFLOW_TESTS),
     )

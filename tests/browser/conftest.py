@@ -14,7 +14,7 @@ from django.test import Client
 from pytest_django.live_server_helper import LiveServer
 
 from tests.admin.world import World
-from tests.browser.watched_browser import WatchedBrowser
+from tests.browser.watched_browser import DESKTOP_WIDTH, WatchedBrowser
 from tests.tasks_app.factories import Tenant
 from tools.suite.preparation import chromium
 
@@ -24,8 +24,7 @@ FLAGS = [
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
     "--font-render-hinting=none",  # the headless shell then lays text out as the full browser does
 ]
-# The narrowest window in which every version of the theme opens the menu.
-WIDTHS = {"desktop": (1281, 900), "phone": (390, 844)}
+WIDTHS = {"desktop": (DESKTOP_WIDTH, 900), "phone": (390, 844)}
 PASSWORD = "a long enough password"  # noqa: S105
 WAIT_MS = 20_000
 

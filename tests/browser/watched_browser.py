@@ -2,6 +2,8 @@
 
 from typing import Any
 
+# The narrowest window in which every version of the theme opens the menu.
+DESKTOP_WIDTH = 1281
 _PREFIX = "orbit-banner:"
 # A banner counts once it is painted, because leaving a page also aborts its refresh.
 _REPORT_BANNERS = f"""
@@ -21,6 +23,7 @@ class WatchedBrowser:
         self.faults: set[str] = set()
 
     def new_context(self, **options: Any) -> Any:
+        options.setdefault("viewport", {"width": DESKTOP_WIDTH, "height": 720})
         context = self._browser.new_context(**options)
         context.add_init_script(_REPORT_BANNERS)
         context.on("weberror", lambda event: self.faults.add(f"script error: {event.error.message}"))

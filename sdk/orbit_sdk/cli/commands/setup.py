@@ -3,6 +3,7 @@
 import os
 import platform
 import shlex
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -91,7 +92,7 @@ def _credentials(credentials: Credentials) -> Finding:
         return Finding("credentials", f"{TOKEN_VARIABLE} (queues by id only)")
     mode = os.stat(credentials.path).st_mode & 0o777
     found = f"{credentials.path}, {len(credentials.queues)} queues by name"
-    if mode & 0o077:
+    if mode & 0o077 and sys.platform != "win32":
         return Finding("credentials", f"{found}, mode {mode:04o}", f"chmod 600 {credentials.path}")
     return Finding("credentials", found)
 

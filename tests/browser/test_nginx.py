@@ -78,7 +78,7 @@ def failed(world: World):
 
 def open_user_menu(page: Any) -> None:
     page.wait_for_load_state()
-    page.locator("[x-on\\:click='openUserLinks = !openUserLinks']").click()
+    page.locator("#nav-sidebar").get_by_text("unfold_more").click()  # the icon beside the name
 
 
 def test_operators_and_workers_use_orbit_under_a_prefix(world: World, failed, browser: Any, origin: str, tls, picture):

@@ -12,6 +12,18 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 VALIDITY = datetime.timedelta(days=3)  # the fault run moves clocks by more than a day
+# From Python 3.13, a default context requires the authority's key usage, and key identifiers.
+SIGNING = x509.KeyUsage(
+    digital_signature=True,
+    key_cert_sign=True,
+    crl_sign=True,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 @dataclass(frozen=True)
@@ -35,7 +47,7 @@ class CertificateAuthority:
         self._directory = Path(tempfile.mkdtemp(prefix="authority-", dir=directory))
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = _name(self._directory.name)
-        root = self._builder(self._name, self._key, is_authority=True)
+        root = self._builder(self._name, self._key, is_authority=True).add_extension(SIGNING, critical=True)
         self.certificate = self._directory / "ca.pem"
         self._sign(root, self.certificate)
 
@@ -67,6 +79,8 @@ class CertificateAuthority:
             .not_valid_before(now - VALIDITY)
             .not_valid_after(now + VALIDITY)
             .add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
         )
 
     def _sign(self, builder: x509.CertificateBuilder, path: Path) -> None:

@@ -21,7 +21,7 @@ from tasks_app.domain.reports import throughput
 from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH, recheck_resource_keys
 from tasks_app.domain.tasks.workflows.children import ParentWaker
-from tasks_app.domain.upkeep import observation
+from tasks_app.domain.upkeep import count_parts, observation
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.retention import Retention
@@ -32,6 +32,7 @@ from tasks_app.runtime.periodic import Loop
 from workers_app import sessions
 
 COUNTING_STOP_SECONDS = 1.0  # a shutdown waits no longer for the database to store the last counts
+FOLDING_STOP_SECONDS = 3.0
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
@@ -60,6 +61,13 @@ def counting(load: Load = UNLOADED) -> Loop:
     Stop it after everything that changes tasks, because it stores the remaining counts when it stops.
     """
     return Loop("throughput", throughput.STORE_SECONDS, throughput.store, load=load, runs_at_stop=True)
+
+
+def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
+    """The loop that keeps the parts of counts. Stop it after everything that changes tasks, because it closes them."""
+    upkeep = count_parts.PartUpkeep(incarnation)
+    seconds = count_parts.STEP_SECONDS
+    return Loop("count parts", seconds, upkeep.step, load=load, runs_at_stop=True, last_work=upkeep.close_all)
 
 
 def bookmarking(load: Load = UNLOADED) -> Loop:

@@ -14,7 +14,14 @@ from lifecycle_app.node_part import LifecyclePart
 from orbit_project.serving import server_limits
 from orbit_project.serving.admission.throttle import Throttle
 from orbit_project.serving.front.long_poll_changes import changed
-from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, bookmarking, counting, loops
+from orbit_project.serving.maintenance import (
+    COUNTING_STOP_SECONDS,
+    FOLDING_STOP_SECONDS,
+    bookmarking,
+    counting,
+    folding,
+    loops,
+)
 from orbit_project.serving.node import Node, Part
 from orbit_project.serving.outboxes import relay as outbox_relay
 from orbit_project.serving.processes import metrics
@@ -92,7 +99,11 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     metrics_loops = [counting(load), *([metrics.storing(load)] if settings.METRICS_ARE_SHARED else [])]
     # Parts stop in reverse order, so the last stored counts include the work of all other parts.
     parts: list[Part] = [LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
-    if backend_of(connections[DATABASE]).dialect.needs_bookmarks:
+    dialect = backend_of(connections[DATABASE]).dialect
+    if not dialect.has_single_writer:
+        loop = folding(lifecycle.owner.incarnation, load)
+        parts.append(LoopsPart(loop.name, [loop], stop_seconds=FOLDING_STOP_SECONDS))
+    if dialect.needs_bookmarks:
         parts.append(LoopsPart("bookmarks", [bookmarking(load)]))
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket

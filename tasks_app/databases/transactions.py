@@ -7,6 +7,7 @@
 - Connection lost before COMMIT, or a server that refuses writes: the server has rolled back, so the transaction is
   retried once on a new connection.
 - Any other error at COMMIT, or no response: calls `on_unknown` if given, otherwise raises `CommitOutcomeUnknown`.
+- `Restart`: rolls back, runs its preparation and retries.
 - Any other error: rolls back and raises it.
 
 `fn` must have no effect outside the database except through `tx.after_commit`. After a failed statement, the
@@ -47,6 +48,14 @@ assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANS
 
 class CommitOutcomeUnknown(Exception):
     """COMMIT got no clear response, so the transaction may or may not have taken effect. Never retry it blindly."""
+
+
+class Restart(OperationalError):
+    """The transaction relied on something outdated, and can succeed once `prepare` has run outside it."""
+
+    def __init__(self, reason: str, prepare: Callable[[], None]) -> None:
+        super().__init__(reason)
+        self.prepare = prepare
 
 
 class Tx:
@@ -237,6 +246,11 @@ def run_transaction(
                 tx.raise_if_failed()
                 end_sql = backend.transaction_end_sql()
                 committing = True
+        except Restart as restart:
+            if attempt == TRIES_MAX:
+                raise
+            with transaction_deadline(ends_at):
+                restart.prepare()
         except (OperationalError, InterfaceError) as error:
             code = error_code(error)
             if code in ROLLED_BACK_CODES or any(engine.is_busy(error) for engine in ENGINES):

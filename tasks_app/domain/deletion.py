@@ -10,6 +10,7 @@ from django.db.models import F
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.limits import count_parts
 from tasks_app.domain.plans import plans, sources
 from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tenants import queues
@@ -54,6 +55,7 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
         if queue.deleted_at is not None:
             return queue
         objections = list(_plans_in_the_way(caller, queue))
+        count_parts.close(tx, [queue_id])
         queue = queues.get(caller, queue_id, lock=True)
         objections += _tasks_in_the_way(queue)
         if has_worker:
@@ -85,7 +87,7 @@ def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecond
 
 
 def _tasks_in_the_way(queue: Queue) -> Iterator[FailedPrecondition]:
-    """The queue must be locked. A transaction that adds or ends a task updates the queue's counter under that lock."""
+    """The queue must be locked and have no parts, so that no transaction can add or end a task."""
     if queue.unfinished:
         message = "the queue has unfinished tasks; wait for them, or cancel or resolve them"
         yield FailedPrecondition.about("queue_id", "has unfinished tasks", message, current=queue.unfinished)

@@ -8,6 +8,7 @@ from django.db.models import F, Q
 from tasks_app import limits
 from tasks_app.fields import AsciiField, DigestField, ExactTextField, IdField, InstantField, LongTextField, Reference
 from tasks_app.models.constraints import at_least, bucket_is_whole, check, in_range, is_member
+from tasks_app.models.counts import CountField
 from tasks_app.states import Policy, RetryPriority
 
 START_RATE_HELP = "start budget: `start_rate_starts` starts, refilled evenly over `start_rate_per_ms`"
@@ -39,8 +40,8 @@ class Application(StartRated, models.Model):
         default=0, db_comment="start budget left at start_level_at, in starts x per_us"
     )
     start_level_at = InstantField(default=0, db_comment="when start_level was true (microseconds since the epoch)")
-    unfinished = models.BigIntegerField(default=0, db_comment="tasks in an unfinished state")
-    running = models.BigIntegerField(default=0, db_comment="tasks reserved or running: running permits held")
+    unfinished = CountField(default=0, db_comment="tasks in an unfinished state")
+    running = CountField(default=0, db_comment="tasks reserved or running: running permits held")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:
@@ -124,8 +125,8 @@ class Queue(StartRated, models.Model):
     retry_priority = AsciiField(
         max_length=5, choices=RetryPriority.choices, default=RetryPriority.KEEP, db_comment="KEEP or LOWER (STRICT)"
     )
-    unfinished = models.BigIntegerField(default=0, db_comment="tasks in an unfinished state")
-    running = models.BigIntegerField(default=0, db_comment="tasks reserved or running: running permits held")
+    unfinished = CountField(default=0, db_comment="tasks in an unfinished state")
+    running = CountField(default=0, db_comment="tasks reserved or running: running permits held")
     revision = models.BigIntegerField(default=1, db_comment="grows with every change of the settings")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
@@ -139,6 +140,7 @@ class Queue(StartRated, models.Model):
     key_clock = models.BigIntegerField(db_default=0, db_comment="the latest turn that a fairness key has taken")
     keyless_turn = models.BigIntegerField(db_default=0, db_comment="the next turn of the tasks without a fairness key")
     deleted_at = InstantField(null=True, db_comment="when it was deleted; the row stays for its history")
+    parts_folded_at = InstantField(null=True, db_comment="when its count parts were last folded; NULL: it has none")
 
     class Meta:
         db_table = "orbit_queue"

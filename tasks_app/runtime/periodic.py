@@ -29,7 +29,7 @@ class Loop:
     """Calls `work` every `seconds`, and at once when `wake` is set.
 
     `work` does one small batch, and returns True to be called again at once. With `runs_at_stop`, it is called one last
-    time when the loop stops.
+    time when the loop stops, or `last_work` is if that is given.
     """
 
     def __init__(
@@ -41,12 +41,13 @@ class Loop:
         wake: threading.Event | None = None,
         load: Load = UNLOADED,
         runs_at_stop: bool = False,
+        last_work: Callable[[], None] | None = None,
     ) -> None:
         self.name = name
         self.seconds = seconds
         self._work = work
         self._load = load
-        self._runs_at_stop = runs_at_stop
+        self._last_work = (last_work or work) if runs_at_stop else None
         self._wake = wake or threading.Event()
         self._idle_until = 0.0
         self._has_skipped = False
@@ -90,7 +91,8 @@ class Loop:
             if not self._has_skipped:
                 failures = self._run_batches(failures)
                 may_skip = not failures
-        if self._runs_at_stop:
+        if self._last_work is not None:
+            self._work = self._last_work
             self._run_batches(failures)
         connections.close_all()
 

@@ -38,8 +38,12 @@ def _counters() -> list[str]:
     """Counters of queues and applications are exactly the tasks they count."""
     found = []
     for table, key in (("orbit_queue", "queue_id"), ("orbit_application", "application_id")):
+        whole = ", ".join(
+            f"c.{name} + (SELECT COALESCE(SUM(p.{name}), 0) FROM orbit_count_part p WHERE p.{key} = c.{key})"
+            for name in ("unfinished", "running")
+        )
         for identity, unfinished, running, counted_unfinished, counted_running in _rows(
-            f"SELECT c.{key}, c.unfinished, c.running, {_count(_UNFINISHED)}, {_count(_LEASED)}"
+            f"SELECT c.{key}, {whole}, {_count(_UNFINISHED)}, {_count(_LEASED)}"
             f" FROM {table} c LEFT JOIN orbit_task t ON t.{key} = c.{key} GROUP BY c.{key}, c.unfinished, c.running"
         ):
             if (unfinished, running) != (counted_unfinished, counted_running):

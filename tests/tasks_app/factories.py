@@ -513,7 +513,7 @@ def snapshot() -> dict[str, list[Any]]:
     """Everything in the tables that verbs write, to say that nothing changed."""
     tables = (
         "orbit_task", "orbit_attempt", "orbit_event", "orbit_audit_entry", "orbit_idempotency_record", "orbit_queue",
-        "orbit_application", "orbit_resource_key", "orbit_fairness_key", "orbit_key_backlog",
+        "orbit_application", "orbit_resource_key", "orbit_fairness_key", "orbit_key_backlog", "orbit_count_part",
     )  # fmt: skip
     return {table: sorted(map(repr, rows_of(table))) for table in tables}
 

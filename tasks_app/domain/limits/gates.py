@@ -4,6 +4,7 @@ A gate holds the two limits of a queue or an application: `max_running` and the 
 of both its queue and its application. Claims, starts and the explanation of why a task waits all use this module.
 
 Gates are read without locks, so they may be out of date. The guarded updates in `quotas.py` make the final decision.
+A count with a limit has no parts, so its column is enough.
 """
 
 from collections.abc import Sequence

@@ -2,7 +2,7 @@
 
 They are columns of the queue and application rows. They are updated just before COMMIT, queues first, which measured
 1.7 times the throughput of the reverse order. Each limit is part of the update's WHERE clause, so the row count shows
-whether the limit allowed the change.
+whether the limit allowed the change. Without a limit, several nodes write to parts instead (`count_parts.py`).
 
 A decrement is never rejected: a counter that is too low stays at 0, and the task still ends. `observation.py` and
 `orbit_check` find wrong counters by comparing them with the tasks.
@@ -10,10 +10,15 @@ A decrement is never rejected: a counter that is too low stays at 0, and the tas
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Self
 
 from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Restart
+from tasks_app.domain.limits import count_parts
+from tasks_app.domain.limits.count_parts import Counts
 from tasks_app.errors import ApplicationFull, QueueFull
+from tasks_app.models import Queue
 
 
 class RunningLimit(Exception):
@@ -26,40 +31,66 @@ def counter_statements(
     """Returns statements that add (unfinished, running) deltas, and a function that checks their row counts.
 
     Only increments are checked against a limit, so lowering a limit does not affect admitted tasks. The function raises
-    QueueFull, ApplicationFull or RunningLimit.
+    QueueFull, ApplicationFull, RunningLimit or Restart.
     """
-    statements: list[Query] = []
-    refusals: list[Exception] = []
-    for table, key, rows, full in (
-        ("orbit_queue", "queue_id", queues, QueueFull),
-        ("orbit_application", "application_id", applications, ApplicationFull),
-    ):
-        for identity in sorted(rows):
-            unfinished, running = rows[identity]
-            if not unfinished and not running:
-                continue
-            changes, guard = [], ""
-            params: list[Any] = []
-            for column, amount in (("unfinished", unfinished), ("running", running)):
-                if amount > 0:
-                    changes.append(f"{column} = {column} + %s")
-                    params.append(amount)
-                    if checks_limits:
-                        guard += f" AND (max_{column} IS NULL OR {column} + %s <= max_{column})"
-                elif amount < 0:
-                    changes.append(f"{column} = CASE WHEN {column} > %s THEN {column} - %s ELSE 0 END")
-                    params += [-amount, -amount]
-            params += [identity, *(amount for amount in (unfinished, running) if amount > 0 and checks_limits)]
-            statements.append((f"UPDATE {table} SET {', '.join(changes)} WHERE {key} = %s{guard}", params))
-            # If both counters rise, either limit may have refused. Repeating it without the claim shows which.
-            refusals.append(full() if unfinished > 0 and running <= 0 else RunningLimit(table))
+    changed = {queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id])}
+    count_parts.writer.note_written(changed)
+    parts = {queue_id: part for queue_id in changed if (part := count_parts.writer.parts.get(queue_id))}
+    in_rows = {queue_id: change for queue_id, change in changed.items() if queue_id not in parts}
+    owners = {identity: Counts(*applications[identity]) for identity in sorted(applications)}
+    for queue_id, part in parts.items():  # A part counts for the application too.
+        owners[part.application_id] = owners[part.application_id].plus(*(-amount for amount in changed[queue_id]))
+    owners = {identity: change for identity, change in owners.items() if any(change)}
+    statements = [
+        *(_row_statement("queue", *pair, checks_limits=checks_limits) for pair in in_rows.items()),
+        *(count_parts.add_statement(part, *changed[queue_id]) for queue_id, part in parts.items()),
+        *(_row_statement("application", *pair, checks_limits=checks_limits) for pair in owners.items()),
+    ]
 
     def check(counts: Sequence[int]) -> None:
-        for count, refusal in zip(counts, refusals, strict=True):
-            if count != 1:
-                raise refusal
+        unmatched = [one for one, count in zip([*in_rows, *parts, *owners], counts, strict=True) if count != 1]
+        queue_ids = [identity for identity in unmatched if identity in changed]
+        for queue_id in queue_ids:
+            if checks_limits and queue_id in in_rows and _is_refused_by_limit(queue_id, in_rows[queue_id]):
+                raise _refusal(in_rows[queue_id], QueueFull)
+        if queue_ids:
+            raise Restart("the parts of a queue's counts were opened or closed", partial(count_parts.join, queue_ids))
+        if unmatched:
+            raise _refusal(owners[unmatched[0]], ApplicationFull)
 
     return statements, check
+
+
+def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: bool) -> Query:
+    changes, guard = [], " AND parts_folded_at IS NULL" if kind == "queue" else ""
+    params: list[Any] = []
+    for column, amount in change._asdict().items():
+        if amount > 0:
+            changes.append(f"{column} = {column} + %s")
+            params.append(amount)
+            if checks_limits:
+                guard += f" AND (max_{column} IS NULL OR {column} + %s <= max_{column})"
+        elif amount < 0:
+            changes.append(f"{column} = CASE WHEN {column} > %s THEN {column} - %s ELSE 0 END")
+            params += [-amount, -amount]
+    params += [identity, *(amount for amount in change if amount > 0 and checks_limits)]
+    return f"UPDATE orbit_{kind} SET {', '.join(changes)} WHERE {kind}_id = %s{guard}", params
+
+
+def _is_refused_by_limit(queue_id: str, change: Counts) -> bool:
+    """Whether a limit explains an update that matched no row. The other cause is that the queue had parts."""
+    queue = Queue.objects.only("parts_folded_at", "unfinished", *count_parts.LIMITS).get(pk=queue_id)
+    if queue.parts_folded_at is not None:
+        return False
+    if change.running > 0 and queue.max_running is not None:
+        return True  # The claim is repeated anyway.
+    limit = queue.max_unfinished
+    return change.unfinished > 0 and limit is not None and queue.unfinished + change.unfinished > limit
+
+
+def _refusal(change: Counts, full: Callable[[], Exception]) -> Exception:
+    """If both counters rise, either limit may have refused. Repeating it without the claim shows which."""
+    return full() if change.unfinished > 0 and change.running <= 0 else RunningLimit()
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from tasks_app import errors
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.limits import count_parts
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, set_application_quotas
 from tasks_app.domain.tenants.credentials import IssuedCredential, Principal
@@ -141,7 +142,8 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
         )
 
     def run(tx: Tx) -> None:
-        now = Application.objects.select_for_update().get(pk=seen.pk)
+        count_parts.close_application(tx, seen.pk)  # This locks it, after its queues.
+        now = Application.objects.get(pk=seen.pk)
         if any(getattr(now, name) != getattr(seen, name) for name in APPLICATION_QUOTAS):
             raise errors.RevisionConflict
         set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)

@@ -15,6 +15,7 @@ from tasks_app.domain.limits import key_gates, paused_handlers
 from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import AGED_STEP_SECONDS
+from tasks_app.models.counts import count_sql
 
 STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND
 SHORT_QUEUE: Final = 10_000  # tasks; up to here, searching all of them is fast enough
@@ -33,7 +34,8 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
     if paused := paused_handlers.in_queue(tx, queue_id):
         others = [(lane, ref, tier) for lane, ref, tier in ready_groups(tx, queue_id) if ref not in paused]
         return [priority for priority in overdue if _starves_among(tx, queue_id, others, priority, due_by, paused)]
-    sql = "SELECT has_fairness_keys, unfinished FROM orbit_queue WHERE queue_id = %s"
+    unfinished = count_sql(tx.connection, "q", "queue_id", "unfinished")
+    sql = f"SELECT has_fairness_keys, {unfinished} FROM orbit_queue q WHERE queue_id = %s"
     has_keys, tasks = tx.row(sql, [queue_id]) or (False, 0)
     if not has_keys:
         return overdue

@@ -3,7 +3,7 @@
 Callers decide on the new state and call `Ledger.move`. The ledger collects the updates, events, attempts, permits and
 counters of all tasks in the transaction, and writes them in the documented lock order:
 
-    task rows (locked by the operation) -> [inserts] -> resource keys -> queue rows -> application rows
+    task rows (locked by the operation) -> [inserts] -> resource keys -> queue rows -> parts -> application rows
 
 The rows of fairness keys are protected by the lock on their queue's row.
 
@@ -295,7 +295,8 @@ class Ledger:
         self, writes: list[Query], fairness: KeyChanges, counters: Sequence[Query]
     ) -> list[int]:
         """Returns row counts that end with those of the `counters`."""
-        if fairness.only_free_slots and all(map(self.running_change, fairness.queues)):
+        has_parts = any(sql.startswith("UPDATE orbit_count_part") for sql, _ in counters)
+        if fairness.only_free_slots and all(map(self.running_change, fairness.queues)) and not has_parts:
             # The counters go first, because they lock the same queues. That usually saves the second round trip.
             row_counts = ended_attempts.apply(self.tx, fairness, after=[*writes, *counters])
             self._check_guards(row_counts)

@@ -9,7 +9,7 @@ from tasks_app import ids, limits
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.errors import InvalidArgument, NotFound, first_or_not_found, require_range
 from tasks_app.instants import from_datetime, to_datetime
@@ -103,6 +103,8 @@ def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any
         starts, per_ms = rate
         require_range("start_rate.starts", starts, 1, limits.START_RATE_STARTS_MAX)
         require_range("start_rate.per_ms", per_ms, 1, limits.START_RATE_PER_MS_MAX)
+    if any(quotas.get(name) is not None for name in count_parts.LIMITS):
+        count_parts.close_application(tx, application_id)
     rows = Application.objects.filter(application_id=application_id)
     # Locked, so that no start is spent between this read and the change.
     budget = budget_of(rows.select_for_update().get()) if "start_rate" in quotas else None

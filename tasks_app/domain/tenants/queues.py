@@ -11,6 +11,7 @@ from tasks_app.databases.transactions import Tx, run_insert_transaction, run_tra
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.fairness import key_settings
+from tasks_app.domain.limits import count_parts
 from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal, authorize
@@ -120,6 +121,8 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
                 "revision", "the queue has changed since the given revision", current=str(queue.revision)
             )
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
+        if not different.keys().isdisjoint(count_parts.LIMITS):
+            count_parts.close(tx, [queue_id])
         return _write(tx, queue, different, "queue.change", actor=actor)
 
     return run_transaction(run)

@@ -13,7 +13,9 @@ from typing import Any, Final
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.limits import count_parts
 from tasks_app.models import Application, AuditEntry, Queue
+from tasks_app.models.counts import count_sql
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, UNFINISHED
 
 CHUNK: Final = 1000
@@ -119,11 +121,13 @@ def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
         RESOURCE_KEY: " WHERE resource_ref = %s",
     }[kind]
     columns = {"held": HOLDS_RESOURCE_KEY} if kind == RESOURCE_KEY else {"unfinished": UNFINISHED, "running": LEASED}
+    key = _PRIMARY_KEYS[kind]
+    whole = {name: name if kind == RESOURCE_KEY else count_sql(tx.connection, "o", key, name) for name in columns}
     pairs = ", ".join(
-        f"{column}, (SELECT COUNT(*) FROM orbit_task{tasks} AND state IN {sql_list(states)})"
+        f"{whole[column]}, (SELECT COUNT(*) FROM orbit_task{tasks} AND state IN {sql_list(states)})"
         for column, states in columns.items()
     )
-    row = tx.row(f"SELECT {pairs} FROM orbit_{kind} WHERE {_PRIMARY_KEYS[kind]} = %s", [identity] * (len(columns) + 1))
+    row = tx.row(f"SELECT {pairs} FROM orbit_{kind} o WHERE {key} = %s", [identity] * (len(columns) + 1))
     if row is None:
         return None
     stored, counted = (dict(zip(columns, values, strict=True)) for values in (row[::2], row[1::2]))
@@ -142,12 +146,16 @@ def _finding(drift: CounterDrift) -> Finding:
 def repair(drift: CounterDrift, *, actor: Actor) -> bool:
     """Resets the counters to the current task counts. Returns False if they already match.
 
-    The row is locked first. Every transaction that changes its tasks also changes the row, so none can commit between
-    this count and this commit.
+    The row is locked first, and its parts are closed. Every transaction that changes its tasks then changes the row,
+    so none can commit between this count and this commit.
     """
     table, where = f"orbit_{drift.kind}", f"WHERE {_PRIMARY_KEYS[drift.kind]} = %s"
 
     def run(tx: Tx) -> bool:
+        if drift.kind == "queue":
+            count_parts.close(tx, [drift.identity])
+        elif drift.kind == "application":
+            count_parts.close_application(tx, drift.identity)
         tx.row(f"SELECT 1 FROM {table} {where}{tx.dialect.for_update()}", [drift.identity])
         current = drift_of(tx, drift.kind, drift.identity)
         if current is None:

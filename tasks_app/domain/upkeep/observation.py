@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from typing import Any, Final
 
-from django.db.models import F, QuerySet, Sum, Window
+from django.db.models import QuerySet, Window
 from django.db.models.functions import RowNumber
 
 from tasks_app import models
@@ -313,11 +313,11 @@ def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
 
 def _application_drifts() -> tuple[Drift, ...]:
     """Compares all applications at once, with the counters of their queues."""
-    rows = Application.objects.values_list("pk").annotate(
-        unfinished_off=F("unfinished") - Sum("queue__unfinished", default=0),
-        running_off=F("running") - Sum("queue__running", default=0),
-    )
-    return tuple(Drift(pk, abs(unfinished), abs(running)) for pk, unfinished, running in rows if unfinished or running)
+    of_queues = "SELECT COALESCE(SUM(q.{0}), 0) FROM orbit_queue q WHERE q.application_id = a.application_id"
+    differences = ", ".join(f"a.{name} - ({of_queues.format(name)})" for name in ("unfinished", "running"))
+    with reading() as tx:  # Parts count for both sides, so they are left out.
+        rows = tx.rows(f"SELECT a.application_id, {differences} FROM orbit_application a")
+    return tuple(Drift(pk, *(abs(int(one)) for one in off)) for pk, *off in rows if any(off))
 
 
 def _stored_summary(kind: str, summary: AttentionSummary, now_us: int) -> StoredSummary:

@@ -34,6 +34,7 @@ VALID: dict[type[models.Model], Row] = {
     orbit.CredentialQueue: {"credential_id": an_id(4), "queue_id": an_id(3)},
     orbit.Handler: {"namespace_id": an_id(2), "handler": "h", "handler_version": "1", "with_steps": False},
     orbit.ResourceKey: {"namespace_id": an_id(2), "resource_key": "k"},
+    orbit.CountPart: {"queue_id": an_id(3), "application_id": an_id(1), "writer": an_id(9)},
     orbit.FairnessKey: {"queue_id": an_id(3), "fairness_key": "k"},
     orbit.KeyBacklog: {
         "queue_id": an_id(3), "fairness_key": "k", "lane": 0, "handler_id": 1, "tier": 0, "share": 0,

@@ -12,6 +12,7 @@ from typing import Any
 from tasks_app.databases import dialect
 from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.transactions import Tx, reading
+from tasks_app.models.counts import count_sql
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Lane
 
@@ -106,9 +107,10 @@ def _first_rows_sql(tx: Tx) -> str:
         f"SELECT {_COLUMNS} FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
         " WHERE queue_id = f.queue_id AND state = 'READY'{} ORDER BY lane, handler_ref, tier, dispatch_at LIMIT 1"
     )
+    unfinished, running = (count_sql(tx.connection, "f", "queue_id", name) for name in ("unfinished", "running"))
     after = " AND (lane, handler_ref, tier) > (f.lane, f.handler_ref, f.tier)"
     return (
         "SELECT * FROM (WITH RECURSIVE fronts AS ("
-        f"SELECT t.* FROM orbit_queue f, LATERAL ({next_group.format('')}) t WHERE f.unfinished > f.running"
+        f"SELECT t.* FROM orbit_queue f, LATERAL ({next_group.format('')}) t WHERE {unfinished} > {running}"
         f" UNION ALL SELECT t.* FROM fronts f, LATERAL ({next_group.format(after)}) t) SELECT * FROM fronts) found"
     )

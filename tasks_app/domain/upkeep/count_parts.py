@@ -1,0 +1,77 @@
+"""Periodic work for the parts of counts: decides when a node opens, folds and closes them."""
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+from django.db import Error
+from django.db.models import Exists, OuterRef, Q
+
+from tasks_app.databases.transactions import reading, run_idempotent_transaction
+from tasks_app.domain.limits import count_parts
+from tasks_app.models import CountPart, Queue
+from tasks_app.observability import telemetry
+from tasks_app.runtime.failure_backoff import is_lock_error, short_lock_timeout
+
+STEP_SECONDS: Final = 1.0
+FOLD_SECONDS: Final = 5
+IDLE_CHECK_SECONDS: Final = 15.0  # for the parts that other processes have left
+QUEUES_PER_TRANSACTION: Final = 50
+
+
+class PartUpkeep:
+    """Runs in every node. Whichever first finds a queue due folds the parts of all."""
+
+    def __init__(self, incarnation: str) -> None:
+        count_parts.writer.incarnation = incarnation
+        self._busy_until = self._next_check_at = 0.0
+        self._has_seen_parts = False
+
+    def step(self) -> None:
+        now, written = time.monotonic(), count_parts.writer.take_written()
+        without_part = [queue_id for queue_id in written if queue_id not in count_parts.writer.parts]
+        if len(without_part) < len(written):
+            self._busy_until = now + 2 * FOLD_SECONDS
+        if now < self._busy_until or now >= self._next_check_at:
+            self.fold_due()
+            self._next_check_at = now + IDLE_CHECK_SECONDS
+        if without_part:
+            with reading() as tx:
+                deserving = count_parts.deserving_parts(tx).filter(pk__in=without_part)
+            self._in_batches(count_parts.open_for, deserving.values_list("application_id", "pk"))
+
+    def fold_due(self) -> None:
+        """Closes the parts of the queues that need a recount, and folds the others' if that is due."""
+        with reading() as tx:
+            has_changes = Exists(CountPart.objects.filter(queue=OuterRef("pk")).exclude(unfinished=0, running=0))
+            is_due = Q(has_changes, parts_folded_at__lte=count_parts.seconds_ago(tx, FOLD_SECONDS))
+            queues = Queue.objects.exclude(parts_folded_at=None)
+            queues = queues.annotate(needs_recount=count_parts.needs_recount(tx), is_due=is_due)
+        found = list(queues.values_list("application_id", "pk", "needs_recount", "is_due"))
+        self._has_seen_parts = bool(found)
+        self._in_batches(count_parts.close, [(owner, pk) for owner, pk, recount, _ in found if recount])
+        self._in_batches(count_parts.fold, [(owner, pk) for owner, pk, recount, due in found if due and not recount])
+
+    def close_all(self) -> None:
+        """Leaves whole counts in the rows, in case an older release starts next. Remaining nodes open new parts."""
+        if self._has_seen_parts or count_parts.writer.parts:
+            queues = Queue.objects.exclude(parts_folded_at=None)
+            self._in_batches(count_parts.close, queues.values_list("application_id", "pk"))
+
+    def _in_batches(self, change: Callable[..., None], queues: Iterable[tuple[str, str]]) -> None:
+        """Each transaction has one application's queues, so that a tenant's lock does not hold up the others."""
+        by_application: dict[str, list[str]] = defaultdict(list)
+        for application_id, queue_id in queues:
+            by_application[application_id].append(queue_id)
+        for queue_ids in by_application.values():
+            try:
+                for start in range(0, len(queue_ids), QUEUES_PER_TRANSACTION):
+                    batch = queue_ids[start : start + QUEUES_PER_TRANSACTION]
+                    with short_lock_timeout():
+                        run_idempotent_transaction(partial(change, queue_ids=batch))
+            except Error as error:
+                if not is_lock_error(error):
+                    raise
+                telemetry.database_failed("parts of counts", error)  # A later step finds these queues again.

@@ -1,0 +1,53 @@
+"""Plays several servers in one process, each with its own parts of counts."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tasks_app import ids
+from tasks_app.databases.transactions import run_transaction
+from tasks_app.domain.limits import count_parts
+from tasks_app.domain.upkeep.count_parts import PartUpkeep
+from tasks_app.models import Node
+from tasks_app.release import VERSION
+from tests.tasks_app import factories as f
+
+HOUR_US = 3_600_000_000
+
+
+def register_node(version: str = VERSION) -> str:
+    """A node that counts as alive however long the test takes. Returns its name, which is also its incarnation."""
+    now = f.now()
+    name = ids.new_id(now)
+    Node.objects.create(
+        node_id=name, incarnation=name, state="SERVING", version=version, started_at=now, heartbeat_at=now + HOUR_US
+    )
+    return name
+
+
+class Server:
+    def __init__(self) -> None:
+        self.name = register_node()
+        self._writer = count_parts.Writer()
+        self.enter()
+        self.upkeep = PartUpkeep(self.name)
+
+    def enter(self) -> "Server":
+        """From now on, the process acts as this server."""
+        count_parts.writer = self._writer
+        return self
+
+    def open_part(self, queue_id: str) -> None:
+        self.enter()
+        run_transaction(lambda tx: count_parts.open_for(tx, [queue_id]))
+
+
+@pytest.fixture
+def servers(tenant: f.Tenant) -> Iterator[tuple[Server, Server]]:
+    """Two servers that have parts in the tenant's queue. The process acts as the first."""
+    original = count_parts.writer
+    pair = Server(), Server()
+    for server in reversed(pair):
+        server.open_part(tenant.queue_id)
+    yield pair
+    count_parts.writer = original

@@ -8,12 +8,13 @@ state. The task alone is not enough: a task accepted here often finishes on anot
 worker may be waiting for its permit.
 
 An event announces work only if its task is still ready. The node that accepts a task has usually claimed it already.
+
+While there are many events, a node reads only those of its `Interest`, so that it does not pay for the others' tasks.
 """
 
 import time
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx, reading
@@ -21,40 +22,21 @@ from tasks_app.instants import US_PER_MS
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import LEASED, EventType, TaskState
+from workers_app.event_queries import ROWS_MAX, Interest, TailEvent, Window, read_all, read_matching
 
-ROWS_MAX = 500
+INTEREST_IDS_MAX = 250  # A filter with more ids costs as much as reading `ROWS_MAX` events.
 LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still seen
 OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # long enough even if every transaction is slow
 OWN_SECONDS = 2.0
 
 _FREES_PERMITS = frozenset(TaskState) - LEASED
 
-# Subqueries by primary key alone, so that no plan can read a range of tasks. CASE skips those that are not needed.
-_OF_TASK = "FROM orbit_task t WHERE t.task_id = e.task_id"
-_DETAILS = (
-    "(SELECT n.application_id FROM orbit_namespace n WHERE n.namespace_id = e.namespace_id)",
-    f"CASE WHEN e.state = 'READY' THEN (SELECT CASE WHEN t.state = 'READY' THEN t.handler_ref END {_OF_TASK}) END",
-    f"CASE WHEN e.state <> 'RUNNING' AND e.type <> 'ACCEPTED' THEN (SELECT t.resource_ref {_OF_TASK}) END",
-)
-
-
-class TailEvent(NamedTuple):
-    event_id: str
-    namespace_id: str
-    queue_id: str
-    task_id: str
-    type: str
-    state: str
-    # The details are read only while other nodes write events, so that an idle or single node does not pay for them.
-    application_id: str = ""
-    ready_handler_ref: int | None = None  # None unless the event left the task ready, and it still is
-    resource_ref: int | None = None  # None unless the event may have freed a permit of the task's resource key
-
 
 class EventTail:
     """The newest events of all namespaces. Call `read` in a thread, and the rest in the event loop."""
 
     def __init__(self, load: Load = UNLOADED) -> None:
+        self.is_busy = False  # whether the next read should be given an `Interest`
         self._load = load
         self._after: str | None = None
         self._needs_details = False
@@ -70,7 +52,7 @@ class EventTail:
             while now - next(iter(self._own.values())) >= OWN_SECONDS:
                 self._own.popitem(last=False)
 
-    def read(self, now_us: int) -> list[TailEvent]:
+    def read(self, now_us: int, interest: Interest | None = None) -> list[TailEvent]:
         """Returns the events since the last read (none on the first read). `now_us` estimates the database's clock.
 
         If there are more than `ROWS_MAX`, the oldest are skipped: a node that busy is claiming anyway.
@@ -80,14 +62,17 @@ class EventTail:
             if self._after is None:
                 self._after = ids.id_floor(tx.now_us)
                 return []
-            after, has_details = min(self._after, floor), self._needs_details
-            events = _newest(tx, after, with_details=has_details)
-            self._needs_details = not all(map(self._is_own, events))
-            if self._needs_details and not has_details:
-                events = _newest(tx, after, with_details=True)
-        if events:
-            self._after = max(self._after, events[-1].event_id)
-        return events
+            window = self._window(tx, min(self._after, floor), interest)
+        self._after, self.is_busy = max(self._after, window.newest_id), window.is_busy
+        return window.events
+
+    def _window(self, tx: Tx, after: str, interest: Interest | None) -> Window:
+        if interest is not None and sum(map(len, interest)) <= INTEREST_IDS_MAX:
+            return read_matching(tx, after, interest)
+        has_details = self._needs_details
+        window = read_all(tx, after, with_details=has_details)
+        self._needs_details = not all(map(self._is_own, window.events))
+        return read_all(tx, after, with_details=True) if self._needs_details and not has_details else window
 
     def to_hints(self, events: Iterable[TailEvent]) -> list[Hint]:
         """Returns the hints for those events, once per event."""
@@ -114,14 +99,6 @@ class EventTail:
 
     def _is_own(self, event: TailEvent) -> bool:
         return time.monotonic() - self._own.get((event.task_id, event.state), float("-inf")) < OWN_SECONDS
-
-
-def _newest(tx: Tx, after: str, *, with_details: bool) -> list[TailEvent]:
-    columns = ", ".join(["event_id, namespace_id, queue_id, task_id, type, state", *(_DETAILS if with_details else ())])
-    rows = tx.rows(
-        f"SELECT {columns} FROM orbit_event e WHERE event_id > %s ORDER BY event_id DESC LIMIT {ROWS_MAX}", [after]
-    )
-    return [TailEvent(*row) for row in reversed(rows)]
 
 
 def _hint(kind: HintKind, event: TailEvent, *, detail: str = "") -> Hint:

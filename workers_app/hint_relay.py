@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from tasks_app.runtime import hints
 from tasks_app.runtime.hints import Hint
@@ -14,6 +14,8 @@ class HintRelay:
     """Listens to `tasks_app.runtime.hints` from `start` to `stop` and calls its subscribers in the loop."""
 
     def __init__(self) -> None:
+        # The ids that long polls of a kind ("task" or "events") wait for. The node sets it.
+        self.polled_ids: Callable[[str], Collection[str]] = lambda kind: ()
         self._pending: deque[Hint] = deque(maxlen=PENDING_MAX)
         self._subscribers: list[Callable[[Hint], None]] = []
         self._loop: asyncio.AbstractEventLoop | None = None

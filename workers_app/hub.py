@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from django.conf import settings
 
 from tasks_app import ids
+from tasks_app.domain.tasks.claims import fronts
 from tasks_app.domain.tasks.inquiries import undeclared
 from tasks_app.domain.tasks.submission import immediate_claim
 from tasks_app.domain.tenants.credentials import Principal
@@ -32,6 +33,7 @@ from workers_app.connections.connection import Transport, WorkerConnection
 from workers_app.connections.inquiry_messages import undeclared_subjects
 from workers_app.connections.session import Session
 from workers_app.database_clock import DatabaseClock
+from workers_app.event_queries import Interest
 from workers_app.event_tail import EventTail
 from workers_app.hint_relay import HintRelay
 from workers_app.protocol.closing import CloseCode
@@ -261,10 +263,32 @@ class WorkersHub:
         telemetry.RUNNING.labels(state="running").set(running)
         telemetry.RUNNING.labels(state="reserved").set(reserved)
         if self._connections:
-            events = await self.watch_pool.run(lambda: self._tail.read(now_us))
-            for hint in self._tail.to_hints(events):
-                self._relay.dispatch(hint, exclude=self._on_local_hint)
-                self._handle_hint(hint)
+            await self._follow_events(now_us)
+
+    async def _follow_events(self, now_us: int) -> None:
+        skipped = self._queues_to_skip() if self._tail.is_busy else set()
+        interest = self._interest(skipped) if self._tail.is_busy else None
+        events = await self.watch_pool.run(lambda: self._tail.read(now_us, interest))
+        for hint in self._tail.to_hints(events):
+            self._relay.dispatch(hint, exclude=self._on_local_hint)
+            self._handle_hint(hint)
+        if skipped:
+            # An unread event may have added work just as the backlog ended. Assuming so costs at most one claim.
+            self.dispatcher.work_found(skipped)
+
+    def _queues_to_skip(self) -> set[str]:
+        """The queues whose new tasks this node need not hear of."""
+        if fronts.current() is not None:
+            return set()  # Any new task may lie before its bookmark.
+        yielding = (one.offers.claimant for one in self._sessions() if one.offers.reservations_that_could_yield())
+        return self.dispatcher.backlogged_queues().difference(*(claimant.queue_ids for claimant in yielding))
+
+    def _interest(self, skipped_queues: set[str]) -> Interest:
+        return self.dispatcher.interest(skipped_queues=skipped_queues)._replace(
+            held_tasks=[attempt.task_id for session in self._sessions() for attempt in session.held],
+            polled_tasks=self._relay.polled_ids("task"),
+            polled_namespaces=self._relay.polled_ids("events"),
+        )
 
     async def _scan(self) -> None:
         """Makes room for urgent tasks, and scans the queues that were skipped in this cycle."""

@@ -101,6 +101,7 @@ class Node:
             message_bytes_max=self.websocket_paths,
         )
         self.relay.subscribe(self._long_polls.hint)
+        self.relay.polled_ids = self._long_polls.polled_ids
         self._server.each_tick.append(measure_pools)
         self._stop_requested = asyncio.Event()
         self._force_stop = False

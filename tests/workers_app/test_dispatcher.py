@@ -386,3 +386,18 @@ class TestTurnsForNewWork:
         assert dispatcher.claim_for_new_work("q", PREPARE) is None
         dispatcher.want("c1", 0)
         assert dispatcher.claim_for_new_work("q", RENDER) is None
+
+
+async def test_a_queue_needs_the_events_of_other_nodes_only_after_its_backlog(
+    dispatcher: Dispatcher, database: Database
+) -> None:
+    database.tasks = 2
+    Connection(dispatcher, 2)
+    await claims_ended(dispatcher, database)
+    assert not any(dispatcher.interest(skipped_queues=dispatcher.backlogged_queues()))
+
+    database.free = 0
+    dispatcher.want("c1", 1)
+    await claims_ended(dispatcher, database, 2)
+    interest = dispatcher.interest(skipped_queues=dispatcher.backlogged_queues())
+    assert interest.waiting_queues == interest.limited_queues == {"q"}

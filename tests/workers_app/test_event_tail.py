@@ -2,12 +2,15 @@
 
 import pytest
 
-from tasks_app.databases.transactions import database_now_us
+from tasks_app.databases.transactions import database_now_us, reading
+from tasks_app.models import Event
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 from tasks_app.runtime.overload import Load
 from tasks_app.states import TaskState
+from tests.support.domain.query_costs import assert_not_more, statements, work_of
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
+from workers_app.event_queries import BUSY_EVENTS, ROWS_MAX, Interest, read_matching
 from workers_app.event_tail import EventTail
 
 
@@ -143,3 +146,71 @@ def test_a_node_keeps_nothing_of_the_tasks_that_it_touched_a_while_ago(monkeypat
         clock[0] += 1
         tail.record_local(Hint(HintKind.WORK_ADDED, task_id=str(number)))
     assert len(tail._own) <= 2
+
+
+def matching(interest: Interest) -> list[tuple[str, str]]:
+    with reading() as tx:
+        return [(event.task_id, event.state) for event in read_matching(tx, "0" * 32, interest).events]
+
+
+@pytest.mark.each_engine
+def test_each_interest_selects_only_its_own_events(tenant: Tenant) -> None:
+    ended, keyed = factories.running(tenant), factories.running(tenant, resource_key="printer")
+    factories.finish(ended)
+    factories.finish(keyed)
+    running, stopping = (factories.id_of(factories.running(tenant)) for _ in range(2))
+    expired = factories.id_of(factories.reserved(tenant))
+    factories.cancel(tenant, stopping)
+    factories.expire(expired)
+    ready = factories.submit(tenant)
+    own_events = len(factories.rows_of("orbit_event"))
+    other = factories.make_tenant()
+    factories.finish(factories.running(other, resource_key="printer"))
+    factories.submit(other)
+    ends = [(ended.task.task_id, "SUCCEEDED"), (keyed.task.task_id, "SUCCEEDED"), (expired, "EXPIRED")]
+
+    assert matching(Interest()) == []
+    assert matching(Interest(held_tasks=[running, stopping, expired])) == [(stopping, "RUNNING"), (expired, "EXPIRED")]
+    assert matching(Interest(polled_tasks=[running])) == [(running, "READY"), (running, "RUNNING")]
+    assert len(matching(Interest(polled_namespaces=[tenant.namespace_id]))) == own_events
+    assert matching(Interest(waiting_queues=[tenant.queue_id])) == [(ready, "READY")]
+    assert matching(Interest(waiting_namespaces=[tenant.namespace_id])) == [ends[1]]
+    assert matching(Interest(limited_queues=[tenant.queue_id])) == ends
+    assert matching(Interest(limited_applications=[tenant.application_id])) == ends
+
+
+@pytest.mark.each_engine
+def test_a_full_node_pays_for_neither_the_events_of_others_nor_its_own_old_ones(tenant: Tenant) -> None:
+    held = factories.id_of(factories.running(tenant))
+    factories.submit_many(tenant, 200)
+    old_events = list(Event.objects.order_by("pk"))
+    after = old_events[-1].pk
+    factories.cancel(tenant, held)
+
+    def read() -> None:
+        with reading() as tx:
+            (event,) = read_matching(tx, after, Interest(held_tasks=[held, *"abcdefghi"])).events
+        assert event.type == "CANCEL_REQUESTED"
+
+    factories.submit_many(tenant, BUSY_EVENTS)
+    alone = work_of(read)
+    factories.submit_many(tenant, ROWS_MAX)
+    Event.objects.filter(pk__lte=after).update(task_id=held)
+    loaded = work_of(read)
+    Event.objects.bulk_update(old_events, ["task_id"])
+    assert_not_more(loaded, alone)
+
+
+@pytest.mark.each_engine
+def test_a_node_with_free_slots_receives_no_row_for_tasks_that_others_run(tail: EventTail, tenant: Tenant) -> None:
+    factories.submit_many(tenant, BUSY_EVENTS)
+    for offer in factories.run_all(tenant, BUSY_EVENTS):
+        factories.finish(offer)
+    interest = Interest(["a"], ["b"], waiting_queues=[tenant.queue_id], waiting_namespaces=[tenant.namespace_id])
+    now_us = database_now_us()
+    with statements() as sent:
+        assert tail.read(now_us, interest) == []
+    assert (len(sent), tail.is_busy) == (1, True)
+
+    tail.read(now_us + 2_000_000, interest)
+    assert not tail.is_busy

@@ -1,12 +1,15 @@
 """Two nodes on one database. The second one has a scan cycle of a minute, so only a hint explains its offers."""
 
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.support.fixtures import RunningOrbit, Site
 from tests.support.in_turn import in_turn
 from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Frame, Node, Worker, serving, task_id
+from workers_app.event_queries import BUSY_EVENTS
 
 pytestmark = pytest.mark.each_engine
 
@@ -43,6 +46,43 @@ def test_cancel_of_a_reservation_made_on_another_node_revokes_it(worker: Worker,
     there.cancel(offer := worker.claim())
     revoke = worker.expect("revoke")
     assert (revoke["attempt_id"], revoke["reason"]) == (offer["attempt_id"], "CANCELED")
+
+
+@pytest.fixture
+def many_events(orbit_server: RunningOrbit) -> Iterator[None]:
+    """Keeps the event tails of both nodes busy with the tasks of another queue."""
+    ended = threading.Event()
+
+    def submit() -> None:
+        while not ended.wait(0.15):
+            other.submit_many(BUSY_EVENTS)
+
+    with Node(orbit_server) as other, ThreadPoolExecutor(1) as pool:
+        submitting = pool.submit(submit)
+        yield
+        ended.set()
+        submitting.result()
+
+
+def test_work_permits_and_cancels_reach_a_node_among_many_other_events(node: Node, there: Node, many_events) -> None:
+    queue_id = node.queue(max_running=1)
+    first = node.worker(queue_id, capacity=1)
+    holder = first.run(queue_id=queue_id)
+    first.request("resize", capacity=0)
+    worker, waiting = there.worker(queue_id, capacity=1), node.submit(queue_id)
+    assert worker.receive_for(0.7) == []
+
+    first.finish(holder)
+    assert task_id(offer := worker.expect("offer")) == waiting
+
+    node.cancel(offer)
+    assert worker.expect("revoke")["reason"] == "CANCELED"
+    assert worker.receive_for(0.3) == []
+
+    node.submit(queue_id)
+    assert worker.status("start", offer := worker.expect("offer")) == "STARTED"
+    node.cancel(offer)
+    assert worker.expect("cancel")["reason"] == "REQUESTED"
 
 
 def test_running_attempt_is_renewed_and_finished_by_any_connection_of_the_namespace(

@@ -28,6 +28,7 @@ from workers_app.background import Background
 from workers_app.claiming.leftovers import Leftovers
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
 from workers_app.claiming.tier_shares import Allocation, Credits
+from workers_app.event_queries import Interest
 
 # (application, then): calls `then` once the application may make another claim, usually at once.
 Admit = Callable[[str, Callable[[], None]], object]
@@ -92,6 +93,7 @@ class Dispatcher:
         self._limited_queues: set[str] = set()
         self._limited_applications: set[str] = set()
         self._exhausted_queues: set[str] = set()
+        self._filling_queues: set[str] = set()  # Their last claim got all the tasks that it wanted.
         self._slow_queues: set[str] = set()  # Their next task is claimed only for a free slot (`slow_keys.py`).
 
     # -- Connections
@@ -107,6 +109,7 @@ class Dispatcher:
             _, claimant = self._connections.pop(connection_id)
             self._silent.pop(connection_id, None)
             self._exhausted_queues.difference_update(claimant.queue_ids)
+            self._filling_queues.difference_update(claimant.queue_ids)
             self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
@@ -148,6 +151,21 @@ class Dispatcher:
         else:
             return
         self._dispatch_soon()
+
+    def backlogged_queues(self) -> set[str]:
+        """The queues in which the next free slot claims without waiting for a hint."""
+        return self._filling_queues - self._scheduler.suspended_queues()
+
+    def interest(self, *, skipped_queues: set[str]) -> Interest:
+        """The events on other nodes that can lead to a claim, apart from new work in `skipped_queues`."""
+        waiting = [one for _, one in self._connections.values() if not skipped_queues.issuperset(one.queue_ids)]
+        queue_ids = set().union(*(one.queue_ids for one in waiting)) - skipped_queues
+        return Interest(
+            waiting_queues=queue_ids,
+            waiting_namespaces={one.namespace_id for one in waiting if one.resource_keys},
+            limited_queues=self._limited_queues & queue_ids,
+            limited_applications=self._limited_applications & {one.application_id for one in waiting},
+        )
 
     def _permit_freed(self, hint: Hint) -> None:
         if hint.queue_id in self._limited_queues:
@@ -266,6 +284,7 @@ class Dispatcher:
             # Report a failed claim too, or it would occupy its slot forever. Any reservations that it made expire, and
             # the next cycle claims again.
             if outcome is None:
+                self._filling_queues.difference_update(turn.queue_ids)
                 self._scheduler.finished(turn, None, time.monotonic())
             else:
                 self._claimed(turn, connection, outcome, began_ns)
@@ -285,6 +304,10 @@ class Dispatcher:
             self._exhausted_queues.update(turn.queue_ids)
         else:
             self._exhausted_queues.difference_update(turn.queue_ids)
+        if len(offers) == turn.limit:
+            self._filling_queues.update(turn.queue_ids)
+        else:
+            self._filling_queues.difference_update(turn.queue_ids)
         if offers:
             tracing.claimed(offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=turn.claimant.session_id)
             connection.deliver(offers)  # A connection that has closed releases them.

@@ -299,6 +299,10 @@ class ClaimScheduler:
             self._forget_empty(waitlist)
             self._turns.refresh([waitlist])
 
+    def suspended_queues(self) -> set[str]:
+        """Returns the queues that have a cached empty result."""
+        return {queue_id for waitlist in self._empty for queue_id in waitlist.key.queue_ids}
+
     def skipped_queues(self) -> frozenset[str]:
         """Returns the queues that cannot be polled in this cycle only because their connections have no claims left.
 

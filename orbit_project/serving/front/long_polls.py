@@ -100,6 +100,10 @@ class LongPolls:
         if self._waiters and hint.kind in (HintKind.TASK_CHANGED, HintKind.WORK_ADDED):
             self._wake(("task", hint.task_id), ("events", hint.namespace_id))
 
+    def polled_ids(self, kind: str) -> list[str]:
+        """The tasks or the namespaces that requests are waiting for."""
+        return [subject for its_kind, subject in self._waiters if its_kind == kind]
+
     def drain(self) -> None:
         """Wakes all waiting requests and stops accepting new waits."""
         self._is_draining = True

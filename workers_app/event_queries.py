@@ -1,0 +1,105 @@
+"""Reads the newest events for `event_tail.py`: all of them, or only those that a node is waiting for."""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.transactions import Tx
+
+ROWS_MAX = 500
+BUSY_EVENTS = 16  # Fewer events than this are cheaper to read than to filter.
+
+_COLUMNS = "event_id, namespace_id, queue_id, task_id, type, state"
+# Subqueries by primary key alone, so that no plan can read a range of tasks. CASE skips those that are not needed.
+_OF_TASK = "FROM orbit_task t WHERE t.task_id = e.task_id"
+_APPLICATION = "(SELECT n.application_id FROM orbit_namespace n WHERE n.namespace_id = e.namespace_id)"
+_HANDLER = (
+    f"CASE WHEN e.state = 'READY' THEN (SELECT CASE WHEN t.state = 'READY' THEN t.handler_ref END {_OF_TASK}) END"
+)
+_FREES_PERMIT = "e.state <> 'RUNNING' AND e.type <> 'ACCEPTED'"
+_RESOURCE = f"CASE WHEN {_FREES_PERMIT} THEN (SELECT t.resource_ref {_OF_TASK}) END"
+_WITH_DETAILS = f"{_COLUMNS}, {_APPLICATION} AS application_id, {_HANDLER} AS handler_ref, {_RESOURCE} AS resource_ref"
+_STOPS_ATTEMPT = "(e.type = 'CANCEL_REQUESTED' OR e.state IN ('CANCELED', 'EXPIRED'))"
+_KEYS_EXIST = "(SELECT MAX(resource_ref) FROM orbit_resource_key) IS NOT NULL"
+
+
+class TailEvent(NamedTuple):
+    event_id: str
+    namespace_id: str
+    queue_id: str
+    task_id: str
+    type: str
+    state: str
+    # A quiet node reads the details only while other nodes write events.
+    application_id: str = ""
+    ready_handler_ref: int | None = None  # None unless the event left the task ready, and it still is
+    resource_ref: int | None = None  # None unless the event may have freed a permit of the task's resource key
+
+
+class Interest(NamedTuple):
+    """The ids of what a node is waiting for. Each comment names the events that it needs."""
+
+    held_tasks: Collection[str] = ()  # cancellations and expiries
+    polled_tasks: Collection[str] = ()  # all
+    polled_namespaces: Collection[str] = ()  # all
+    waiting_queues: Collection[str] = ()  # tasks that are still ready
+    waiting_namespaces: Collection[str] = ()  # freed resource keys
+    limited_queues: Collection[str] = ()  # freed permits
+    limited_applications: Collection[str] = ()  # freed permits
+
+
+class Window(NamedTuple):
+    events: list[TailEvent]  # oldest first
+    newest_id: str  # also of the events that were left out; empty if there are none
+    is_busy: bool
+
+
+def read_all(tx: Tx, after: str, *, with_details: bool) -> Window:
+    rows = tx.rows(_newest(_WITH_DETAILS if with_details else _COLUMNS, ROWS_MAX), [after])
+    events = [TailEvent(*row) for row in reversed(rows)]
+    return Window(events, events[-1].event_id if events else "", len(events) >= BUSY_EVENTS)
+
+
+def read_matching(tx: Tx, after: str, interest: Interest) -> Window:
+    """Takes one statement. Its extra row has the number of events, up to `BUSY_EVENTS`, and the newest id."""
+    padding = ", NULL" * (len(TailEvent._fields) - 1)
+    summary = f"SELECT COUNT(*), MAX(event_id){padding} FROM ({_newest('event_id', BUSY_EVENTS)}) e"
+    selects = [*_by_task(tx, after, interest), *_by_time(after, interest), (summary, [after])]
+    rows = tx.rows(" UNION ALL ".join(sql for sql, _ in selects), [one for _, params in selects for one in params])
+    events = sorted(TailEvent(*columns) for count, *columns in rows if count < 0)
+    ((total, newest_id),) = ((count, event_id) for count, event_id, *_ in rows if count >= 0)
+    return Window(events, newest_id or "", total >= BUSY_EVENTS)
+
+
+def _by_task(tx: Tx, after: str, interest: Interest) -> list[Query]:
+    """Seeks the events of each task, so those of other tasks cost nothing and cannot hide them."""
+    select = (
+        f"SELECT -1, {_WITH_DETAILS} FROM orbit_event e{tx.dialect.force_index('event_of_task')}"
+        " WHERE e.event_id > (SELECT %s)"  # If PostgreSQL saw the value, it would scan the end of the primary key.
+    )
+    return [
+        (f"{select} AND e.task_id IN ({placeholders(task_ids)}) AND {condition}", [after, *task_ids])
+        for task_ids, condition in [(interest.held_tasks, _STOPS_ATTEMPT), (interest.polled_tasks, "TRUE")]
+        if task_ids
+    ]
+
+
+def _by_time(after: str, interest: Interest) -> list[Query]:
+    """Filters the newest events in the database, because no index has them by queue."""
+    of_applications = "SELECT namespace_id FROM orbit_namespace WHERE application_id IN ({})"
+    conditions = [
+        (interest.polled_namespaces, "e.namespace_id IN ({})"),
+        (interest.limited_queues, f"{_FREES_PERMIT} AND e.queue_id IN ({{}})"),
+        (interest.limited_applications, f"{_FREES_PERMIT} AND e.namespace_id IN ({of_applications})"),
+        (interest.waiting_queues, f"e.queue_id IN ({{}}) AND {_HANDLER} IS NOT NULL"),
+        (interest.waiting_namespaces, f"{_KEYS_EXIST} AND e.namespace_id IN ({{}}) AND {_RESOURCE} IS NOT NULL"),
+    ]
+    where = " OR ".join(f"({condition.format(placeholders(ids))})" for ids, condition in conditions if ids)
+    if not where:
+        return []
+    params = [after, *(one for ids, _ in conditions for one in ids)]
+    return [(f"SELECT -1, {_WITH_DETAILS} FROM ({_newest(_COLUMNS, ROWS_MAX)}) e WHERE {where}", params)]
+
+
+def _newest(columns: str, count: int) -> str:
+    return f"SELECT {columns} FROM orbit_event e WHERE event_id > %s ORDER BY event_id DESC LIMIT {count}"

@@ -42,7 +42,8 @@ class RawTasks:
         return int(self.cursor.fetchone()[0] or 0)
 
     def unfinished(self) -> int:
-        return self.number("SELECT unfinished FROM orbit_queue WHERE queue_id = %s", self.queue_id)
+        parts = "SELECT COALESCE(SUM(p.unfinished), 0) FROM orbit_count_part p WHERE p.queue_id = q.queue_id"
+        return self.number(f"SELECT unfinished + ({parts}) FROM orbit_queue q WHERE queue_id = %s", self.queue_id)
 
     def fill(
         self,

@@ -1,14 +1,15 @@
 """The arithmetic, the checks and the report of `make compare`."""
 
+import socket
 import sys
 from types import SimpleNamespace
 
 import pytest
 
-from bench.compare import project_measurement, publishing, report, rounds, snapshot_measurement
+from bench.compare import project_measurement, publishing, report, rounds, servers, snapshot_measurement
 from bench.compare.processes import cpu_seconds, find_child, own_cpu_seconds, running
 from bench.compare.programs.work import ACCOUNTS, RECORD
-from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances
+from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances, verify_no_repeats
 from bench.compare.results import Result, Results
 from bench.compare.systems import SYSTEMS
 from bench.compare.usage import Usage
@@ -125,13 +126,14 @@ def test_cpu_time_includes_a_child_of_any_thread_even_after_its_exit(tmp_path):
         assert cpu_seconds(program.process.pid) - own_cpu_seconds(program.process.pid) > 0.3
 
 
-def test_celery_on_orbit_and_on_redis_run_the_same_workloads():
+def test_celery_on_orbit_and_on_redis_run_the_same_workloads_except_for_the_fleet():
     on_orbit, on_redis = (
         {name for name, workload in WORKLOADS.items() if workload.applies_to(SYSTEMS[system])}
         for system in ("orbit-celery", "celery")
     )
 
-    assert on_orbit == on_redis > {"sustained-mariadb", "sustained-postgres"}
+    assert on_orbit == on_redis | {"fleet-celery"}
+    assert on_redis > {"sustained-mariadb", "sustained-postgres"}
 
 
 def test_the_celery_worker_runs_in_one_environment_on_both_brokers():
@@ -237,6 +239,63 @@ def test_several_copies_are_compared_with_one_copy_of_the_same_system():
 
     assert "| Statements per second when idle | 30 | 75 (2.50×) |" in orbit
     assert "| Statements per second when idle | 50 | 200 (4.00×) |" in dj_queue
+
+
+def fleet_results() -> Results:
+    measured = [
+        Result(1, "orbit-django", "fleet", {"rate_1": [9], "rate_8": [40], "total_cpu_ms_8": [12]}),
+        Result(1, "dj_queue", "fleet", {"rate_2": [20], "rate_8": [80], "total_cpu_ms_8": [4]}),
+        Result(1, "orbit-django", "fleet-keys", {"rate_8": [20], "lock_wait_ms_8": [130]}),
+        Result(1, "orbit-django", "fleet-mariadb", {"rate_8": [30]}),
+        Result(1, "orbit-django", "fleet-relay", {"rate_2": [200]}),
+    ]
+    return Results("abc1234", "2 cores", 1, measured=measured)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        "| 30 task functions | Orbit Django | 8 | 40.0 (0.50×) | 12.0 (3.00×) |",
+        "| 30 task functions | Orbit Django | 1 | 9.0 |",
+        "| 100 fairness keys | Orbit Django | 8 | 20.0 (0.25×) |  | 130.0 |",
+        "| MariaDB | Orbit Django | 8 | 30.0 |",
+        "| Relaying the outbox | Orbit Django | 2 | 200.0 |",
+    ],
+)
+def test_a_fleet_is_compared_only_with_as_many_copies_of_dj_queue_on_the_same_engine(row):
+    assert row in report.markdown(fleet_results())
+
+
+def test_the_fleet_chart_has_each_systems_rates_by_copies():
+    [panel] = report.fleet_panels(fleet_results())
+
+    assert panel["lines"] == [["Orbit Django", [[1, 9], [8, 40]], True], ["dj_queue", [[2, 20], [8, 80]], False]]
+
+
+def test_an_unfinished_backlog_may_have_gaps_but_no_repeats():
+    verify_no_repeats([Start(number, 0, 0) for number in (0, 5)])
+
+    with pytest.raises(MeasurementFailed, match="1 extra"):
+        verify_no_repeats([Start(number, 0, 0) for number in (0, 5, 5)])
+
+
+def test_the_proxy_holds_a_commit_without_holding_other_requests(tmp_path):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as database,
+        servers.delay_proxy(database.getsockname()[1], tmp_path / "log", 0, 600_000) as (port, _),
+        database.accept()[0],  # the check that the proxy has started
+        socket.create_connection(("127.0.0.1", port)) as writer,
+        database.accept()[0] as from_writer,
+        socket.create_connection(("127.0.0.1", port)) as reader,
+        database.accept()[0] as from_reader,
+    ):
+        from_reader.settimeout(30)
+        writer.sendall(b"\x03commit")
+        reader.sendall(b"\x03SELECT 1")
+
+        assert from_reader.recv(100) == b"\x03SELECT 1"
+        with pytest.raises(BlockingIOError):
+            from_writer.recv(100, socket.MSG_DONTWAIT)
 
 
 class SimulatedBacklogs:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
-from django.db.models import F
+from django.db.models.expressions import RawSQL
 
 from bench.admin_pages import pages
 from tasks_app import ids
@@ -56,6 +56,6 @@ def _insert(tx: Tx, model: Task, copies: Sequence[Copy]) -> None:
             [*(value for copy in copies for value in copy), model.pk],
         )
     for owner, pk in ((Application, model.application_id), (Queue, model.queue_id)):
-        owner.objects.filter(pk=pk).update(unfinished=F("unfinished") + len(copies))
+        owner.objects.filter(pk=pk).update(unfinished=RawSQL("unfinished + %s", [len(copies)]))  # F() adds the parts.
     if keys := {key for _task_id, _at_us, key in copies if key is not None}:
         backlogs.refresh(tx, model.queue_id, keys)

@@ -16,6 +16,7 @@ from pathlib import Path
 from bench.compare import publishing, report, rounds
 from bench.compare.celery_measurement import CeleryMeasurement
 from bench.compare.copies_measurement import CopiesMeasurement
+from bench.compare.fleet_measurement import FleetMeasurement
 from bench.compare.measurement import Measurement
 from bench.compare.project_measurement import ProjectMeasurement
 from bench.compare.results import Results
@@ -27,7 +28,7 @@ from tests.support.project_environments import EnvironmentUnavailable
 from tools.steps import ROOT
 
 PAGE = ROOT / "docs" / "performance.md"
-CHART = ROOT / "docs" / "pictures" / "comparison.svg"
+PICTURES = ROOT / "docs" / "pictures"
 
 
 def main() -> int:
@@ -40,9 +41,9 @@ def main() -> int:
     print(f"\n{tables}\nThe results and logs are in {options.output}. The run took {results.seconds:.0f} s.")
     # A chart of Orbit alone compares nothing, and is not worth installing the plotting library.
     has_peers = any(not SYSTEMS[result.system].is_orbit for result in results.measured)
-    chart = draw_chart(results, options) if has_peers else None
+    charts = {part: chart for part in publishing.CHARTS if has_peers and (chart := draw_chart(part, results, options))}
     if options.publish:
-        publish(results, chart)
+        publish(results, charts)
     return 1 if results.failures or not results.measured else 0
 
 
@@ -57,6 +58,8 @@ def parse_options() -> argparse.Namespace:
     add("--scale", type=float, default=1.0, help="multiplies the length of each measurement (default: 1)")
     add("--snapshot-tasks", type=int, nargs=2, default=SIZES, metavar="N", help="the sizes of `snapshot` %(default)s")
     add("--fill-seconds", type=int, default=FILL_SECONDS_MAX, help="the time to reach each size (default: %(default)s)")
+    add("--copies", type=int, default=8, metavar="N", help="the most copies in a fleet workload (default: 8)")
+    add("--mysqld", type=_absolute, metavar="FILE", help="MySQL's server; without it, its workloads are skipped")
     add("--checkout", type=_absolute, default=ROOT, help="the checkout of Orbit to measure (default: this one)")
     add("--profile", choices=("gil", "wall"), help="record stacks with py-spy: of the thread with the GIL, or of all")
     add("--output", type=_absolute, default=ROOT / "var/compare/results", help="default: var/compare/results")
@@ -75,6 +78,10 @@ def parse_options() -> argparse.Namespace:
         parser.error("--rounds must be at least 1")
     if not 0 < options.snapshot_tasks[0] < options.snapshot_tasks[1]:
         parser.error("--snapshot-tasks must be two positive numbers, the smaller one first")
+    if not 1 <= options.copies <= 8:
+        parser.error("--copies must be from 1 to 8")
+    if options.mysqld and not shutil.which(options.mysqld):
+        parser.error(f"--mysqld must be a program, but {options.mysqld} is not")
     if options.fill_seconds < 1:
         parser.error("--fill-seconds must be at least 1")
     if not 0.2 <= options.scale <= 100:
@@ -88,7 +95,7 @@ def measure(options: argparse.Namespace) -> Results:
     results = initial_results(options)
     began = time.monotonic() - results.seconds
     systems = [system for system in SYSTEMS.values() if system.name in options.systems]
-    workloads = [workload for workload in WORKLOADS.values() if workload.name in options.workloads]
+    workloads = [WORKLOADS[name].with_copies_max(options.copies) for name in WORKLOADS if name in options.workloads]
     options.directory.mkdir(parents=True, exist_ok=True)
     wanted = [
         (system, workload)
@@ -103,7 +110,7 @@ def measure(options: argparse.Namespace) -> Results:
         python_of("profiler", options.directory)
     with (options.directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Two runs cannot share MariaDB's data.
-        with Testbed(options.checkout, options.directory, options.output) as testbed:
+        with Testbed(options.checkout, options.directory, options.output, options.mysqld) as testbed:
             available = rounds.prepare(testbed, wanted, results)
             for number in range(1, options.rounds + 1):
                 for system, workload in available:
@@ -128,8 +135,9 @@ def initial_results(options: argparse.Namespace) -> Results:
     return replace(earlier, rounds=options.rounds, skipped={})
 
 
-def draw_chart(results: Results, options: argparse.Namespace) -> Path | None:
-    chart, panels = options.output / "comparison.svg", report.chart_panels(results)
+def draw_chart(part: str, results: Results, options: argparse.Namespace) -> Path | None:
+    name, panels_of = publishing.CHARTS[part]
+    chart, panels = options.output / name, panels_of(results)
     if not panels:
         return None
     try:
@@ -142,15 +150,15 @@ def draw_chart(results: Results, options: argparse.Namespace) -> Path | None:
     return chart
 
 
-def publish(results: Results, chart: Path | None) -> None:
-    if chart is None and publishing.CHARTED_PART in publishing.measured_parts(results):
+def publish(results: Results, charts: dict[str, Path]) -> None:
+    if any(part in publishing.CHARTS and part not in charts for part in publishing.measured_parts(results)):
         sys.exit("Nothing was published: there is no chart.")
     try:
         PAGE.write_text(publishing.published(PAGE.read_text(), results))
     except ValueError as reason:
         sys.exit(f"Nothing was published: {reason}.")
-    if chart is not None:
-        shutil.copyfile(chart, CHART)
+    for chart in charts.values():
+        shutil.copyfile(chart, PICTURES / chart.name)
     print(f"Updated {PAGE}.")
 
 
@@ -158,6 +166,8 @@ def _measurement(testbed: Testbed, system: System, workload: Workload, options: 
     common = (testbed, system, workload, options.scale, options.profile)
     if workload.kind == "snapshot":
         return SnapshotMeasurement(*common, tuple(options.snapshot_tasks), options.fill_seconds)
+    if workload.kind == "fleet":
+        return FleetMeasurement(*common)
     if workload.kind == "copies":
         return CopiesMeasurement(*common)
     if workload.kind == "celery":

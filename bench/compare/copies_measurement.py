@@ -10,11 +10,6 @@ from bench.compare.records import MeasurementFailed
 from bench.compare.staged_measurement import WARMING_TASKS, StagedMeasurement
 from bench.compare.workloads import COPIES, COPIES_RATE
 
-READY_WORKERS = {
-    "orbit-django": "orbit.orbit_worker_session WHERE connection_id IS NOT NULL",
-    "dj_queue": "dj_queue_processes WHERE kind = 'Worker'",
-}
-
 
 class CopiesMeasurement(StagedMeasurement):
     def _measure(self) -> Figures:
@@ -22,7 +17,9 @@ class CopiesMeasurement(StagedMeasurement):
             workers = [stack.enter_context(self._project.worker(self._task))]
             figures = self._stage("one", workers)
             workers += [stack.enter_context(self._project.worker(self._task)) for _ in range(COPIES - 1)]
-            workers[-1].wait_until(lambda: self._ready_workers() >= COPIES, f"{COPIES} copies", START_SECONDS_MAX)
+            workers[-1].wait_until(
+                lambda: self._project.ready_workers() >= COPIES, f"{COPIES} copies", START_SECONDS_MAX
+            )
             figures |= self._stage("several", workers)
         self._verify(first_credit=self._project.enqueued())
         return figures
@@ -46,9 +43,6 @@ class CopiesMeasurement(StagedMeasurement):
         if any(worker.process.poll() is not None for worker in workers):
             raise MeasurementFailed(f"a copy exited: {self._project.log}")
         return figures | self._announce(f"{stage}_backlog", backlog)
-
-    def _ready_workers(self) -> int:
-        return self._database.number(f"SELECT COUNT(*) FROM {READY_WORKERS[self.system.name]}")
 
     def _connections(self) -> int:
         return self._database.connections() - PRODUCERS

@@ -1,9 +1,13 @@
 """Empties and inspects the database of a project, together with the one that Orbit derives from it."""
 
+import sqlite3
+import statistics
+import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import MySQLdb
@@ -12,7 +16,8 @@ import psycopg
 from bench.compare import servers
 from bench.compare.usage import Usage, timed
 
-ERRORS = (MySQLdb.Error, psycopg.Error)
+ERRORS = (MySQLdb.Error, psycopg.Error, sqlite3.Error)
+LOCK_SAMPLE_SECONDS = 0.05
 
 
 class Database(ABC):
@@ -39,6 +44,17 @@ class Database(ABC):
     def truncate(self, tables: Sequence[str]) -> None: ...
 
     @abstractmethod
+    def lock_waits_during(self, seconds: float) -> float | None:
+        """Wait, and return the seconds that all connections spent waiting for locks, if the engine reports them."""
+
+    def number(self, statement: str) -> int:
+        return int(self.query(statement)[0][-1])
+
+
+class ServerDatabase(Database):
+    """A database whose server reports its size and its use."""
+
+    @abstractmethod
     def remove_dead_rows(self) -> None: ...
 
     @abstractmethod
@@ -60,11 +76,10 @@ class Database(ABC):
         PostgreSQL also counts `writing_commits`, for which MariaDB has no counter.
         """
 
-    def number(self, statement: str) -> int:
-        return int(self.query(statement)[0][-1])
 
+class MariaDB(ServerDatabase):
+    """The fleet workloads also use it for MySQL."""
 
-class MariaDB(Database):
     def __init__(self, port: int, name: str) -> None:
         super().__init__(port, name)
         self.orbit_schema = f"{name}_orbit"
@@ -124,11 +139,17 @@ class MariaDB(Database):
         seconds = timed(action)
         return Usage(seconds, {"statements": self.number(questions_of_others) - before})
 
+    def lock_waits_during(self, seconds: float) -> float:
+        waited_ms = "SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_time'"
+        before = self.number(waited_ms)
+        time.sleep(seconds)
+        return (self.number(waited_ms) - before) / 1000
+
     def _analyze(self) -> None:
         self.query(f"ANALYZE TABLE {', '.join(self.tables())}")
 
 
-class PostgreSQL(Database):
+class PostgreSQL(ServerDatabase):
     orbit_schema = "orbit"
 
     def __init__(self, port: int, name: str) -> None:
@@ -176,6 +197,17 @@ class PostgreSQL(Database):
             position = self._log_position()
             seconds = timed(action)
             return Usage(seconds, {"statements": self.statements(), "writing_commits": self._commits_since(position)})
+
+    def lock_waits_during(self, seconds: float) -> float:
+        until, waiting = time.monotonic() + seconds, []
+        while time.monotonic() < until:
+            waiting.append(self.number("SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"))
+            time.sleep(LOCK_SAMPLE_SECONDS)
+        return statistics.fmean(waiting) * seconds
+
+    def delay_flushes(self, milliseconds: int) -> None:
+        """This applies to the whole server. Commits that wait together still share a flush."""
+        self.query(f"ALTER SYSTEM SET commit_delay = {milliseconds * 1000}", "SELECT pg_reload_conf()")
 
     @contextmanager
     def tracking(self) -> Iterator[None]:
@@ -238,3 +270,33 @@ class PostgreSQL(Database):
 
     def _connect(self, name: str) -> psycopg.Connection[tuple[Any, ...]]:
         return psycopg.connect(host="127.0.0.1", port=self.port, user="orbit", dbname=name, autocommit=True)
+
+
+class SQLite(Database):
+    """The files are in a folder that must be empty."""
+
+    orbit_schema = "orbit"
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(0, str(folder / "project.sqlite3"))
+        self._connection = sqlite3.connect(self.name, timeout=20, isolation_level=None)
+        self._connection.execute("ATTACH ? AS orbit", [str(folder / "project_orbit.sqlite3")])
+
+    def query(self, *statements: str) -> list[Any]:
+        return [self._connection.execute(statement).fetchall() for statement in statements][-1]
+
+    def create(self) -> None:
+        self.query("PRAGMA journal_mode = WAL")
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def tables(self) -> list[str]:
+        listing = "SELECT '{0}.' || name FROM {0}.sqlite_master WHERE type = 'table'"
+        return [table for schema in ("main", "orbit") for (table,) in self.query(listing.format(schema))]
+
+    def truncate(self, tables: Sequence[str]) -> None:
+        self.query(*(f"DELETE FROM {table}" for table in tables))
+
+    def lock_waits_during(self, seconds: float) -> None:
+        time.sleep(seconds)

@@ -98,6 +98,12 @@ class Deployment:
         succeeded = self.setup.succeeded.format(orbit=self.database.orbit_schema)
         return self.database.number(f"SELECT COUNT(*) FROM {succeeded}")
 
+    def ready_workers(self) -> int:
+        """This is known for Orbit and dj_queue."""
+        sessions = f"{self.database.orbit_schema}.orbit_worker_session WHERE connection_id IS NOT NULL"
+        workers = sessions if self.setup.is_orbit else "dj_queue_processes WHERE kind = 'Worker'"
+        return self.database.number(f"SELECT COUNT(*) FROM {workers}")
+
     def balances(self) -> dict[int, int]:
         return dict(self.database.query("SELECT id, balance FROM project_account"))
 

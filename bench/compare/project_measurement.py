@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from bench.compare import records
+from bench.compare.databases import ServerDatabase
 from bench.compare.deployment import PRODUCERS, Deployment
 from bench.compare.measurement import Figures, Measurement
 from bench.compare.processes import Program, cpu_seconds, find_child, memory_mib
@@ -44,6 +45,11 @@ class ProjectMeasurement(Measurement):
     def _project(self) -> Deployment:
         return self.testbed.deployment(self.system, self.workload)
 
+    @property
+    def _database(self) -> ServerDatabase:
+        assert isinstance(self._project.database, ServerDatabase)
+        return self._project.database
+
     def _sustained(self) -> Figures:
         project, figures = self._project, Figures()
         with project.worker(self._task) as worker:
@@ -72,16 +78,16 @@ class ProjectMeasurement(Measurement):
         rest = partial(time.sleep, IDLE_SECONDS * self.scale)
         with project.worker(self._task) as worker:
             time.sleep(BACK_OFF_SECONDS)
-            idle_cpu, idle_database = self._cpu_usage(worker, rest), project.database.usage_during(rest)
+            idle_cpu, idle_database = self._cpu_usage(worker, rest), self._database.usage_during(rest)
             for rate in LIGHT_RATES:
                 first, load = project.enqueued(), partial(self._pace, worker, rate, LIGHT_SECONDS)
                 cpu = self._cpu_usage(worker, load)
                 tasks, waits = project.enqueued() - first, self._waits(first)
-                database = project.database.usage_during(load)
+                database = self._database.usage_during(load)
                 measured = cpu.per_task(tasks, idle_cpu) | database.per_task(tasks, idle_database) | waits
                 figures |= {f"{name}_at_{rate}": samples for name, samples in measured.items()}
             backlog = self.workload.tasks_for(self.system, self.scale)
-            drained = project.database.usage_during(partial(self._drain, worker, backlog))
+            drained = self._database.usage_during(partial(self._drain, worker, backlog))
             figures |= {f"drain_{name}": each for name, each in drained.per_task(backlog, idle_database).items()}
         self._verify(first_credit=0)
         idle = idle_cpu.per_second() | idle_database.per_second()
@@ -90,7 +96,7 @@ class ProjectMeasurement(Measurement):
     def _cost(self) -> Figures:
         project, figures = self._project, Figures()
         backlog = self.workload.tasks_for(self.system, self.scale)
-        empty, used_when_empty = project.database.bytes_by_table(), project.database.used_bytes()
+        empty, used_when_empty = self._database.bytes_by_table(), self._database.used_bytes()
         with project.worker("work") as worker:
             for _ in range(CPU_SAMPLES):
                 with self._charging(figures, worker):
@@ -104,8 +110,8 @@ class ProjectMeasurement(Measurement):
             self._finish(worker)
         self._verify(first_credit)
         figures |= self._growth(empty)
-        project.database.remove_dead_rows()
-        return figures | {"used_bytes": [(project.database.used_bytes() - used_when_empty) / project.enqueued()]}
+        self._database.remove_dead_rows()
+        return figures | {"used_bytes": [(self._database.used_bytes() - used_when_empty) / project.enqueued()]}
 
     def _cpu_usage(self, worker: Program, action: Callable[[], None]) -> Usage:
         with self._profiling({"worker": worker.process.pid}):
@@ -136,7 +142,7 @@ class ProjectMeasurement(Measurement):
         return {"wait_p50_ms": [percentiles[49]], "wait_p99_ms": [percentiles[98]]}
 
     def _idle(self, worker: Program) -> Figures:
-        database, seconds = self._project.database, IDLE_SECONDS * self.scale
+        database, seconds = self._database, IDLE_SECONDS * self.scale
         time.sleep(BACK_OFF_SECONDS)
         return {
             "idle_statements": [database.usage_during(partial(time.sleep, seconds)).per_second()["statements"]],
@@ -150,11 +156,11 @@ class ProjectMeasurement(Measurement):
         with self._saturating(RAMP_SECONDS):
             for _ in range(10):
                 time.sleep(RAMP_SECONDS / 10)
-                counts.append(self._project.database.connections())
+                counts.append(self._database.connections())
         return max(counts) - PRODUCERS
 
     def _growth(self, empty: dict[str, int]) -> Figures:
-        database, tasks = self._project.database, self._project.enqueued()
+        database, tasks = self._database, self._project.enqueued()
         sizes = database.bytes_by_table()
         del sizes["project_account"]
         growth = {table: (size - empty[table]) / tasks for table, size in sizes.items() if size > empty[table]}

@@ -10,7 +10,8 @@ from bench.compare.systems import SYSTEMS
 from bench.compare.workloads import LIGHT_RATES, WORKLOADS
 
 MARKED_PART = re.compile(r"(<!-- make compare: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-CHARTED_PART = "sustained"
+CHARTS = {"sustained": ("comparison.svg", report.chart_panels), "fleet": ("fleet.svg", report.fleet_panels)}  # by part
+FLEET_ROWS = ("fleet", "fleet-keys", "fleet-limit", "fleet-relay", "fleet-one-postgres")
 ORBIT = "orbit-django"
 
 
@@ -37,11 +38,12 @@ class Part:
 
 
 PARTS = {
-    CHARTED_PART: Part(("sustained-postgres", "sustained-mariadb"), report.sustained_tables),
+    "sustained": Part(("sustained-postgres", "sustained-mariadb"), report.sustained_tables),
     "light": Part(("light-postgres",), lambda results: [report.light_table(results, "postgres", LIGHT_RATES[0])]),
     "celery-worker": Part(("celery-worker",), lambda results: [report.celery_table(results)]),
     "cost": Part(("cost-postgres", "cost-mariadb"), lambda results: [report.cost_table(results)]),
     "copies": Part(("copies",), lambda results: [report.copies_table(results, ORBIT)], [ORBIT]),
+    "fleet": Part(FLEET_ROWS, lambda results: [report.fleet_table(results, FLEET_ROWS)]),
     "snapshot": Part(("snapshot",), lambda results: [report.snapshot_table(results, ORBIT)], [ORBIT]),
 }
 

@@ -39,6 +39,12 @@ def verify(starts: Sequence[Start], tasks: int) -> None:
         raise MeasurementFailed(f"of {tasks} tasks, {missing} did not run, and there were {surplus} extra runs")
 
 
+def verify_no_repeats(starts: Sequence[Start]) -> None:
+    """Raise MeasurementFailed if a task ran twice. This is for a backlog that is left unfinished."""
+    if surplus := len(starts) - len({start.number for start in starts}):
+        raise MeasurementFailed(f"there were {surplus} extra runs")
+
+
 def verify_balances(balances: Mapping[int, int], numbers: Iterable[int]) -> None:
     """Raise MeasurementFailed unless the update of each of these tasks was committed once."""
     expected = dict.fromkeys(range(1, ACCOUNTS + 1), 0)

@@ -6,12 +6,23 @@ from typing import Any
 
 from bench.compare.results import Results
 from bench.compare.systems import ENGINES, SYSTEMS
-from bench.compare.workloads import COPIES, COPIES_RATE, LIGHT_RATES, PACED_RATE, SNAPSHOT_RATE, WORKLOADS
+from bench.compare.workloads import (
+    COPIES,
+    COPIES_RATE,
+    FLEETS,
+    LIGHT_RATES,
+    PACED_RATE,
+    SLOWDOWN,
+    SNAPSHOT_RATE,
+    WORKLOADS,
+)
 
 BASELINE = "dj_queue"
 SOFTWARE = {
     "mariadb": "MariaDB {}",
+    "mysql": "MySQL {}",
     "postgres": "PostgreSQL {}",
+    "sqlite": "SQLite",
     "redis": "Redis {}",
     "django6": "{} for Django 6",
     "project": "{} for Django 6",
@@ -66,6 +77,12 @@ COPIES_COSTS = (  # title, figure, decimals
     ("Memory when idle (PSS), MiB", "idle_memory_mib", 0),
     ("Connections when idle", "idle_connections", 0),
     ("Connections after a backlog", "backlog_connections", 0),
+)
+FLEET_FIGURES = (  # title, figure, decimals, whether it has a ratio
+    ("Tasks/s", "rate", 1, True),
+    ("CPU per task, ms", "total_cpu_ms", 1, True),
+    ("Lock waits per task, ms", "lock_wait_ms", 1, False),
+    ("Machine busy, %", "machine_percent", 0, False),
 )
 SNAPSHOT_COSTS = (  # title, figure, decimals
     (f"Pages per task at {SNAPSHOT_RATE} tasks/s", "paced_pages", 0),
@@ -172,6 +189,12 @@ def markdown(results: Results) -> str:
         [copies_table(results, system) for system in SYSTEMS],
     )
     parts += _section(
+        "A fleet",
+        f"Except at real speed, this is a simulation that is slowed {SLOWDOWN} times. CPU time includes the database. "
+        f"Ratios are to as many copies of {BASELINE}.",
+        [fleet_table(results, [workload.name for workload in FLEETS])],
+    )
+    parts += _section(
         "An old snapshot",
         "These figures are from one round of empty tasks on PostgreSQL. Costs per task include idle use. "
         "Ratios are to no snapshot.",
@@ -228,6 +251,17 @@ def light_table(results: Results, engine: str, rate: int) -> str:
 
 def copies_table(results: Results, system: str) -> str:
     return stage_table(results, system, "copies", {"one": "One copy", "several": f"{COPIES} copies"}, COPIES_COSTS)
+
+
+def fleet_table(results: Results, workloads: Sequence[str]) -> str:
+    rows = [
+        _fleet_row(results, system, workload, copies)
+        for workload in workloads
+        for system in SYSTEMS
+        for copies in _fleet_sizes(results, system, workload)
+    ]
+    heading = ["Workload", "System", "Copies", *(title for title, *_ in FLEET_FIGURES)]
+    return _joined([heading, ["---"] * 2 + ["---:"] * (len(heading) - 2), *rows]) if rows else ""
 
 
 def snapshot_table(results: Results, system: str) -> str:
@@ -302,6 +336,34 @@ def chart_panels(results: Results) -> list[dict[str, Any]]:
         for column in CHARTED
         if (medians := _medians(results, column))
     ]
+
+
+def fleet_panels(results: Results) -> list[dict[str, Any]]:
+    """Return the input of programs/chart.py: one panel, with one line per system."""
+    lines = [
+        [system.title, [[size, results.median(name, "fleet", f"rate_{size}")] for size in sizes], system.is_orbit]
+        for name, system in SYSTEMS.items()
+        if (sizes := _fleet_sizes(results, name, "fleet"))
+    ]
+    title = f"Tasks/s from a backlog\nin a simulation that is slowed {SLOWDOWN} times"
+    return [{"title": title, "axis": "Copies, each with ten slots", "lines": lines}] if lines else []
+
+
+def _fleet_sizes(results: Results, system: str, workload: str) -> list[int]:
+    sizes = range(1, max(WORKLOADS[workload].fleet.copies) + 1)
+    return [copies for copies in sizes if results.samples(system, workload, f"rate_{copies}")]
+
+
+def _fleet_row(results: Results, system: str, workload: str, copies: int) -> list[str]:
+    """A variant that dj_queue lacks is compared with its plain backlog, unless tasks also arrive meanwhile."""
+    fleet = WORKLOADS[workload].fleet
+    compared = workload if BASELINE in fleet.systems else "fleet"
+    is_comparable = system != BASELINE and not (fleet.is_relayed or fleet.is_separate)
+    row = [fleet.title, SYSTEMS["orbit-worker" if fleet.is_separate else system].title, str(copies)]
+    for _, figure, decimals, has_ratio in FLEET_FIGURES:
+        baseline = results.median(BASELINE, compared, f"{figure}_{copies}") if has_ratio and is_comparable else None
+        row.append(_figure(results.median(system, workload, f"{figure}_{copies}"), decimals, baseline))
+    return row
 
 
 def _snapshot_stages(results: Results, system: str) -> dict[str, str]:

@@ -11,7 +11,7 @@ from bench.compare.measurement import Measurement
 from bench.compare.records import MeasurementFailed
 from bench.compare.results import Result, Results
 from bench.compare.servers import ServerUnavailable
-from bench.compare.systems import ENGINES, System
+from bench.compare.systems import FLEET_ENGINES, System
 from bench.compare.testbed import Testbed, python_of
 from bench.compare.workloads import Workload
 from tests.support.mariadb import MariaDBUnavailable
@@ -35,7 +35,7 @@ def prepare(testbed: Testbed, wanted: Iterable[Turn], results: Results) -> list[
             testbed.prepare(system, workload)
         except UNAVAILABLE as reason:
             unavailable.add((system.name, environment, server))
-            name = f"{system.name} on {ENGINES[server]}" if workload.engine else system.name
+            name = f"{system.name} on {FLEET_ENGINES[server]}" if workload.engine else system.name
             results.skipped[name] = str(reason)
             print(f"Skipping {name}: {reason}", flush=True)
         else:

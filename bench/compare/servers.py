@@ -1,4 +1,4 @@
-"""Private MariaDB, Redis and PostgreSQL servers on the loopback interface, with their data on disk."""
+"""Private MariaDB, MySQL, Redis and PostgreSQL servers on the loopback interface, with their data on disk."""
 
 import os
 import pwd
@@ -17,7 +17,7 @@ from typing import Any
 import MySQLdb
 import psycopg
 
-from bench.compare.processes import running
+from bench.compare.processes import Program, running
 from bench.compare.records import MeasurementFailed
 from tests.support import postgres as postgres_support
 from tests.support.mariadb import find_program, start_private_mariadb
@@ -38,11 +38,32 @@ class Server:
     version: str
 
 
+SQLITE = Server(port=0, pid=0, version="")  # It runs inside the measured programs.
+
+
 @contextmanager
 def mariadb(data: Path) -> Iterator[Server]:
     """The data is kept, so that the next run does not have to migrate again."""
     with start_private_mariadb(data, "1G", options=("--innodb-log-file-size=1G",)) as server:
         yield Server(server.port, server.process.pid, server.version)
+
+
+@contextmanager
+def mysql(program: Path | None, home: Path, log: Path) -> Iterator[Server]:
+    """Like MariaDB, it keeps its data and has no binary log. It offers no TLS, so that the proxy can see commits."""
+    if program is None:
+        raise ServerUnavailable("name MySQL's server with --mysqld")
+    command = [str(program), "--no-defaults", f"--datadir={home / 'data'}", f"--user={pwd.getpwuid(os.geteuid())[0]}"]
+    if not (home / "data").exists():
+        home.mkdir(exist_ok=True)
+        _output(*command, "--initialize-insecure")
+    (home / "init.sql").write_text("CREATE USER IF NOT EXISTS orbit;\nGRANT ALL ON *.* TO orbit;\n")
+    port = free_port()
+    command += ["--bind-address=127.0.0.1", f"--port={port}", "--socket=", "--mysqlx=OFF", "--tls-version="]
+    command += ["--skip-log-bin", "--performance-schema=OFF", "--innodb-buffer-pool-size=1G", "--max-connections=400"]
+    with running([*command, f"--init-file={home / 'init.sql'}"], log, stop_seconds=60) as server:
+        server.wait_until(lambda: is_listening(port), "MySQL to start")
+        yield Server(port, server.process.pid, query(port, "SELECT VERSION()")[0][0])
 
 
 @contextmanager
@@ -57,7 +78,7 @@ def redis(parent: Path, log: Path) -> Iterator[Server]:
         tempfile.TemporaryDirectory(prefix="redis-", dir=parent) as data,
         running([program, "--bind", "127.0.0.1", "--port", str(port), "--dir", data, *durability], log) as server,
     ):
-        server.wait_until(lambda: _is_listening(port), "Redis to start")
+        server.wait_until(lambda: is_listening(port), "Redis to start")
         yield Server(port, server.process.pid, version)
 
 
@@ -79,6 +100,7 @@ def postgres() -> Iterator[Server]:
             configuration.write(
                 f"listen_addresses = '127.0.0.1'\nport = {server.port}\nunix_socket_directories = ''\n"
                 "fsync = on\nsynchronous_commit = on\nshared_buffers = 512MB\nmax_connections = 300\n"
+                "commit_siblings = 0\n"  # A fleet's commit_delay must apply to every flush.
                 "wal_keep_size = 1GB\n"  # Commits are counted in the log, so a checkpoint must not remove it.
                 "shared_preload_libraries = 'pg_stat_statements'\npg_stat_statements.track = none\n"
             )
@@ -94,13 +116,15 @@ def postgres() -> Iterator[Server]:
 
 
 @contextmanager
-def delay_proxy(target_port: int, log: Path) -> Iterator[int]:
-    """Yield the port of a proxy that adds DELAY_MS to each round trip."""
+def delay_proxy(
+    target_port: int, log: Path, delay_ms: float = DELAY_MS, commit_ms: float = 0
+) -> Iterator[tuple[int, Program]]:
+    """Yield the port and the process of a proxy that adds `delay_ms` to each round trip."""
     port = free_port()
-    command = [sys.executable, "-m", "bench.compare.delay_proxy", str(port), str(target_port), str(DELAY_MS)]
+    command = [sys.executable, "-m", "bench.compare.delay_proxy", *map(str, (port, target_port, delay_ms, commit_ms))]
     with running(command, log) as proxy:
-        proxy.wait_until(lambda: _is_listening(port), "the proxy to start")
-        yield port
+        proxy.wait_until(lambda: is_listening(port), "the proxy to start")
+        yield port, proxy
 
 
 def empty_redis(port: int) -> None:
@@ -134,7 +158,7 @@ def connect(port: int) -> Any:
     return MySQLdb.connect(host="127.0.0.1", port=port, user="orbit", autocommit=True)
 
 
-def _is_listening(port: int) -> bool:
+def is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 

@@ -6,10 +6,21 @@ from typing import Literal
 PROGRAMS = "bench.compare.programs"
 ORBIT_APP = "orbit_sdk.contrib.django"
 CELERY_APP = "orbit_sdk.contrib.celery"
-ORBIT_TASK_TABLES = ("orbit_task", "orbit_event", "orbit_attempt", "orbit_idempotency_record", "orbit_audit_entry")
+# Another checkout may lack some of these.
+ORBIT_TASK_TABLES = (
+    "orbit_task",
+    "orbit_event",
+    "orbit_attempt",
+    "orbit_idempotency_record",
+    "orbit_audit_entry",
+    "orbit_count_part",
+    "orbit_fairness_key",
+    "orbit_key_backlog",
+)
 ORBIT_COUNTER_TABLES = ("orbit_queue", "orbit_application")
 ORBIT_SUCCEEDED = "{orbit}.orbit_task WHERE state = 'SUCCEEDED'"
 ENGINES = {"mariadb": "MariaDB", "postgres": "PostgreSQL"}
+FLEET_ENGINES = {"postgres": "PostgreSQL", "mariadb": "MariaDB", "mysql": "MySQL", "sqlite": "SQLite"}
 
 
 @dataclass(frozen=True)

@@ -4,13 +4,14 @@ import hashlib
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from pathlib import Path
 
 from bench.compare import servers
-from bench.compare.databases import Database, MariaDB, PostgreSQL
+from bench.compare.databases import Database, MariaDB, PostgreSQL, SQLite
 from bench.compare.deployment import SLOTS, Deployment
 from bench.compare.processes import Program, running
 from bench.compare.systems import CELERY_APP, ORBIT_APP, ORBIT_TASK_TABLES, PROGRAMS, Setup, System
@@ -33,13 +34,14 @@ def python_of(name: str, directory: Path) -> Path:
 class Testbed(ExitStack):
     """Starts each part when it is first needed, and stops all of them with the `with` block."""
 
-    def __init__(self, checkout: Path, directory: Path, output: Path) -> None:
+    def __init__(self, checkout: Path, directory: Path, output: Path, mysqld: Path | None = None) -> None:
         super().__init__()
         self.checkout, self.directory, self.output = checkout, directory, output
         self.records = output / "starts.bin"
         self.servers: dict[str, servers.Server] = {}
         self.node: Node | None = None
         self.delay_ms: float | None = None
+        self._mysqld = mysqld
         self._clients: dict[str, Program] = {}
         self._deployments: dict[tuple[str, str], Deployment] = {}
         self._node_port = free_port()
@@ -74,7 +76,7 @@ class Testbed(ExitStack):
         self.records.write_bytes(b"")
         if system.is_orbit:
             self.query_orbit(
-                *(f"TRUNCATE {table}" for table in ORBIT_TASK_TABLES),
+                *(f"TRUNCATE {table}" for (table,) in self.query_orbit("SHOW TABLES") if table in ORBIT_TASK_TABLES),
                 "UPDATE orbit_queue SET unfinished = 0, running = 0",
                 "UPDATE orbit_application SET unfinished = 0, running = 0",
             )
@@ -102,7 +104,7 @@ class Testbed(ExitStack):
             return PostgreSQL(port, "postgres")
         return MariaDB(port, self._orbit_database if system.is_orbit else self._project_database(system))
 
-    def query_orbit(self, *statements: str) -> list[tuple[int, ...]]:
+    def query_orbit(self, *statements: str) -> list[tuple[object, ...]]:
         return servers.query(self.servers["mariadb"].port, f"USE {self._orbit_database}", *statements)
 
     def _deploy(self, setup: Setup, engine: str) -> Deployment:
@@ -110,7 +112,7 @@ class Testbed(ExitStack):
         if setup.is_orbit:
             sources += [*self.checkout.glob("*/migrations/*.py"), *self._sdk_migrations(setup.app)]
         name, port = f"{package}_{_digest(sources)}", self.servers[engine].port
-        database = MariaDB(port, name) if engine == "mariadb" else PostgreSQL(port, name)
+        database = self._open_database(engine, name)
         self.callback(database.close)
         environ = clean_environ(
             # The programs are found in the working directory, which Orbit's node ignores.
@@ -118,7 +120,7 @@ class Testbed(ExitStack):
             PYTHONDONTWRITEBYTECODE="",
             DJANGO_SETTINGS_MODULE=f"{PROGRAMS}.project.settings",
             COMPARE_APP=setup.app,
-            COMPARE_DATABASE=name,
+            COMPARE_DATABASE=database.name,
             COMPARE_DUE_TIMES=str(self.output / "due.bin"),
             COMPARE_ENGINE=engine,
             COMPARE_MODULE=f"{PROGRAMS}.{setup.module}",
@@ -133,11 +135,17 @@ class Testbed(ExitStack):
         python = python_of("project", self.directory)
         deployment = Deployment(setup, database, python, environ, self.output / f"{package}-{engine}.log")
         self.callback(deployment.stop_producers)
-        if engine == "mariadb":
-            self._create_once(name, deployment.migrate)
+        if isinstance(database, MariaDB):
+            self._create_once(name, deployment.migrate, engine)
         else:
             deployment.migrate()
         return deployment
+
+    def _open_database(self, engine: str, name: str) -> Database:
+        if engine == "sqlite":
+            return SQLite(Path(self.enter_context(tempfile.TemporaryDirectory(dir=self.directory))))
+        port = self.servers[engine].port
+        return PostgreSQL(port, name) if engine == "postgres" else MariaDB(port, name)
 
     def _start_client(self, system: System, python: Path) -> None:
         if system.is_orbit:
@@ -156,6 +164,11 @@ class Testbed(ExitStack):
         if name == "mariadb":
             with servers.mariadb(self.directory / "mariadb") as server, self._node_stack:
                 yield server
+        elif name == "mysql":
+            with servers.mysql(self._mysqld, self.directory / "mysql", self.output / "mysql.log") as server:
+                yield server
+        elif name == "sqlite":
+            yield servers.SQLITE
         elif name == "redis":
             with servers.redis(self.directory, self.output / "redis.log") as server:
                 yield server
@@ -169,7 +182,7 @@ class Testbed(ExitStack):
     @cached_property
     def _delayed_port(self) -> int:
         direct = self.servers["mariadb"].port
-        delayed = self.enter_context(servers.delay_proxy(direct, self.output / "proxy.log"))
+        delayed, _ = self.enter_context(servers.delay_proxy(direct, self.output / "proxy.log"))
         self.callback(self._node_stack.close)  # A node that uses the proxy must stop before it.
         self.delay_ms = servers.round_trip_ms(delayed) - servers.round_trip_ms(direct)
         return delayed
@@ -190,11 +203,11 @@ class Testbed(ExitStack):
             )
             self.node, self._node_database_port = self._node_stack.enter_context(node), database_port
 
-    def _create_once(self, database: str, migrate: Callable[[], object]) -> None:
-        marker = self.directory / "mariadb" / f"{database}.migrated"
+    def _create_once(self, database: str, migrate: Callable[[], object], engine: str = "mariadb") -> None:
+        marker = self.directory / engine / f"{database}.migrated"
         if not marker.exists():
             statements = (f"DROP DATABASE IF EXISTS {database}", f"CREATE DATABASE {database} CHARACTER SET utf8mb4")
-            servers.query(self.servers["mariadb"].port, *statements)
+            servers.query(self.servers[engine].port, *statements)
             migrate()
             marker.touch()
 

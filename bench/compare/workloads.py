@@ -1,27 +1,50 @@
 """The workloads. Those without an engine are sized to take a few seconds on two cores."""
 
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Literal, Self
 
-from bench.compare.systems import CELERY_APP, ENGINES, SYSTEMS, System
+from bench.compare.systems import CELERY_APP, ENGINES, FLEET_ENGINES, SYSTEMS, System
 
 LIGHT_RATES = (3, 30)  # tasks per second
 PACED_RATE = 30  # tasks per second, in `celery-worker`
 COPIES = 4
 COPIES_RATE, SNAPSHOT_RATE = 10, 5  # tasks per second
 COST_KINDS = ("light", "cost", "copies", "snapshot")
+SLOWDOWN = 10
+WITH_PEER = ("orbit-django", "dj_queue")
+
+
+@dataclass(frozen=True)
+class Fleet:
+    title: str = ""
+    systems: tuple[str, ...] = ("orbit-django",)
+    copies: tuple[int, ...] = (8,)
+    slowdown: int = SLOWDOWN
+    functions: int = 30
+    keys: int = 0
+    options: Mapping[str, object] = field(default_factory=dict)  # of Orbit's backend
+    is_separate: bool = False  # The servers run separately, and HTTP clients submit during the measurement.
+    is_relayed: bool = False  # The backlog is in the outbox, and accepted tasks count instead of results.
 
 
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal["backlog", "latency", "bulk", "single", "sustained", "light", "cost", "celery", "copies", "snapshot"]
+    kind: Literal[
+        "backlog", "latency", "bulk", "single", "sustained", "light", "cost", "celery", "copies", "snapshot", "fleet"
+    ]
     tasks: int  # for "latency", the smallest number of samples; for "light", its backlog; "sustained" ignores it
     task_ms: int = 0
     slots: int = 10
     delayed: bool = False  # The worker and the node reach the database through the delaying proxy.
     peers: tuple[str, ...] | None = None  # None means all.
     engine: str | None = None  # With an engine, each system runs in one Django project, as its `setup` says.
+    fleet: Fleet = field(default_factory=Fleet)  # only for that kind
+
+    def with_copies_max(self, copies_max: int) -> Self:
+        copies = sorted({min(copies, copies_max) for copies in self.fleet.copies})
+        return replace(self, fleet=replace(self.fleet, copies=tuple(copies)))
 
     def rounds_of(self, rounds: int) -> int:
         """The COST_KINDS take over a minute per system, and measure no rate that a slow minute would distort."""
@@ -41,10 +64,12 @@ class Workload:
         return "project" if self.engine else system.environment
 
     def applies_to(self, system: System) -> bool:
+        if self.kind == "fleet":
+            return system.name in self.fleet.systems
         if self.kind == "celery":
             return system.name in ("orbit-celery", "celery")
         if self.kind in COST_KINDS:
-            return system.name in ("orbit-django", "dj_queue")
+            return system.name in WITH_PEER
         if self.kind == "sustained":
             return system.setup is not None and self.engine in system.setup.engines
         if system.django_app == CELERY_APP:
@@ -63,6 +88,28 @@ class Workload:
         return round(tasks * scale)
 
 
+def _fleet(name: str, fleet: Fleet, engine: str = "postgres") -> Workload:
+    return Workload(name, "fleet", 0, engine=engine, fleet=fleet)
+
+
+# A policy, a limit and the use of keys outlast a measurement, so each has its own namespace.
+_KEYS = {"NODE": {"NAMESPACE": "keys"}}
+_LIMIT = {"NODE": {"NAMESPACE": "limit"}, "QUEUE_LIMITS": {"default": {"max_running": 10_000}}}
+_STRICT = {"NODE": {"NAMESPACE": "strict"}, "POLICY": "STRICT"}
+FLEETS = (
+    _fleet("fleet", Fleet("30 task functions", WITH_PEER, copies=(1, 2, 4, 8))),
+    _fleet("fleet-keys", Fleet("100 fairness keys", functions=1, keys=100, options=_KEYS)),
+    *(
+        _fleet(f"fleet-one-{engine}", Fleet(f"Real speed on {title}", WITH_PEER, copies=(1,), slowdown=1), engine)
+        for engine, title in FLEET_ENGINES.items()
+    ),
+    _fleet("fleet-limit", Fleet("A queue with `max_running`", options=_LIMIT)),
+    _fleet("fleet-relay", Fleet("Relaying the outbox", copies=(2,), is_relayed=True)),
+    _fleet("fleet-strict", Fleet("The `STRICT` policy", options=_STRICT)),
+    _fleet("fleet-http", Fleet("HTTP clients of separate servers", copies=(4,), is_separate=True)),
+    _fleet("fleet-celery", Fleet("Celery tasks", ("orbit-celery",))),
+    *(_fleet(f"fleet-{engine}", Fleet(FLEET_ENGINES[engine], WITH_PEER), engine) for engine in ("mariadb", "mysql")),
+)
 _ALL = (
     Workload("20ms", "backlog", 1000, task_ms=20),
     Workload("100ms", "backlog", 250, task_ms=100),
@@ -78,5 +125,6 @@ _ALL = (
     Workload("copies", "copies", 2000, engine="postgres"),
     Workload("snapshot", "snapshot", 2000, engine="postgres"),
     Workload("celery-worker", "celery", 300, task_ms=20, engine="postgres"),
+    *FLEETS,
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

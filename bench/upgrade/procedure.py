@@ -120,7 +120,8 @@ def _run_together(old: Load, new: Load) -> None:
 
 
 def _unfinished(cursor: Any, queue_id: str) -> int:
-    cursor.execute("SELECT unfinished FROM orbit_queue WHERE queue_id = %s", [queue_id])
+    parts = "SELECT COALESCE(SUM(p.unfinished), 0) FROM orbit_count_part p WHERE p.queue_id = q.queue_id"
+    cursor.execute(f"SELECT unfinished + ({parts}) FROM orbit_queue q WHERE queue_id = %s", [queue_id])
     return int(cursor.fetchone()[0])
 
 

@@ -12,17 +12,17 @@ from matplotlib.figure import Figure
 COLUMNS_MAX = 3
 # The background is transparent, so each color must contrast with both white and black.
 TEXT, ORBIT, OTHERS = "#747c86", "#2f81f7", "#959da5"
-STYLE = {"font.size": 11, "text.color": TEXT, "ytick.color": TEXT, "svg.hashsalt": "compare"}
+STYLE = {"font.size": 11, "text.color": TEXT, "xtick.color": TEXT, "ytick.color": TEXT, "svg.hashsalt": "compare"}
 
 
-def draw(panels: list[dict[str, Any]], path: str) -> None:
+def draw_bars(panels: list[dict[str, Any]]) -> Figure:
     columns = min(COLUMNS_MAX, len(panels))
     rows = math.ceil(len(panels) / columns)
     row_inches = 0.8 + 0.28 * len(panels[0]["bars"])
     figure = Figure(figsize=(1.8 + 2.7 * columns, rows * row_inches), layout="constrained")
     for index, panel in enumerate(panels):
         draw_panel(figure.add_subplot(rows, columns, index + 1), panel, with_names=index % columns == 0)
-    figure.savefig(path, transparent=True, metadata={"Date": None, "Creator": None})
+    return figure
 
 
 def draw_panel(axes: Axes, panel: dict[str, Any], *, with_names: bool) -> None:
@@ -37,6 +37,23 @@ def draw_panel(axes: Axes, panel: dict[str, Any], *, with_names: bool) -> None:
     axes.invert_yaxis()
 
 
+def draw_lines(panel: dict[str, Any]) -> Figure:
+    figure = Figure(figsize=(6.4, 3.8), layout="constrained")
+    axes = figure.add_subplot()
+    for name, points, is_orbit in panel["lines"]:
+        copies, rates = zip(*points, strict=True)
+        axes.plot(copies, rates, "o-" if is_orbit else "s--", color=ORBIT if is_orbit else OTHERS, label=name)
+        axes.set_xticks(copies)
+    axes.set_title(panel["title"], loc="left", fontsize=11, fontweight="bold")
+    axes.set_xlabel(panel["axis"], color=TEXT)
+    axes.set(ylim=(0, None), frame_on=False)
+    axes.grid(axis="y", color=OTHERS, alpha=0.3)
+    axes.legend(frameon=False, loc="upper left")
+    return figure
+
+
 if __name__ == "__main__":
     with rc_context(STYLE):
-        draw(json.load(sys.stdin), sys.argv[1])
+        given = json.load(sys.stdin)
+        chart = draw_lines(given[0]) if "lines" in given[0] else draw_bars(given)
+        chart.savefig(sys.argv[1], transparent=True, metadata={"Date": None, "Creator": None})

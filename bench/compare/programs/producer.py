@@ -9,6 +9,7 @@ from pathlib import Path
 from django.core.management import call_command
 from django.db import transaction
 
+from bench.compare.programs import fleet
 from bench.compare.programs.work import DUE, RECORD
 
 WAITING_MAX = 200
@@ -57,6 +58,18 @@ def enqueue_backlog(task: str, count: int) -> None:
     with transaction.atomic():
         for first in range(0, count, BULK_SIZE):
             system.enqueue_many(numbers[first : first + BULK_SIZE], task)
+
+
+def enqueue_fleet(count: int) -> None:
+    """Enqueue a backlog whose task functions alternate. Only dj_queue has a bulk call that can mix them."""
+    numbers = [_next_number(time.monotonic()) for _ in range(count)]
+    with transaction.atomic():
+        if os.environ["COMPARE_APP"] == "dj_queue":
+            calls: list[object] = [(getattr(system.tasks, fleet.name_of(number)), [number], {}) for number in numbers]
+            system.work.get_backend().enqueue_all(calls)
+        else:
+            for number in numbers:
+                system.enqueue_task(fleet.name_of(number), number)
 
 
 def _next_number(due: float) -> int:

@@ -18,9 +18,9 @@ def perform(number: int) -> None:
         time.sleep(seconds)
 
 
-def record_start(number: int, mean_seconds: float) -> float:
+def record_start(number: int, mean_seconds: float, spread: float = 0.8) -> float:
     """Return how long the task must sleep."""
-    seconds = mean_seconds * relative_length(number)
+    seconds = mean_seconds * relative_length(number, spread)
     started = time.monotonic()
     os.write(_records(), RECORD.pack(number, started, seconds))
     return seconds
@@ -31,9 +31,9 @@ def credit_of(number: int) -> tuple[int, int]:
     return number % ACCOUNTS + 1, number + 1
 
 
-def relative_length(number: int) -> float:
-    """Return a factor from 0.2 to 1.8. Consecutive tasks cover that range evenly, and every system gets the same."""
-    return 0.2 + 1.6 * (number * GOLDEN_RATIO % 1)
+def relative_length(number: int, spread: float) -> float:
+    """Return a factor of 1 ± `spread`. Consecutive tasks cover that range evenly, and every system gets the same."""
+    return 1 - spread + 2 * spread * (number * GOLDEN_RATIO % 1)
 
 
 @functools.cache

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from celery import Celery
 
+from bench.compare.programs import fleet
 from bench.compare.programs.work import perform
 
 app = Celery("compare", broker="orbit://")
@@ -31,3 +32,6 @@ def occupy_slot(path: str, slots: int) -> None:
         arrivals.write(b".")
         while os.fstat(arrivals.fileno()).st_size < slots:
             time.sleep(0.02)
+
+
+globals().update({name: app.task(name=name)(fleet.task_function(__name__, name)) for name in fleet.NAMES})

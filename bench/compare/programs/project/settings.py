@@ -1,6 +1,9 @@
 """Settings of the project. `COMPARE_APP` selects the queue."""
 
+import json
 import os
+
+from bench.compare.programs import fleet
 
 QUEUE_APP = os.environ["COMPARE_APP"]
 SLOTS = int(os.environ["COMPARE_SLOTS"])
@@ -22,6 +25,13 @@ DATABASES = {
         "OPTIONS": {} if ENGINE == "postgres" else {"charset": "utf8mb4"},
     }
 }
+if ENGINE == "sqlite":
+    DATABASES["default"] |= {
+        "ENGINE": "django.db.backends.sqlite3",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 20},
+    }
+if fleet.NAMES and QUEUE_APP.startswith("orbit_sdk"):
+    fleet.slow_down_prefetching()
 
 BACKENDS = {
     "orbit_sdk.contrib.django": {
@@ -55,8 +65,9 @@ if QUEUE_APP == "django_q":
     if ENGINE:  # Like the others, it then keeps its processes and polls ten times a second.
         Q_CLUSTER |= {"recycle": 1_000_000, "poll": 0.1}
 elif RUNS_NODE:
+    fleet_options = json.loads(os.environ.get("COMPARE_OPTIONS", "{}"))
     TASKS: dict[str, object] = {
-        "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}}}
+        "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}, **fleet_options}}
     }
 elif QUEUE_APP == "orbit_sdk.contrib.celery":
     INSTALLED_APPS.append("orbit_sdk.contrib.django")

@@ -3,8 +3,9 @@
 from django.tasks import task
 from django.utils.module_loading import import_string
 
+from bench.compare.programs import fleet
 from bench.compare.programs.project import accounts
-from bench.compare.programs.project.settings import RUNS_NODE
+from bench.compare.programs.project.settings import QUEUE_APP, RUNS_NODE
 from bench.compare.programs.work import perform
 
 
@@ -29,3 +30,8 @@ if RUNS_NODE:
     @orbit_task(atomic=True)
     def credit_atomically(number: int) -> None:
         accounts.credit(number)
+
+
+if QUEUE_APP != "orbit_sdk.contrib.celery":
+    fleet_task = orbit_task(fairness_key=lambda number: f"key-{number % fleet.KEYS}") if fleet.KEYS else task
+    globals().update({name: fleet_task(fleet.task_function(__name__, name)) for name in fleet.NAMES})

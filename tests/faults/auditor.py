@@ -13,13 +13,13 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 from urllib.parse import urlsplit
 
 LEASED = ("RESERVED", "RUNNING")
 ENDS = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 CATCH_UP_LIMIT = 100  # of a plan that names none
-FULL = "QUEUE_FULL"
+FULL = ("QUEUE_FULL", "APPLICATION_FULL")
 NOTES = ("YIELDED", "PROGRESS", "STEP_BEGUN", "STEP_DONE", "STEP_UNDONE", "SIGNALED")  # events without a new revision
 OPERATOR, LATE_RESULT = "OPERATOR", "LATE_RESULT"  # sources of a decision
 CHILDREN = 2  # of an order, wherever tests have one
@@ -34,6 +34,23 @@ class Report:
 
     faults: list[str] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
+
+
+class Usage(NamedTuple):
+    """A queue or an application: its limits, a recount of its tasks, and its stored counts including their parts."""
+
+    table: str
+    identity: str
+    max_unfinished: int | None
+    max_running: int | None
+    unfinished: int
+    running: int
+    tasks: int
+    keyed_tasks: int
+    stored_unfinished: int
+    stored_running: int
+    nonzero_parts: int
+    queues_with_parts: int
 
 
 class History:
@@ -145,7 +162,8 @@ def audit(
     database: Database, history: list[dict[str, Any]], *, at_rest: bool = True, books: Books | None = None
 ) -> list[str]:
     """Every broken promise, one sentence each. `at_rest`: nothing is running any more, so nothing may be unfinished."""
-    faults = audit_rows(database)
+    usages = read_usage(database)
+    faults = audit_rows(database) + wrong_counts(usages) + exceeded_limits(usages)
     faults += _accepted_is_kept(database, history)
     faults += _questions_were_answered(history)
     faults += _identities_are_single(database, history)
@@ -171,7 +189,7 @@ def audit(
 def audit_rows(database: Database) -> list[str]:
     """What must hold between the rows at every moment, also while everything is at work."""
     checks = (
-        *(_attempts_are_ordered, _families_are_whole, _counters_are_exact, _events_are_gapless),
+        *(_attempts_are_ordered, _families_are_whole, _resource_keys_are_exact, _events_are_gapless),
         *(_acceptances_are_audited, _plans_left_nothing_out),
     )
     return [fault for check in checks for fault in check(database)]
@@ -193,7 +211,7 @@ def _accepted_is_kept(database: Database, history: list[dict[str, Any]]) -> list
 
 def _rejected_added_nothing(keys: Mapping[str, str], history: list[dict[str, Any]]) -> list[str]:
     """A rejected key has no task, unless another request with that key explains it: one that was sent after the
-    rejection, or one that its client had abandoned and that found room after a rejection by a full queue."""
+    rejection, or one that its client had abandoned and that found room after a rejection by a quota."""
     accepted = {entry["key"] for entry in history if entry["event"] == "accepted"}
     abandoned = {key for entry in history if entry["event"] == "abandoned" for key in entry["keys"]}
     abandoned |= {entry["key"] for entry in history if entry["event"] == "hung up"}
@@ -205,7 +223,7 @@ def _rejected_added_nothing(keys: Mapping[str, str], history: list[dict[str, Any
         if key in keys
         and key not in accepted
         and repeated_at.get(key, 0) < entry["at"]
-        and not (key in abandoned and entry["code"] == FULL)
+        and not (key in abandoned and entry["code"] in FULL)
     ]
 
 
@@ -413,26 +431,54 @@ def _acceptances_are_audited(database: Database) -> list[str]:
     ]
 
 
-def _counters_are_exact(database: Database) -> list[str]:
-    """The counters of queues, applications and resource keys equal a recount."""
+def read_usage(database: Database) -> list[Usage]:
+    """Reads every queue and application in one statement, so that all values are of one moment."""
+    selects = [
+        f"SELECT '{table}', o.{key}, o.max_unfinished, o.max_running, t.unfinished, t.running, t.tasks, t.keyed,"
+        " o.unfinished + COALESCE(p.unfinished, 0), o.running + COALESCE(p.running, 0), p.nonzero,"
+        f" (SELECT COUNT(q.parts_folded_at) FROM orbit_queue q WHERE q.{key} = o.{key}) FROM {table} o"
+        f" LEFT JOIN (SELECT {key}, COUNT(CASE WHEN state NOT IN {ENDS} THEN 1 END) AS unfinished,"
+        f" COUNT(CASE WHEN state IN {LEASED} THEN 1 END) AS running, COUNT(*) AS tasks, COUNT(fairness_key) AS keyed"
+        f" FROM orbit_task GROUP BY {key}) t ON t.{key} = o.{key}"
+        f" LEFT JOIN (SELECT {key}, SUM(unfinished) AS unfinished, SUM(running) AS running, COUNT(*) AS nonzero"
+        f" FROM orbit_count_part WHERE unfinished <> 0 OR running <> 0 GROUP BY {key}) p ON p.{key} = o.{key}"
+        for table, key in (("orbit_queue", "queue_id"), ("orbit_application", "application_id"))
+    ]
+    return [
+        Usage(table, identity, max_unfinished, max_running, *(int(count or 0) for count in counts))
+        for table, identity, max_unfinished, max_running, *counts in database.rows(" UNION ALL ".join(selects))
+    ]
+
+
+def wrong_counts(usages: Iterable[Usage]) -> list[str]:
+    return [
+        f"{usage.table} {usage.identity}: counters {stored}, rows {counted}"
+        for usage in usages
+        if (stored := (usage.stored_unfinished, usage.stored_running)) != (counted := (usage.unfinished, usage.running))
+    ]
+
+
+def exceeded_limits(usages: Iterable[Usage]) -> list[str]:
+    """For limits that were set before the first task."""
+    return [
+        f"{usage.table} {usage.identity}: {count} {name}, limit {limit}"
+        for usage in usages
+        for name, count, limit in (
+            ("unfinished", usage.unfinished, usage.max_unfinished),
+            ("running", usage.running, usage.max_running),
+        )
+        if limit is not None and count > limit
+    ]
+
+
+def limit_was_passed(seen: Iterable[int], limit: int) -> bool:
+    """For the counts that were seen after a limit was set. It spares admitted tasks, so they may begin above it."""
+    return any(later > max(limit, earlier) for earlier, later in itertools.pairwise(seen))
+
+
+def _resource_keys_are_exact(database: Database) -> list[str]:
+    """The counters of resource keys equal a recount."""
     faults = []
-    for table, key in (("orbit_queue", "queue_id"), ("orbit_application", "application_id")):
-        counted = {
-            identity: (int(unfinished), int(running))
-            for identity, unfinished, running in database.rows(
-                f"SELECT {key}, SUM(CASE WHEN state NOT IN {ENDS} THEN 1 ELSE 0 END),"
-                f" SUM(CASE WHEN state IN {LEASED} THEN 1 ELSE 0 END) FROM orbit_task GROUP BY {key}"
-            )
-        }
-        for identity, unfinished, running, max_unfinished, max_running in database.rows(
-            f"SELECT {key}, unfinished, running, max_unfinished, max_running FROM {table}"
-        ):
-            if (unfinished, running) != counted.get(identity, (0, 0)):
-                faults.append(f"{table} {identity}: counters {(unfinished, running)}, rows {counted.get(identity)}")
-            if max_unfinished is not None and unfinished > max_unfinished:
-                faults.append(f"{table} {identity}: {unfinished} unfinished, limit {max_unfinished}")
-            if max_running is not None and running > max_running:
-                faults.append(f"{table} {identity}: {running} running, limit {max_running}")
     held = dict(
         database.rows(
             "SELECT resource_ref, COUNT(*) FROM orbit_task WHERE resource_ref IS NOT NULL"

@@ -55,6 +55,7 @@ class Orders:
     bulk_rate: float = 0.0  # tasks per second; such a client sends only full batches of tasks that end at once
     began_at: float = 0.0  # of the run; a bulk client that has fallen behind its rate catches up
     on_request: bool = False  # whether all nodes know that retry mode
+    only_repeats: bool = False  # such a client ends when its predecessor's requests are answered
 
     @property
     def path(self) -> Path:
@@ -96,7 +97,14 @@ def content(orders: Orders, number: int) -> dict[str, Any]:
     if dice.random() < orders.debounced:
         chosen = {"retry": SAFE, **keyed_load.debounced(dice)}
     task = {"queue_id": orders.queues["work"], **HANDLER, "payload": number, **chosen}
+    if "open" in orders.queues and "queue_id" not in chosen and _goes_to_open_queue(task, number):
+        task["queue_id"] = orders.queues["open"]
     return _with_fairness_key(task, orders, number, dice)
+
+
+def _goes_to_open_queue(task: dict[str, Any], number: int) -> bool:
+    """That queue has no limits, so its counts have parts. The tasks of a burst stay together."""
+    return bool(task["debounce"]["key"] == "burst 0") if "debounce" in task else number % 3 == 0
 
 
 def _with_fairness_key(task: dict[str, Any], orders: Orders, number: int, dice: random.Random) -> dict[str, Any]:
@@ -173,7 +181,7 @@ def client(orders: Orders) -> None:
     for first in range(0, len(open_ones), BATCH):
         ask(open_ones[first : first + BATCH])
     following = max(asked, default=0) + 1
-    while not (Path(orders.folder) / "stop").exists():
+    while not orders.only_repeats and not (Path(orders.folder) / "stop").exists():
         count = _await_turn(orders, following, dice)
         numbers = range(following, following + count)
         following += count

@@ -268,10 +268,13 @@ class Stage(abc.ABC):
         return min(1, sum(proxy.rows_refused for proxy in self.proxies) - before)
 
     def bring_back(self, node: ServerProcess, dice: random.Random) -> None:
-        """As a supervisor does: started again until it lives."""
         before, node.checkout = node.checkout, dice.choice(self.checkouts)
         if before != node.checkout:
             self.result.hits["node replaced by the other version"] += 1
+        self.start_until_alive(node)
+
+    def start_until_alive(self, node: ServerProcess) -> None:
+        """As a supervisor does: started again until it lives."""
         deadline = time.monotonic() + 2 * READY_SECONDS_MAX
         while time.monotonic() < deadline:
             node.start(wait=False)
@@ -325,17 +328,20 @@ class Stage(abc.ABC):
                 self.result.broken.append(f"{node.url} told a secret in its metrics or its log")
             if code := node.stop():
                 self.result.broken.append(f"{node.url} ended with {code}")
-            failures = Counter(
-                _summary(event)[:300] for event in node.log_events() if event.get("level") in ("error", "critical")
-            )
-            self.result.lines += [f"{node.url} logged {count} times: {what}" for what, count in failures.items()]
-            self.result.broken += [
-                f"{node.url} logged a fault of its own: {what}"
-                for what in failures
-                if _EXCEPTION.match(what) and not _AWAY.search(what)
-            ]
+            self.judge_log(node)
         for proxy in self.proxies:
             proxy.close()
+
+    def judge_log(self, node: ServerProcess) -> None:
+        failures = Counter(
+            _summary(event)[:300] for event in node.log_events() if event.get("level") in ("error", "critical")
+        )
+        self.result.lines += [f"{node.url} logged {count} times: {what}" for what, count in failures.items()]
+        self.result.broken += [
+            f"{node.url} logged a fault of its own: {what}"
+            for what in failures
+            if _EXCEPTION.match(what) and not _AWAY.search(what)
+        ]
 
 
 def _summary(event: Mapping[str, object]) -> str:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.auditor import Database, History, audit, slots_were_free, starts_with_a_finish
+from tests.faults.auditor import ENDS, Database, History, audit, slots_were_free, starts_with_a_finish
 from tests.faults.parties import StubbornWorker, submit_batch_until_known, submit_until_known, task
 from tests.support.api import Api
 from tests.support.fixtures import Site
@@ -17,6 +17,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.each_engine, pytest.mark.slow, pytest.mark.timeout(600)]
 
+UNFINISHED = f"SELECT COUNT(*) FROM orbit_task WHERE state NOT IN {ENDS}"
 KEYS: list[dict[str, str]] = [{"fairness_key": "a"}, {"fairness_key": "b"}, {}]
 
 
@@ -43,7 +44,7 @@ def test_a_kill_at_a_commit_boundary_loses_nothing_and_doubles_nothing(
     database = Database(fresh_site.database_url)
 
     def is_done() -> bool:
-        return not database.value("SELECT SUM(unfinished) FROM orbit_queue")
+        return not database.value(UNFINISHED)
 
     with Api(node.server.url, fresh_site.aged.token) as api:
         queue_id = str(api.make_queue()["queue_id"])
@@ -80,7 +81,7 @@ def test_a_kill_around_a_finish_that_starts_the_next_task_runs_each_task_once(
             api, [(f"k{number}", task(queue_id, number)) for number in range(4)], history, node.revive
         )
         worker = StubbornWorker(node.server.websocket_url, token, queue_id, history, node.revive, hands_over=True)
-        worker.work_until(lambda: not database.value("SELECT SUM(unfinished) FROM orbit_queue"))
+        worker.work_until(lambda: not database.value(UNFINISHED))
         assert node.armed is None, f"{node.armed} was not passed"
         assert node.server.stop() == 0
         assert audit(database, History.read([path])) == []

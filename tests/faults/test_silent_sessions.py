@@ -85,7 +85,8 @@ def neighbour(site: Site, healthy: ServerProcess) -> Iterator[Api]:
 
 
 def queue_of(api: Api) -> str:
-    return str(api.make_queue()["queue_id"])
+    """Only a queue with a limit makes nodes wait for each other's locks."""
+    return str(api.make_queue(max_unfinished=10_000)["queue_id"])
 
 
 def task_of(api: Api, queue_id: str, key: str) -> str:

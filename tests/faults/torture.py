@@ -3,9 +3,9 @@
 `python -m tests.faults.torture --minutes 10 --seed 1` (or `make torture`) starts a private database, two nodes whose
 TLS connections to it can lose answers, clients and workers of two applications, and three Django projects. Several
 series of faults, dealt from the seed, run side by side: for the database, for processes, for each project, for the one
-of the Celery project's three copies that holds the shared jobs, and old snapshots. At the end everything is repaired,
-all work must end, and the auditor joins what everybody was told with the rows. Exits 1 on a broken promise, or if a
-kind of fault or of load occurred too rarely.
+of the Celery project's three copies that holds the shared jobs, old snapshots, limits that are set and removed, and a
+server of 1.7.0 that comes and goes. At the end everything is repaired, all work must end, and the auditor joins what
+everybody was told with the rows. Exits 1 on a broken promise, or if a kind of fault or of load occurred too rarely.
 """
 
 import math
@@ -25,10 +25,9 @@ from pathlib import Path
 from typing import Any
 
 import httpx2
-import psycopg
 
 from orbit_sdk.worker.session.reserve import FINISHES_MIN
-from tests.faults import keyed_load
+from tests.faults import keyed_load, old_server
 from tests.faults.acts import Act, freeze
 from tests.faults.audit_bursts import audit_bursts
 from tests.faults.audit_celery import audit_celery, celery_task_ids
@@ -49,10 +48,20 @@ from tests.faults.auditor import (
     slots_were_free,
     starts_with_a_finish,
 )
+from tests.faults.count_samples import CountSamples
 from tests.faults.database_servers import DatabaseServer, outage_errors
 from tests.faults.depot_processes import KILLS, Depot
 from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
-from tests.faults.load_minimums import CASES_MIN, OUTCOMES_MIN, celery_too_rare, too_rare
+from tests.faults.limit_changes import LimitChanges
+from tests.faults.load_minimums import (
+    CASES_MIN,
+    LIMITS_MIN,
+    OLD_SERVER_MIN,
+    OUTCOMES_MIN,
+    PARTS_MIN,
+    celery_too_rare,
+    too_rare,
+)
 from tests.faults.parties import ANSWER_SECONDS, HANDLER
 from tests.faults.projects import WEB, WORKER, Project
 from tests.faults.shop_processes import Shop
@@ -95,6 +104,7 @@ DECISIONS = "SELECT data FROM orbit_event WHERE type = 'RECONCILED'"
 IDLE_KEYS = "SELECT COUNT(expires_at) + (SELECT COUNT(*) FROM orbit_key_backlog) FROM orbit_fairness_key"
 DEBOUNCED = 0.04  # the share of a client's tasks
 UNIQUE, UNIQUE_IN_BURSTS = 0.08, 0.4  # likewise
+COUNT_TABLES = "orbit_queue", "orbit_count_part", "orbit_application"
 TELLER_SLOTS = 8
 BULK_SLOTS, BULK_QUEUE_MAX = 64, 5_000
 BULK_RATE_MAX = 12  # tasks per second of one client, which spends most of its time waiting for a fault to end
@@ -144,6 +154,9 @@ class Torture(Stage):
         self.projects: list[Project] = [project for project in (self.shop, self.teller, self.depot) if project]
         self.takeovers = Takeovers(self.depot, self) if self.depot else None
         self.snapshots = Snapshots([self.database, *(project.database for project in self.projects)], self.stopped)
+        self.samples = CountSamples(self)
+        self.limit_changes = LimitChanges(self, server, self.samples)
+        self.old_server = old_server.OldServer(self, self.samples, SETTINGS)
         self.poll_seconds = max(2.0, tasks / 10_000)  # each poll scans the tasks
         if self.has_keys:
             self.statements = (*self.statements, b"orbit_key_backlog", b"superseded_by =", b"orbit_unique_key")
@@ -156,17 +169,19 @@ class Torture(Stage):
         self.handed_over = 0  # tasks started by a finish; counted only until there is one
 
     def start(self) -> list[Callable[[], None]]:
-        observers: list[Callable[[], None]] = [self.look]
+        observers: list[Callable[[], None]] = [self.look, self.samples.watch]
         if self.depot:  # First, because its workers are slow to start on a busy machine.
             self.depot.start()
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
         loads = []
         for number, tenant in enumerate(self.tenants):
-            limits = {"work": {"max_unfinished": QUEUE_MAX}, "narrow": {"max_running": 4}, "brief": {}}
+            limits = {"work": {"max_unfinished": QUEUE_MAX}, "narrow": {"max_running": 4}, "brief": {}, "open": {}}
             if self.has_keys:
                 limits["limited"] = {"max_unfinished": QUEUE_MAX, **keyed_load.queue_defaults(number)}
             queues = {name: str(self.api(tenant).make_queue(**limit)["queue_id"]) for name, limit in limits.items()}
+            unlimited = [queues[name] for name, limit in limits.items() if not limit]
+            self.limit_changes.add(self.api(tenant), f"tenant {number}", tenant.application_id, unlimited)
             # The second tenant has keys in one queue only, so that queues without any key are tested too.
             keyed_queues = [name for name in queues if self.has_keys and (number == 0 or name == "limited")]
             if self.has_keys:
@@ -228,6 +243,8 @@ class Torture(Stage):
         shares = {"debounced": DEBOUNCED, "unique": UNIQUE, "on_request": True} if self.has_keys else {}
         for one in range(NODES if self.bulk else 1):  # so that their tasks keep their share of the total
             start("client", f"client-{number}-{one}", number + one, queues, 0, keyed_queues=keyed_queues, **shares)
+        _, orders = self.parties[f"client-{number}-0"]
+        self.old_server.clients.append(orders)
         if self.has_keys:  # at the other node, with the same debounce keys and unique keys
             shares = {"debounced": 1, "unique": UNIQUE_IN_BURSTS}
             start("client", f"bursts-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, **shares)
@@ -269,18 +286,19 @@ class Torture(Stage):
     # -- faults of the database and of the way to it
 
     def hold_locks(self, dice: random.Random) -> int:
-        """Somebody changes a queue and an application by hand, and thinks about it."""
+        """Somebody changes queues, applications or the parts of their counts by hand, and thinks about it."""
         with self.database() as database:
             database.rows("START TRANSACTION")
             try:
-                database.rows(f"SELECT * FROM {dice.choice(['orbit_queue', 'orbit_application'])} FOR UPDATE")
-            except psycopg.errors.DeadlockDetected:  # it locks the rows in another order than Orbit does
+                database.rows(f"SELECT * FROM {dice.choice(COUNT_TABLES)} FOR UPDATE")
+            except outage_errors():  # a deadlock, because it locks the rows in another order than Orbit does
                 return 0
             time.sleep(dice.uniform(1, 7))
             database.rows("ROLLBACK")
         return 1
 
     def series(self) -> dict[str, dict[str, Act]]:
+        is_long = self.has_keys and self.cases_min > 0  # The last two series would prolong the short run.
         return {
             "database": {
                 **self.losses_of_commits(),
@@ -308,6 +326,8 @@ class Torture(Stage):
             "depot": self.depot.faults() if self.depot else {},
             "shared jobs": self.takeovers.faults() if self.takeovers else {},
             "snapshots": self.snapshots.faults(),
+            "limits": self.limit_changes.faults() if is_long else {},
+            "old server": self.old_server.faults() if is_long else {},
         }
 
     # -- threads
@@ -445,6 +465,18 @@ class Torture(Stage):
                 self._await_zero("findings about Celery", lambda: len(audit_celery(depot.evidence()).faults), pause=1)
                 depot.await_copies()
             self._await_none("rows of idle keys", database, IDLE_KEYS)
+        if len(self.checkouts) > 1:
+            self._complete_upgrade()
+
+    def _complete_upgrade(self) -> None:
+        """Counts must be exact again once the other version has gone."""
+        for node in self.nodes:
+            if node.checkout != ROOT:
+                if code := node.stop():
+                    self.result.broken.append(f"{node.url} ended with {code}")
+                node.checkout = ROOT
+                self.start_until_alive(node)
+        self.samples.await_correction()
 
     def _await_none(self, what: str, database: Database, count: str) -> None:
         self._await_zero(what, partial(database.value, count), pause=max(0.3, self.tasks / 50_000))  # It may scan.
@@ -493,6 +525,7 @@ class Torture(Stage):
             self.result.broken += audit(database, history, books=books)
             self.result.broken += leases_were_kept(database, lease_ms=int(SETTINGS["ORBIT_LEASE_MS"]))
             slots = {name: orders.concurrency for name, (_, orders) in self.parties.items()}
+            slots[old_server.WORKER] = old_server.SLOTS
             slots = defaultdict(lambda: TELLER_SLOTS, slots)  # A Django worker chooses its own name.
             self.result.broken += slots_were_free(database, slots)
             handed_over = starts_with_a_finish(database)
@@ -527,6 +560,7 @@ class Torture(Stage):
             keys = {entry["key"] for entry in history if entry["event"] == "accepted"}
             self.result.lines.append(f"accepted from bulk clients: {sum(key.startswith('bulk') for key in keys):,}")
         self._judge_encryption()
+        self._judge_counts()
         if self.shop:
             self._judge_keys_and_outbox(self.shop, history)
         if self.teller:
@@ -545,6 +579,20 @@ class Torture(Stage):
                 self.result.broken.append(f"connections to the database were not encrypted: {listed(proxy.logins)}")
         logins = sum((proxy.logins for proxy in self.server.proxies), Counter[str]())
         self.result.lines.append(f"connections to the database: {listed(logins)}")
+
+    def _judge_counts(self) -> None:
+        self.samples.judge_corrections()
+        minimums = dict(PARTS_MIN) if len(self.checkouts) == 1 else {}
+        if self.limit_changes.has_begun:
+            minimums |= LIMITS_MIN
+        if self.old_server.visits:
+            self.old_server.judge()
+            minimums |= OLD_SERVER_MIN
+        for case, minimum in minimums.items():
+            count, wanted = self.samples.cases[case], minimum * self.cases_min
+            self.result.lines.append(f"{case}: {count:,}")
+            if count < wanted:
+                self.result.broken.append(f"only {count:,} {case}, not {wanted:,}")
 
     def _judge_keys_and_outbox(self, shop: Shop, history: list[dict[str, Any]]) -> None:
         counts = Counter(dict.fromkeys(CASES_MIN, 0))

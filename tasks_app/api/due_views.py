@@ -1,4 +1,4 @@
-"""The view through which a worker with `--burst` learns whether it can exit."""
+"""The views through which a worker learns what work is waiting."""
 
 from typing import Final
 
@@ -7,15 +7,18 @@ from rest_framework.request import Request
 
 from tasks_app import limits
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.openapi import Returns, operation
-from tasks_app.domain.tasks import due_work
+from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
+from tasks_app.domain.tasks import due_work, ready_handlers
 from tasks_app.errors import InvalidArgument
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields, read_identity, read_object
-from tasks_app.wire.json_schema import one_of, response_object
+from tasks_app.wire.json_schema import STRING, array_of, one_of, page, ref, response_object
 from tasks_app.wire.printable import printable_fault
 
 _DUE: Final = response_object(due=one_of([kind.value for kind in due_work.Due]))
+_QUEUE_HANDLERS: Final = response_object(
+    queue_id=ref("Id"), handlers=array_of(response_object(handler=STRING, handler_version=STRING))
+)
 
 
 class TasksDue(Endpoint):
@@ -47,3 +50,23 @@ def _name(fields: Fields, member: str) -> str:
     if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
         raise InvalidArgument.field(fields.path(member), reason)
     return name
+
+
+class ReadyHandlers(Endpoint):
+    @operation(
+        "list_ready_handlers",
+        action=Action.TASKS_READ,
+        summary="List the handlers that have READY tasks, by queue",
+        description="Tasks count even if a pause or a limit holds them back.",
+        parameters=[LIMIT, CURSOR],
+        responses={200: Returns(page(_QUEUE_HANDLERS), "A page of queues.")},
+    )
+    def get(self, request: Request) -> HttpResponse:
+        return self.respond_with_page(
+            ["ready-handlers", self.principal.namespace_id],
+            lambda limit, after: ready_handlers.page(self.principal, limit=limit, after=after),
+            lambda queue: {
+                "queue_id": queue.queue_id,
+                "handlers": [{"handler": name, "handler_version": version} for name, version in queue.handlers],
+            },
+        )

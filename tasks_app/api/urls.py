@@ -56,6 +56,7 @@ urlpatterns = [
     path("v1/tasks/<segment:task_id>/events", event_views.TaskEvents.as_view()),
     path("v1/tasks/<segment:task_id>/logs", event_views.TaskLogs.as_view()),
     path("v1/unknown-tasks", unknown_views.UnknownTasks.as_view()),
+    path("v1/ready-handlers", due_views.ReadyHandlers.as_view()),
     path("v1/events", event_views.Feed.as_view()),
     path("v1/outbox:release", outbox_views.OutboxRelease.as_view()),
     path("v1/alerts:claim", alert_views.AlertsClaim.as_view()),

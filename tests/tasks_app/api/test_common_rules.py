@@ -77,6 +77,7 @@ CASES = [
     Case("POST", "/v1/tasks:reconcile", Action.TASKS_RECONCILE, 200, DECIDED),
     Case("POST", "/v1/tasks:due", Action.WORKERS_CONSUME, 200, {"worker_name": "w", "queue_ids": [], "handlers": []}),
     Case("GET", "/v1/unknown-tasks", Action.TASKS_READ, 200),
+    Case("GET", "/v1/ready-handlers", Action.TASKS_READ, 200),
     Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, {}, key="k"),
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),
     Case("POST", "/v1/tasks/{task}:dismiss", Action.TASKS_REPLAY, 409, LOOKED),

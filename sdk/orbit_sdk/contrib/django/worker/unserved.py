@@ -1,17 +1,19 @@
 """Finds READY tasks whose function or queue the worker did not know at its start, and runs or reports them.
 
-Orbit's list of READY tasks shows them, whoever sent the outbox and however long ago. The project's database is read
-only when such a task exists.
+Orbit's list of READY tasks shows them, whoever sent the outbox and however long ago. That list and the project's
+database are read only when such a task exists.
 """
 
 import logging
 import shlex
 import threading
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import islice
 
 from django.db import close_old_connections
 
+from orbit_sdk.client.answers import page
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.django.compat import DjangoTask
@@ -22,6 +24,7 @@ from orbit_sdk.contrib.django.worker.libraries import libraries_of
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, outbox_entry, project_task
 from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.errors import ConfigError, NotFound
 from orbit_sdk.models.tasks import Task, TaskSummary
 from orbit_sdk.states import TaskState
@@ -46,6 +49,18 @@ _REMOVAL = (
 )
 
 _Kind = tuple[str, str, str]  # handler, version, queue id
+
+
+@dataclass(frozen=True)
+class _Handler(Model):
+    handler: str
+    handler_version: str
+
+
+@dataclass(frozen=True)
+class _ReadyHandlers(Model):
+    queue_id: str
+    handlers: tuple[_Handler, ...]
 
 
 class UnservedTasks:
@@ -84,7 +99,7 @@ class UnservedTasks:
     def _check_next(self) -> None:
         for summary in self._next_tasks():
             kind = (summary.handler, summary.handler_version, summary.queue_id)
-            if self._is_served(summary) or not self._worker.may_serve(summary.queue_id):
+            if not self._is_unserved(*kind):
                 continue
             samples = self._samples.setdefault(kind, [])
             if len(samples) < SAMPLES_PER_KIND:
@@ -97,16 +112,32 @@ class UnservedTasks:
         if backlog is None:
             self._reported.intersection_update(task_id for ids in self._samples.values() for task_id in ids)
             self._samples.clear()
+            if not self._may_find_any():
+                return []
             backlog = self._client.list_tasks(states=[TaskState.READY], page_size=PAGE_SIZE)
         tasks = list(islice(backlog, TASKS_PER_CHECK))
         if len(tasks) == TASKS_PER_CHECK:
             self._backlog = backlog
         return tasks
 
-    def _is_served(self, task: TaskSummary) -> bool:
-        name, version = task.handler, task.handler_version
+    def _may_find_any(self) -> bool:
+        try:
+            return any(self._is_unserved(*kind) for kind in self._ready_kinds())
+        except NotFound:  # The server is older than 1.8.0.
+            return True
+
+    def _ready_kinds(self) -> Iterator[_Kind]:
+        found = self._client.call(page("/v1/ready-handlers", _ReadyHandlers, PAGE_SIZE))
+        while True:
+            for queue in found.items:
+                yield from ((one.handler, one.handler_version, queue.queue_id) for one in queue.handlers)
+            if found.next_call is None:
+                return
+            found = self._client.call(found.next_call)
+
+    def _is_unserved(self, name: str, version: str, queue_id: str) -> bool:
         handler = self._worker.handlers.get(name, version) or built_in_handler(name, version)
-        return handler is not None and task.queue_id in self._worker.queue_ids
+        return (handler is None or queue_id not in self._worker.queue_ids) and self._worker.may_serve(queue_id)
 
     def _examine(self, row: Task, kind: _Kind) -> None:
         library = self._libraries.get(row.handler_version)

@@ -59,6 +59,39 @@ def test_a_worker_imports_only_what_the_outbox_names_also_if_another_process_sen
     assert not (project.folder / "foreign-was-imported").exists()
 
 
+COUNT_LISTINGS = """
+from orbit_sdk import OrbitClient, SubmitTask
+from orbit_sdk.contrib.django.worker import unserved
+from orbit_sdk.worker.announcing import ExtensibleWorker
+
+class Client(OrbitClient):
+    def list_tasks(self, **filters):
+        self.has_listed = True
+        return super().list_tasks(**filters)
+
+def lists_after(handler):
+    client.submit_task(handler, SubmitTask("default", handler, None))
+    client.has_listed = False
+    unserved.UnservedTasks(client, worker, "default").check_all()
+    return client.has_listed
+
+client = Client.from_credentials_file("orbit.json", url={url!r})
+worker = ExtensibleWorker.from_credentials(client.credentials, queues=["default"])
+worker.handlers.add(lambda ctx, payload: None, name="known", version="v1")
+assert not lists_after("known")
+
+page, unserved.page = unserved.page, lambda path, *more: page("/v1/route-of-a-newer-server", *more)
+assert lists_after("known")
+
+unserved.page = page
+assert lists_after("other")
+"""
+
+
+def test_a_worker_lists_the_backlog_only_if_it_lacks_a_handler_or_the_server_cannot_tell(project, orbit_server):
+    project.manage("shell", "-c", COUNT_LISTINGS.format(url=orbit_server.url))
+
+
 def test_a_credential_that_cannot_submit_leaves_the_outbox_alone(project):
     path = project.folder / "orbit.json"
     path.write_text(json.dumps({**json.loads(path.read_text()), "actions": ["workers:consume"]}))

@@ -1,0 +1,52 @@
+"""Lists the handlers that have READY tasks in each queue. It reads one index entry per handler and lane."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tasks_app.databases.dialect import placeholders
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.states import Lane
+
+
+class QueueHandlers(NamedTuple):
+    queue_id: str
+    handlers: list[tuple[str, str]]  # name and version
+
+
+def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[QueueHandlers], str | None]:
+    """Up to `limit` queues in the credential's scope, and the id to continue after (None at the end)."""
+    found, last = queues.page(principal, limit=limit, after=after)
+    if not found:
+        return [], last
+    by_queue = {queue.queue_id: QueueHandlers(queue.queue_id, []) for queue in found}
+    queue_ids = list(by_queue)
+    with reading() as tx:
+        rows = tx.rows(
+            f"SELECT g.queue_id, h.handler, h.handler_version FROM ({_groups_sql(tx, queue_ids)}) g"
+            f" {tx.dialect.ordered_join} orbit_handler h ON h.handler_ref = g.handler_ref",
+            queue_ids,
+        )
+    for queue_id, name, version in sorted(set(rows)):
+        by_queue[queue_id].handlers.append((name, version))
+    return list(by_queue.values()), last
+
+
+def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
+    """Selects `queue_id` and `handler_ref` of each group of the claim index, and perhaps rows without a handler."""
+    ready = f"orbit_task t{tx.dialect.force_index('task_to_claim')} WHERE t.state = 'READY'"
+    in_queues = f"queue_id IN ({placeholders(queue_ids)})"
+    if tx.dialect.has_loose_index_scan:
+        return f"SELECT queue_id, handler_ref FROM {ready} AND {in_queues} GROUP BY queue_id, state, lane, handler_ref"
+    lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in Lane.values)
+    following = (
+        f"SELECT CAST(t.handler_ref AS bigint) FROM {ready} AND t.queue_id = w.queue_id AND t.lane = w.lane"
+        " AND t.handler_ref > w.handler_ref ORDER BY t.handler_ref LIMIT 1"
+    )
+    return (
+        "WITH RECURSIVE walk (queue_id, lane, handler_ref) AS ("
+        f"SELECT queue_id, lane, CAST(-1 AS bigint) FROM orbit_queue, ({lanes}) lanes WHERE {in_queues}"
+        f" UNION ALL SELECT queue_id, lane, ({following}) FROM walk w WHERE w.handler_ref IS NOT NULL"
+        ") SELECT * FROM walk"
+    )

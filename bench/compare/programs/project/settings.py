@@ -14,7 +14,7 @@ SECRET_KEY = "a-long-key-that-only-benchmarks-ever-use"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "bench.compare.programs.project", QUEUE_APP]
-DATABASES = {
+DATABASES: dict[str, dict[str, object]] = {
     "default": {
         "ENGINE": "django.db.backends.postgresql" if ENGINE == "postgres" else "django.db.backends.mysql",
         "NAME": os.environ["COMPARE_DATABASE"],

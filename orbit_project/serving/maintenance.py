@@ -7,6 +7,7 @@ happens to it. The frequent ones run only while `idle_poll` finds work for them.
 import threading
 import time
 from collections.abc import Callable
+from math import inf
 
 from django.conf import settings
 from django.db import connections
@@ -15,6 +16,7 @@ from orbit_project.serving import idle_poll
 from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.domain.alerts.sending import Alerts
+from tasks_app.domain.fairness import deferred
 from tasks_app.domain.operators import bulk_runner
 from tasks_app.domain.plans import firing
 from tasks_app.domain.reports import throughput
@@ -24,6 +26,7 @@ from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.upkeep import count_parts, observation
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
+from tasks_app.domain.upkeep.key_ranks import RankWriter
 from tasks_app.domain.upkeep.retention import Retention
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
 from tasks_app.observability import telemetry
@@ -68,6 +71,12 @@ def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
     upkeep = count_parts.PartUpkeep(incarnation)
     seconds = count_parts.STEP_SECONDS
     return Loop("count parts", seconds, upkeep.step, load=load, runs_at_stop=True, last_work=upkeep.close_all)
+
+
+def ranking(load: Load = UNLOADED) -> Loop:
+    """The loop that writes this process's deferred changes to fairness keys. It runs only when one wakes it."""
+    writer, wakeup = RankWriter(), deferred.unwritten.wakeup
+    return Loop("key ranks", inf, writer.step, wake=wakeup, load=load, runs_at_stop=True, last_work=writer.write)
 
 
 def bookmarking(load: Load = UNLOADED) -> Loop:

@@ -21,6 +21,7 @@ from orbit_project.serving.maintenance import (
     counting,
     folding,
     loops,
+    ranking,
 )
 from orbit_project.serving.node import Node, Part
 from orbit_project.serving.outboxes import relay as outbox_relay
@@ -102,7 +103,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     dialect = backend_of(connections[DATABASE]).dialect
     if not dialect.has_single_writer:
         loop = folding(lifecycle.owner.incarnation, load)
-        parts.append(LoopsPart(loop.name, [loop], stop_seconds=FOLDING_STOP_SECONDS))
+        parts.append(LoopsPart(loop.name, [loop, ranking(load)], stop_seconds=FOLDING_STOP_SECONDS))
     if dialect.needs_bookmarks:
         parts.append(LoopsPart("bookmarks", [bookmarking(load)]))
     if "nodes" in roles:

@@ -13,6 +13,7 @@ import heapq
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 ROUND: Final = 7_207_200  # the length of a round on the clock; the common weights divide it
@@ -101,6 +102,50 @@ def take_turn(clock: int, turn: int, weight: int) -> tuple[int, int]:
     """Returns the clock and the key's next turn, after the key was served."""
     clock = max(clock, turn)
     return clock, next_turn(clock, weight)
+
+
+class Turn(NamedTuple):
+    """Records that a key was served."""
+
+    key: Key
+    clock: int | None  # as the claim left it; None if the claim did not read the key's turn
+
+
+class Position(NamedTuple):
+    """A key's place in the round robin."""
+
+    turn: int
+    turn_at: int
+    weight: int
+
+
+@dataclass(slots=True)
+class RoundRobin:
+    """A queue's clock, and the positions of some of its keys."""
+
+    clock: int
+    positions: dict[Key, Position]
+
+    def serve(self, key: Key) -> Turn:
+        """Uses the key's turn."""
+        if (position := self.positions.get(key)) is None:
+            return Turn(key, None)
+        self.clock, turn = take_turn(self.clock, position.turn, position.weight)
+        self.positions[key] = position._replace(turn=turn)
+        return Turn(key, self.clock)
+
+    def replay(self, turns: Sequence[Turn], now_us: int) -> None:
+        """Adds the turns that claims took from an earlier copy.
+
+        If two claims used the same turn, the key pays for both, but the clock moves once. Otherwise it would pass all
+        waiting keys, and their weights would not count in that round.
+        """
+        for number, (key, clock) in enumerate(turns):
+            if (position := self.positions.get(key)) is not None:
+                clock = max(self.clock, position.turn) if clock is None else clock
+                _, turn = take_turn(clock, position.turn, position.weight)
+                self.positions[key] = Position(turn, now_us + number, position.weight)
+            self.clock = max(self.clock, clock or 0)
 
 
 def demand(tiers: Mapping[int, Sequence[Contender]], *, limit: int, urgent_limit: int) -> dict[tuple[Key, int], int]:

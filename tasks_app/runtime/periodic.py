@@ -82,7 +82,7 @@ class Loop:
         failures = 0
         may_skip = False  # The first run may set something up, and the run after a failure logs the recovery.
         while True:
-            is_woken = self._wake.wait(_pause(self.seconds, failures))
+            is_woken = self._wake.wait(min(_pause(self.seconds, failures), threading.TIMEOUT_MAX))
             if is_woken:
                 self._wake.clear()
             if self._stopping.is_set():

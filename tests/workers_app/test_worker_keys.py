@@ -3,10 +3,12 @@
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from typing import Any
 
 import pytest
 
+from tests.support.databases import connect
 from tests.support.fixtures import RunningOrbit, Site
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import held
@@ -120,6 +122,28 @@ def test_a_limit_counts_the_tasks_of_both_nodes_and_a_finish_passes_its_permit_a
     assert node.worker(handlers=[("other", "v1")]).status("finish", near_offers[0]) == "COMMITTED"
     assert keys_of(node, far.offers(1)) == {"a": 1}
     assert running(node) == {"a": 3, "other": 1}
+
+
+@pytest.mark.server_only("SQLite has one writer")
+def test_a_node_serves_keys_while_their_queue_is_locked_and_writes_their_turns_afterwards(there: Node) -> None:
+    def has_rows(table: str, condition: str = "TRUE") -> bool:
+        with closing(connect(there.running.site.database_url)) as connection:
+            cursor = connection.cursor()
+            cursor.execute(f"SELECT 1 FROM {table} WHERE queue_id = %s AND {condition}", [there.queue_id])
+            return bool(cursor.fetchall())
+
+    there.submit_many(4, fairness_key="a")
+    eventually(lambda: has_rows("orbit_count_part"))
+    there.submit_many(4, fairness_key="b")
+
+    with there.locking("queue", [there.queue_id]):
+        worker, offers = there.worker(capacity=1), []
+        for _ in range(4):
+            offers.append(worker.expect("offer"))
+            worker.complete(offers[-1])
+
+    assert keys_of(there, offers) == {"a": 2, "b": 2}
+    eventually(lambda: has_rows("orbit_queue", "key_clock > 0"))
 
 
 def test_resuming_a_key_wakes_an_idle_worker(there: Node) -> None:

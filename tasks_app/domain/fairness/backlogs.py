@@ -4,7 +4,8 @@ A transaction that changes a key first writes its tasks. It then locks the queue
 still have a task, and counts the key's slots if it has limits. Under that lock, each transaction sees the tasks of all
 earlier ones. Limits are therefore exact, and a row is never deleted while its key has a claimable task.
 
-A row left stale by a node of an older release is corrected by the next submit for its key, or by maintenance.
+Changes that affect only the order may come later (`deferred.py`). A row left stale by a crash or by an older release is
+corrected by the next submit for its key, or by maintenance.
 """
 
 from collections import defaultdict
@@ -21,6 +22,7 @@ from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.key_gates import Defaults, KeyGate
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.rules import key_choice
+from tasks_app.rules.key_choice import Key, Position, RoundRobin
 from tasks_app.states import Lane
 
 # Values of `opens_at`, other than the time at which a start rate allows the next start.
@@ -133,11 +135,12 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
     queue_columns = {queue_id: columns for queue_id, *columns in next(remaining)}
     statements: list[Query] = []
     for queue_id, queue in changes.queues.items():
-        has_keys, clock, keyless_turn, *defaults = queue_columns[queue_id]
         settings, rows = (next(remaining), _rows_by_key(next(remaining))) if queue.keys else ([], {})
-        gates = key_gates.idle_gates(Defaults._make(defaults), queue.keys, settings)
-        if counted := _always_counted(queue):
-            gates = key_gates.with_counts(gates, next(remaining))
+        counts = next(remaining) if (counted := _always_counted(queue)) else []
+        if queue_id not in queue_columns:
+            continue  # It was deleted before its deferred changes were written.
+        has_keys, clock, keyless_turn, *defaults = queue_columns[queue_id]
+        gates = key_gates.with_counts(key_gates.idle_gates(Defaults._make(defaults), queue.keys, settings), counts)
         idle = {key: gates[key] for key in gates.keys() - counted}
         shares = {key: of_key[0].state.share for key, of_key in rows.items()}
         gates |= gates_with_slots(tx, queue_id, idle, shares, queue.keys)
@@ -176,16 +179,20 @@ def by_key_index(tx: Tx) -> str:
     return tx.dialect.force_unique_index("key_backlog_unique")
 
 
-def _rows_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
-    """Selects the rows of the keys, each with whether it still has a task."""
-    has_tasks = (
+def has_tasks_sql(tx: Tx) -> str:
+    """Selects 1 if the row with the alias `b` has a task."""
+    return (
         f"SELECT 1 FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE t.queue_id = b.queue_id AND t.state = 'READY' AND t.fairness_key = b.fairness_key AND t.lane = b.lane"
         " AND t.handler_ref = b.handler_ref AND t.tier = b.tier LIMIT 1"
     )
+
+
+def _rows_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
+    """Selects the rows of the keys, each with whether it still has a task."""
     sql = (
         "SELECT fairness_key, backlog_ref, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
-        f" ({has_tasks}) FROM orbit_key_backlog b{by_key_index(tx)}"
+        f" ({has_tasks_sql(tx)}) FROM orbit_key_backlog b{by_key_index(tx)}"
         f" WHERE queue_id = %s AND fairness_key IN ({dialect.placeholders(keys)})"
     )
     return sql, [queue_id, *keys]
@@ -204,13 +211,14 @@ def _rows_by_key(rows: Sequence[Sequence[Any]]) -> dict[str, list[_Row]]:
 def _statements(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapshot) -> list[Query]:
     now_us = tx.now_us
     gates = {key: _admit(gate, changes.keys[key], now_us) for key, gate in snapshot.gates.items()}
-    queue, turns = _advance_round_robin(changes, snapshot, now_us)
+    queue, positions = _advance_round_robin(changes, snapshot, now_us)
 
     inserts: list[Sequence[Any]] = []
     updates: dict[int, _KeyState] = {}  # by row
     deletes: list[int] = []
     for key, gate in gates.items():
-        state = _KeyState(key_choice.share_of(gate.running, gate.weight), *turns[key], opens_at(gate, now_us))
+        turn, turn_at, _ = positions[key]
+        state = _KeyState(key_choice.share_of(gate.running, gate.weight), turn, turn_at, opens_at(gate, now_us))
         rows = snapshot.rows[key]
         if groups := changes.keys[key].groups:
             missing = groups - {row.group for row in rows}
@@ -244,25 +252,20 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
     return gate
 
 
-def _advance_round_robin(
-    changes: QueueChanges, snapshot: _Snapshot, now_us: int
-) -> tuple[_Queue, dict[str, tuple[int, int]]]:
-    """Returns the queue after this transaction's claims, and the (turn, turn_at) of each changed key."""
-    clock, keyless_turn = snapshot.queue.key_clock, snapshot.queue.keyless_turn
-    turns: dict[str, tuple[int, int]] = {}
+def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int) -> tuple[_Queue, dict[Key, Position]]:
+    """Returns the queue and the position of each changed key, after the claims."""
+    queue = snapshot.queue
+    positions: dict[Key, Position] = {None: Position(queue.keyless_turn, turn_at=0, weight=1)}
     for number, (key, gate) in enumerate(snapshot.gates.items()):
         # Adding the number keeps keys that arrive together in order.
-        turns[key] = key_choice.next_turn(clock, gate.weight), now_us + number
+        positions[key] = Position(key_choice.next_turn(queue.key_clock, gate.weight), now_us + number, gate.weight)
         if rows := snapshot.rows[key]:
-            # The new turn is the earlier one only if the key's weight was raised.
-            turns[key] = min((rows[0].state.turn, rows[0].state.turn_at), turns[key])
-    for number, served in enumerate(changes.turns):
-        if served is None:
-            clock, keyless_turn = key_choice.take_turn(clock, keyless_turn, weight=1)
-        else:
-            clock, turn = key_choice.take_turn(clock, turns[served][0], snapshot.gates[served].weight)
-            turns[served] = turn, now_us + number
-    return snapshot.queue._replace(key_clock=clock, keyless_turn=keyless_turn), turns
+            stored = Position(rows[0].state.turn, rows[0].state.turn_at, gate.weight)
+            # A raised weight brings the key's turn forward.
+            positions[key] = min(stored, positions[key]) if changes.keys[key].has_new_settings else stored
+    after = RoundRobin(queue.key_clock, positions)
+    after.replay(changes.turns, now_us)
+    return queue._replace(key_clock=after.clock, keyless_turn=after.positions[None].turn), after.positions
 
 
 def opens_at(gate: KeyGate, now_us: int) -> int:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tasks_app.domain.limits.resource_keys import Opened
-from tasks_app.rules.key_choice import Key
+from tasks_app.rules.key_choice import Key, RoundRobin, Turn
 from tasks_app.states import Lane
 
 
@@ -28,6 +28,7 @@ class KeyChange:
     slots_written: int = 0  # the part of it that the task rows show already
     claimed: int = 0
     starts: int = 0  # to subtract from the start budget
+    has_new_settings: bool = False
 
     @property
     def unwritten_slots(self) -> int:
@@ -39,7 +40,7 @@ class QueueChanges:
     """One transaction's changes to the keys of one queue."""
 
     keys: defaultdict[str, KeyChange] = field(default_factory=lambda: defaultdict(KeyChange))
-    turns: list[Key] = field(default_factory=list)  # the key of each claimed task, in order
+    turns: list[Turn] = field(default_factory=list)  # one for each claimed task, in order
     has_new_tasks: bool = False
 
 
@@ -48,6 +49,7 @@ class KeyChanges:
 
     def __init__(self) -> None:
         self.queues: defaultdict[str, QueueChanges] = defaultdict(QueueChanges)
+        self._round_robins: dict[str, RoundRobin] = {}  # by queue, as the claim sees them
 
     def __bool__(self) -> bool:
         return bool(self.queues)
@@ -90,9 +92,15 @@ class KeyChanges:
                 group = Group(Lane.KEYED.value, task.handler_ref, task.tier)
                 self.note_claimable(task.queue_id, task.fairness_key, group)
 
+    def note_read(self, queue_id: str, read: RoundRobin) -> None:
+        """Records the turns by which the claim chooses. A key that it has read before keeps its position."""
+        known = self._round_robins.setdefault(queue_id, read)
+        known.positions = read.positions | known.positions
+
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         """Records that a task was claimed, which uses its key's turn."""
-        self.queues[queue_id].turns.append(key)
+        round_robin = self._round_robins.get(queue_id)
+        self.queues[queue_id].turns.append(Turn(key, None) if round_robin is None else round_robin.serve(key))
         if key is not None:
             change = self.of(queue_id, key)
             change.claimed += 1

@@ -10,7 +10,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, Tx, run_transaction
 from tasks_app.domain.fairness import backlogs, key_tokens
 from tasks_app.domain.fairness.changes import KeyChanges
-from tasks_app.domain.limits import key_gates
+from tasks_app.domain.limits import count_parts, key_gates
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.instants import to_datetime
 from tasks_app.models import FairnessKey, Queue
@@ -27,6 +27,7 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
 
     A changed rate keeps the remaining starts, so that changing it back and forth does not refill the bucket.
     """
+    count_parts.wait_for_writers(tx, queue_id)  # They may have found the key without limits (`deferred.py`).
     now_us = tx.now_us
     budget = key_gates.read(tx, queue_id, [key])[key].budget
     full_at = now_us if budget is None else key_tokens.full_at(budget, now_us)
@@ -51,7 +52,7 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
     Queue.objects.filter(pk=queue_id).update(has_restricted_keys=has_restricted_keys)
 
     changes = KeyChanges()
-    changes.of(queue_id, key)
+    changes.of(queue_id, key).has_new_settings = True
     backlogs.apply(tx, changes)
 
 
@@ -61,6 +62,7 @@ def reopen_all(tx: Tx, queue_id: str) -> None:
     A claim checks the limits of each key that it considers, and closes those that are still held. A queue can have any
     number of keys, so `tx` reopens only the first batch. The others follow its commit, one transaction each.
     """
+    count_parts.wait_for_writers(tx, queue_id)  # They may have found their keys without limits (`deferred.py`).
     if (last_key := _reopen_batch(tx, queue_id, after="")) is not None:
         tx.after_commit(partial(_reopen_rest, queue_id, last_key))
 

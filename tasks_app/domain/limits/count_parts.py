@@ -49,6 +49,9 @@ class Writer:
         self._written: set[str] = set()
         self._lock = threading.Lock()
 
+    def parts_in(self, queue_ids: Collection[str]) -> dict[str, Part]:
+        return {queue_id: part for queue_id in sorted(queue_ids) if (part := self.parts.get(queue_id))}
+
     def note_written(self, queue_ids: Collection[str]) -> None:
         with self._lock:
             self._written.update(queue_ids)
@@ -197,6 +200,11 @@ def close_application(tx: Tx, application_id: str) -> None:
     close(tx, list(queues.exclude(parts_folded_at=None)))  # These were created meanwhile.
 
 
+def wait_for_writers(tx: Tx, queue_id: str) -> None:
+    """Locks the parts of a queue that the caller has locked."""
+    tx.rows(*_lock_parts(tx, [queue_id]))
+
+
 def _to_recount(tx: Tx, queue_ids: Collection[str]) -> list[str]:
     return list(Queue.objects.filter(needs_recount(tx), pk__in=queue_ids).values_list("pk", flat=True))
 
@@ -245,7 +253,7 @@ def _with_parts(queues: _Queues) -> dict[str, _Queue]:
     return {queue_id: queue for queue_id, queue in queues.items() if queue.has_parts}
 
 
-def _lock_parts(tx: Tx, queues: _Queues, *, skip_locked: bool = False) -> Query:
+def _lock_parts(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -> Query:
     return (
         "SELECT part_ref, queue_id, unfinished, running"
         f" FROM orbit_count_part{tx.dialect.force_unique_index('count_part_unique')}"

@@ -1,7 +1,7 @@
 """Decides whether a fairness key may run another task.
 
 Claims, starts and the explanation of why a task waits read gates without locks. `fairness/backlogs.py` reads them
-again while the queue's row is locked, and makes the final decision.
+again while the queue's row is locked, and makes the final decision for keys with limits.
 """
 
 from collections.abc import Collection, Mapping, Sequence

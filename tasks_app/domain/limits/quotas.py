@@ -11,12 +11,13 @@ A decrement is never rejected: a counter that is too low stays at 0, and the tas
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Self
 
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Restart
 from tasks_app.domain.limits import count_parts
-from tasks_app.domain.limits.count_parts import Counts
+from tasks_app.domain.limits.count_parts import Counts, Part
 from tasks_app.errors import ApplicationFull, QueueFull
 from tasks_app.models import Queue
 
@@ -26,16 +27,21 @@ class RunningLimit(Exception):
 
 
 def counter_statements(
-    queues: Mapping[str, Sequence[int]], applications: Mapping[str, Sequence[int]], *, checks_limits: bool = True
+    queues: Mapping[str, Sequence[int]],
+    applications: Mapping[str, Sequence[int]],
+    parts: Mapping[str, Part] = MappingProxyType({}),
+    *,
+    checks_limits: bool = True,
 ) -> tuple[list[Query], Callable[[Sequence[int]], None]]:
     """Returns statements that add (unfinished, running) deltas, and a function that checks their row counts.
 
     Only increments are checked against a limit, so lowering a limit does not affect admitted tasks. The function raises
     QueueFull, ApplicationFull, RunningLimit or Restart.
+
+    `parts` has this process's parts in the queues, in id order. They are locked even if their deltas are zero.
     """
-    changed = {queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id])}
+    changed = {one: Counts(*queues[one]) for one in sorted(queues) if any(queues[one]) or one in parts}
     count_parts.writer.note_written(changed)
-    parts = {queue_id: part for queue_id in changed if (part := count_parts.writer.parts.get(queue_id))}
     in_rows = {queue_id: change for queue_id, change in changed.items() if queue_id not in parts}
     owners = {identity: Counts(*applications[identity]) for identity in sorted(applications)}
     for queue_id, part in parts.items():  # A part counts for the application too.

@@ -5,7 +5,7 @@ counters of all tasks in the transaction, and writes them in the documented lock
 
     task rows (locked by the operation) -> [inserts] -> resource keys -> queue rows -> parts -> application rows
 
-The rows of fairness keys are protected by the lock on their queue's row.
+The rows of fairness keys are protected by the lock on their queue's row. Changes to their order may be deferred.
 
 One statement updates all tasks, guarded by id, expected state and fencing token. If it matches fewer rows than were
 locked, the whole transaction is rolled back.
@@ -26,9 +26,9 @@ from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.fairness import backlogs, ended_attempts
+from tasks_app.domain.fairness import backlogs, deferred, ended_attempts
 from tasks_app.domain.fairness.changes import Group, KeyChanges
-from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.quotas import counter_statements
 from tasks_app.domain.tasks import inquiry_rows
 from tasks_app.domain.tasks.rows import TaskRow
@@ -271,39 +271,26 @@ class Ledger:
         This is one round trip. Keys can take more, because they are read after the tasks have moved, under their lock.
         """
         queues, applications = (self._queues, self._applications) if is_last else ({}, {})
-        counters, check_counters = counter_statements(queues, applications, checks_limits=self._checks_limits)
         fairness = self.keys if is_last else KeyChanges()
         if self._resources:
-            row_counts = self._run_with_resource_keys(writes, fairness, counters)
-        elif fairness:
-            row_counts = self._run_with_fairness_keys(writes, fairness, counters)
-        else:
+            self._check_guards(self.tx.script(writes))
+            self.keys.note_opened(resource_keys.settle(self.tx, self._resources))
+            writes = []
+        parts = count_parts.writer.parts_in(queues)
+        counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
+        if not fairness:
             row_counts = self.tx.script([*writes, *counters])
-            self._check_guards(row_counts)
-        check_counters(row_counts[len(row_counts) - len(counters) :])
-
-    def _run_with_resource_keys(
-        self, writes: list[Query], fairness: KeyChanges, counters: Sequence[Query]
-    ) -> list[int]:
-        """Returns row counts that end with those of the `counters`."""
-        self._check_guards(self.tx.script(writes))
-        self.keys.note_opened(resource_keys.settle(self.tx, self._resources))
-        _, key_writes = backlogs.settle(self.tx, fairness, also_lock=self._queues)
-        return self.tx.script([*key_writes, *counters])
-
-    def _run_with_fairness_keys(
-        self, writes: list[Query], fairness: KeyChanges, counters: Sequence[Query]
-    ) -> list[int]:
-        """Returns row counts that end with those of the `counters`."""
-        has_parts = any(sql.startswith("UPDATE orbit_count_part") for sql, _ in counters)
-        if fairness.only_free_slots and all(map(self.running_change, fairness.queues)) and not has_parts:
+        elif deferred.is_possible(self.tx, fairness, parts):
+            row_counts = deferred.apply(self.tx, fairness, after=[*writes, *counters])
+        elif fairness.only_free_slots and all(map(self.running_change, fairness.queues)) and not parts:
             # The counters go first, because they lock the same queues. That usually saves the second round trip.
             row_counts = ended_attempts.apply(self.tx, fairness, after=[*writes, *counters])
+        else:
+            row_counts, key_writes = backlogs.settle(self.tx, fairness, task_writes=writes, also_lock=queues)
+            row_counts += self.tx.script([*key_writes, *counters])
+        if writes:
             self._check_guards(row_counts)
-            return row_counts
-        row_counts, key_writes = backlogs.settle(self.tx, fairness, task_writes=writes, also_lock=self._queues)
-        self._check_guards(row_counts)
-        return self.tx.script([*key_writes, *counters])
+        check_counters(row_counts[len(row_counts) - len(counters) :])
 
     def _check_guards(self, row_counts: list[int]) -> None:
         if self._updates and row_counts[0] != len(self._updates):

@@ -1,8 +1,8 @@
 """Periodic work for fairness keys: removes the rows of idle keys, and corrects the rows that claims read.
 
-A row can outlast its tasks, for example when they begin to wait for a resource key. It can be missing or wrong only if
-a node of an older release has changed the tasks. Every step compares one page of keys with their tasks, without locks,
-and continues where the last ended.
+A row can outlast its tasks, for example when they begin to wait for a resource key. Its share is wrong if a node has
+crashed before writing it, and it can be missing if an older release has changed the tasks. Every step compares one page
+of keys with their tasks, without locks, and continues where the last ended.
 """
 
 from collections import defaultdict

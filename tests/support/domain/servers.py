@@ -1,4 +1,4 @@
-"""Plays several servers in one process, each with its own parts of counts."""
+"""Plays several servers in one process, each with its own parts of counts and unwritten changes to keys."""
 
 from collections.abc import Iterator
 
@@ -6,6 +6,7 @@ import pytest
 
 from tasks_app import ids
 from tasks_app.databases.transactions import run_transaction
+from tasks_app.domain.fairness import deferred
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.upkeep.count_parts import PartUpkeep
 from tasks_app.models import Node
@@ -29,12 +30,13 @@ class Server:
     def __init__(self) -> None:
         self.name = register_node()
         self._writer = count_parts.Writer()
+        self._unwritten = deferred.Unwritten()
         self.enter()
         self.upkeep = PartUpkeep(self.name)
 
     def enter(self) -> "Server":
         """From now on, the process acts as this server."""
-        count_parts.writer = self._writer
+        count_parts.writer, deferred.unwritten = self._writer, self._unwritten
         return self
 
     def open_part(self, queue_id: str) -> None:
@@ -45,9 +47,9 @@ class Server:
 @pytest.fixture
 def servers(tenant: f.Tenant) -> Iterator[tuple[Server, Server]]:
     """Two servers that have parts in the tenant's queue. The process acts as the first."""
-    original = count_parts.writer
+    original = count_parts.writer, deferred.unwritten
     pair = Server(), Server()
     for server in reversed(pair):
         server.open_part(tenant.queue_id)
     yield pair
-    count_parts.writer = original
+    count_parts.writer, deferred.unwritten = original

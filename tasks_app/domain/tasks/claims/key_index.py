@@ -1,12 +1,13 @@
 """Reads the first fairness keys of a queue from `orbit_key_backlog`, without locks, for `key_candidates.py`."""
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.fairness import backlogs
+from tasks_app.domain.fairness import backlogs, deferred
 from tasks_app.domain.fairness.changes import Group, KeyChange
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.key_gates import Defaults, KeyGate, KeyRow
@@ -16,7 +17,7 @@ from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.values import Candidate
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.rules import key_choice
-from tasks_app.rules.key_choice import Contender
+from tasks_app.rules.key_choice import Contender, Key, Position, RoundRobin
 from tasks_app.states import Lane
 
 _DUE_KEYS_MAX = 64  # keys that one read reopens because their start rate allows a start again
@@ -68,18 +69,36 @@ def read_first_keys(
 ) -> FirstKeys:
     """Returns the keys that could get one of the claim's slots, except the `skipped` rows."""
     tx, changes = ledger.tx, ledger.keys.for_queue(queue_id)
-    # The rows of the keys that this claim has served still have their old rank.
-    extra_rows += len(skipped) + sum(change.claimed > 0 for change in changes.values())
-    (queue_row,), backlog_rows, keyless_rows = tx.queries(
+    unwritten = deferred.unwritten.of(queue_id)
+    outdated = set(unwritten.keys)
+    # The rows of the keys that this claim or this node has served still have their old rank.
+    claimed = {key for key, change in changes.items() if change.claimed} | {turn.key for turn in unwritten.turns}
+    extra_rows += len(skipped) + len(claimed)
+    # Other nodes may have emptied any number of keys. Checking each row is slower, so the first read does not.
+    skips_empty = bool(skipped) and deferred.applies_to(queue_id)
+    (queue_row,), backlog_rows, keyless_rows, *counts = tx.queries(
         _queue_query(tx, queue_id),
-        _backlogs_query(tx, queue_id, seeks, capacity, changes.keys(), extra_rows),
+        _backlogs_query(tx, queue_id, seeks, capacity, {*changes, *outdated}, extra_rows, skips_empty=skips_empty),
         ready_index.rows_query(tx, seeks, capacity.remaining, capacity.urgent_left, tried=len(tried), keyless=True),
+        *([key_gates.counts_query(tx, queue_id, outdated)] if outdated else []),
     )
     clock, keyless_turn, next_opens_at, keyless_running, *default_columns = queue_row
     rows = [_backlog_row(row) for row in backlog_rows]
-    stored = _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes)
+    slots = dict.fromkeys(outdated, 0)
+    for _, key, count in chain(*counts):
+        slots[key] += count
+    stored = _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes, slots)
     found = {(one.key, one.group): one for one in stored}
     found |= {(one.key, one.group): one for one in _unwritten_backlogs(tx, queue_id, changes, found, clock)}
+
+    positions: dict[Key, Position] = {None: Position(keyless_turn, turn_at=0, weight=1)}
+    positions |= {one.key: Position(one.turn, one.turn_at, one.gate.weight) for one in found.values()}
+    round_robin = RoundRobin(clock, positions)
+    round_robin.replay(unwritten.turns, tx.now_us)
+    ledger.keys.note_read(queue_id, round_robin)
+    for name, one in found.items():
+        if one.key in outdated:
+            found[name] = one._replace(turn=positions[one.key].turn, turn_at=positions[one.key].turn_at)
 
     due = {backlog.key for backlog in found.values() if backlogs.OPEN < backlog.opens_at <= tx.now_us}
     for key in due:
@@ -90,10 +109,10 @@ def read_first_keys(
     unskipped = [backlog for name, backlog in found.items() if name not in skipped]
     keyless_running += ledger.keyless_running_change(queue_id)
     return FirstKeys(
-        clock=clock,
+        clock=round_robin.clock,
         next_opens_at=next_opens_at,
         backlogs=[backlog for backlog in unskipped if (backlog.group.lane, backlog.group.handler_ref) in served],
-        keyless=Contender(None, weight=1, running=keyless_running, turn=keyless_turn, turn_at=0),
+        keyless=Contender(None, weight=1, running=keyless_running, turn=positions[None].turn, turn_at=0),
         keyless_tasks=[task for task in ready_index.candidates_of(keyless_rows) if task.task_id not in tried],
     )
 
@@ -115,14 +134,23 @@ def _queue_query(tx: Tx, queue_id: str) -> Query:
 
 
 def _backlogs_query(
-    tx: Tx, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, changed: Collection[str], extra_rows: int
+    tx: Tx,
+    queue_id: str,
+    seeks: Sequence[Seek],
+    capacity: Capacity,
+    changed: Collection[str],
+    extra_rows: int,
+    *,
+    skips_empty: bool,
 ) -> Query:
-    """Selects the first open keys of each seek, the keys that are due, and those that this transaction has changed."""
+    """Selects the first open keys of each seek, the keys that are due, and the `changed` ones."""
     select = (
         "SELECT backlog_ref, b.fairness_key, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
         f" {key_gates.KEY_COLUMNS} FROM orbit_key_backlog b{{}} LEFT JOIN orbit_fairness_key k"
         " ON k.queue_id = b.queue_id AND k.fairness_key = b.fairness_key WHERE b.queue_id = %s"
     )
+    if skips_empty:
+        select += f" AND ({backlogs.has_tasks_sql(tx)}) IS NOT NULL"
     in_order = select.format(tx.dialect.force_index("key_backlog_in_order"))
     arms = [f"{in_order} AND opens_at BETWEEN %s AND %s ORDER BY opens_at LIMIT %s"]
     params: list[Any] = [queue_id, backlogs.OPEN + 1, tx.now_us, _DUE_KEYS_MAX]
@@ -148,15 +176,24 @@ def _backlog_row(row: Sequence[Any]) -> _BacklogRow:
 
 
 def _backlogs_from(
-    tx: Tx, queue_id: str, rows: Sequence[_BacklogRow], defaults: Defaults, changes: Mapping[str, KeyChange]
+    tx: Tx,
+    queue_id: str,
+    rows: Sequence[_BacklogRow],
+    defaults: Defaults,
+    changes: Mapping[str, KeyChange],
+    slots: Mapping[str, int],
 ) -> list[Backlog]:
-    """Returns the rows of `_backlogs_query` with their gates. Keys with limits take another round trip."""
+    """Returns the rows of `_backlogs_query` with their gates. Keys with limits take another round trip.
+
+    The counted `slots` replace the stored shares.
+    """
     gates: dict[str, KeyGate] = {}
     limited: dict[str, KeyGate] = {}
     for row in rows:
         if row.key not in gates:
             gate = key_gates.idle_gate(defaults, KeyRow._make(row.key_columns))
-            gates[row.key] = gate.after(running=key_choice.running_of(row.share, gate.weight), reserved=0)
+            running = slots.get(row.key, key_choice.running_of(row.share, gate.weight))
+            gates[row.key] = gate.after(running=running, reserved=0)
             if gate.has_limits:
                 limited[row.key] = gate
     # The stored share is enough to rank a key. A limit needs a count: with a stale share, claims would keep failing.

@@ -14,11 +14,13 @@ from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.sweeps import key_rechecks
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
+from tasks_app.domain.upkeep.key_ranks import RankWriter
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.rules.key_choice import share_of
 from tasks_app.states import TaskState
 from tests.support.domain.fairness_keys import claim_keys, keys_of
+from tests.support.domain.servers import servers  # noqa: F401
 from tests.tasks_app import books
 from tests.tasks_app import factories as f
 
@@ -329,6 +331,17 @@ def test_every_claim_follows_the_rules_under_random_operations(database, policy,
     steps = [queue.submit] * 3 + [queue.claim] * 4 + [queue.finish, queue.configure, queue.cancel]
     for _ in range(120):
         queue.rng.choice(steps)()
+    books.assert_balanced()
+    assert queue.claimed > 50
+
+
+@pytest.mark.server_only("SQLite defers no changes")
+def test_claims_follow_the_rules_whenever_their_server_writes_its_deferred_changes(tenant, servers):  # noqa: F811
+    queue, write = RandomQueue(tenant, seed=0), RankWriter().write
+    steps = [queue.submit] * 3 + [queue.claim] * 6 + [queue.finish, queue.configure, queue.cancel, write]
+    for _ in range(120):
+        queue.rng.choice(steps)()
+    write()
     books.assert_balanced()
     assert queue.claimed > 50
 

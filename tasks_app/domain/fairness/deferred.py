@@ -1,0 +1,114 @@
+"""Lets a node claim and end the tasks of keys without limits while another transaction has locked their queue.
+
+Such a transaction changes only the order of the keys. The node keeps that in memory, its claims take it into account,
+and `upkeep/key_ranks.py` writes it soon afterwards.
+
+The transaction locks its part of the queue's counts, and then checks that its keys have no limits. One that sets a
+limit locks all parts. So either the check sees the limit, or the limit counts the transaction's tasks.
+"""
+
+import threading
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Restart, Tx
+from tasks_app.domain.fairness.changes import KeyChanges
+from tasks_app.domain.limits import count_parts, key_gates
+from tasks_app.rules.key_choice import Turn
+
+CHANGES_MAX: Final = 500  # unwritten keys and turns of one queue; beyond this, transactions wait for its lock
+
+
+class Batch(NamedTuple):
+    """The committed changes to one queue's keys that its rows do not show yet."""
+
+    keys: tuple[str, ...] = ()  # once for each transaction that has changed the key
+    turns: tuple[Turn, ...] = ()
+
+
+class Unwritten:
+    """The batches of one node."""
+
+    def __init__(self) -> None:
+        self.wakeup = threading.Event()
+        self.queues_with_limits: set[str] = set()  # those in which some key was last seen with a limit or a pause
+        self._batches: dict[str, Batch] = {}
+        self._lock = threading.Lock()
+
+    def of(self, queue_id: str) -> Batch:
+        return self._batches.get(queue_id, Batch())
+
+    def queue_ids(self) -> set[str]:
+        with self._lock:
+            return set(self._batches)
+
+    def add(self, changes: KeyChanges) -> None:
+        with self._lock:
+            for queue_id, queue in changes.queues.items():
+                keys, turns = self.of(queue_id)
+                self._batches[queue_id] = Batch((*keys, *queue.keys), (*turns, *queue.turns))
+        self.wakeup.set()
+
+    def remove(self, queue_id: str, written: Batch) -> None:
+        """Keeps what was added since `of` returned this batch."""
+        with self._lock:
+            keys, turns = self.of(queue_id)
+            self._batches[queue_id] = rest = Batch(keys[len(written.keys) :], turns[len(written.turns) :])
+            if not any(rest):
+                del self._batches[queue_id]
+
+
+unwritten = Unwritten()
+
+
+def applies_to(queue_id: str) -> bool:
+    """Whether this process is a node that shares the queue with others. Only nodes write their batches."""
+    return bool(count_parts.writer.incarnation) and queue_id in count_parts.writer.parts
+
+
+def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> bool:
+    """Whether to call `apply`. `locked_parts` names the queues whose parts the transaction is going to write."""
+    for queue_id, queue in changes.queues.items():
+        if not applies_to(queue_id) or sum(map(len, unwritten.of(queue_id))) >= CHANGES_MAX:
+            return False
+        if queue.has_new_tasks or any(change.groups for change in queue.keys.values()):
+            return False  # If the node crashed, claims would not find these tasks.
+        moves_tasks = any(change.slots or change.claimed or change.starts for change in queue.keys.values())
+        if moves_tasks and queue_id not in locked_parts:
+            return False
+    if unwritten.queues_with_limits.isdisjoint(changes.queues):
+        return True
+    rows = tx.rows(*_limits_query(tx, changes))
+    unwritten.queues_with_limits.difference_update(queue_id for queue_id, has_limits, _ in rows if not has_limits)
+    return not any(is_affected for _, _, is_affected in rows)
+
+
+def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
+    """Runs the statements `after`, which must lock the parts, and returns their row counts. Raises Restart."""
+    row_counts, (rows,) = tx.script_then_queries(after, [_limits_query(tx, changes)])
+    if limited := [queue_id for queue_id, _, is_affected in rows if is_affected]:
+        # The queue's lock comes before the part's, so it is too late to take it.
+        raise Restart("a fairness key has a limit", partial(unwritten.queues_with_limits.update, limited))
+    tx.after_commit(partial(unwritten.add, changes))
+    return row_counts
+
+
+def _limits_query(tx: Tx, changes: KeyChanges) -> Query:
+    """Selects each queue, whether any of its keys has a limit or a pause, and whether a changed one has."""
+    arms, params = [], []
+    for queue_id, queue in changes.queues.items():
+        is_affected = "FALSE"
+        if queue.keys:
+            is_affected = (
+                "COALESCE(q.key_max_running, q.key_start_rate_starts, (SELECT 1 FROM orbit_fairness_key"
+                f" WHERE queue_id = %s AND fairness_key IN ({dialect.placeholders(queue.keys)})"
+                " AND (paused OR COALESCE(max_running, start_rate_starts) IS NOT NULL) LIMIT 1)) IS NOT NULL"
+            )
+            params += [queue_id, *queue.keys]
+        columns = f"q.queue_id, {key_gates.HAS_KEY_LIMITS_SQL}, {is_affected}"
+        arms.append(f"SELECT {columns} FROM orbit_queue q WHERE q.queue_id = %s")
+        params.append(queue_id)
+    return tx.dialect.union_all(arms), params

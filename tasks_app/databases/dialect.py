@@ -17,6 +17,7 @@ class Dialect(ABC):
     """The SQL of one engine. A transaction has it as `tx.dialect`."""
 
     needs_bookmarks = False  # whether `bookmarks.py` applies
+    has_correlated_ranges = True  # whether a subquery seeks to `column > outer.value`, instead of filtering by it
 
     @property
     @abstractmethod
@@ -75,10 +76,6 @@ class Dialect(ABC):
         """Combines SELECTs that each have their own ORDER BY and LIMIT."""
 
     @abstractmethod
-    def min_and_max(self, column: str, table: str, index: str, where: str, params: Sequence[object]) -> Query:
-        """Selects both ends of an index range, by two seeks."""
-
-    @abstractmethod
     def null_order(self, column: str) -> str:
         """What ORDER BY must start with to follow an index in which `column IS NULL` precedes the sorted columns."""
 
@@ -128,6 +125,20 @@ class Dialect(ABC):
     def force_primary_key(self) -> str:
         """The hint for `WHERE id IN (…)`. Without it, InnoDB scans a table that its statistics describe as small."""
         return self.force_unique_index("PRIMARY")
+
+    def for_each(self, select: str, names: Sequence[str], rows: Rows) -> Query:
+        """Runs a SELECT for each row of values. It has `{name}` once for each of the `names`, in that order."""
+        one = select.format_map(dict.fromkeys(names, "%s"))
+        return self.union_all([one] * len(rows)) if len(rows) > 1 else one, [value for row in rows for value in row]
+
+    def lock_first(self, columns: str, table: str, key: str, row_ids: Sequence[str], where: str, count: int) -> Query:
+        """Locks and selects the first `count` of these rows that match and that no other transaction has locked.
+
+        This version tries only the first `count` ids. An engine with concurrent writers extends it to the others.
+        """
+        first = sorted(row_ids[:count])
+        rows = f"{table}{self.force_primary_key()} WHERE {key} IN ({placeholders(first)}) AND {where}"
+        return f"SELECT {columns} FROM {rows} ORDER BY {key}{self.for_update(skip_locked=True)}", first
 
     def combine_writes(self, writes: Sequence[Query]) -> list[Query]:
         """Returns as few statements as possible for writes to different rows, whose row counts are not needed.

@@ -1,5 +1,6 @@
 """The SQL of MariaDB and MySQL."""
 
+import json
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, cast
 
@@ -16,6 +17,7 @@ class MySQLDialect(Dialect):
     now_us_sql = "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED)"
     has_single_writer = False
     has_loose_index_scan = True
+    has_correlated_ranges = False
     ordered_join = "STRAIGHT_JOIN"
     digest_type = "binary(32)"
 
@@ -41,8 +43,13 @@ class MySQLDialect(Dialect):
     def union_all(self, selects: Sequence[str]) -> str:
         return " UNION ALL ".join(f"({select})" for select in selects)
 
-    def min_and_max(self, column: str, table: str, index: str, where: str, params: Sequence[object]) -> Query:
-        return f"SELECT MIN({column}), MAX({column}) FROM {table} WHERE {where}", params
+    def lock_first(self, columns: str, table: str, key: str, row_ids: Sequence[str], where: str, count: int) -> Query:
+        if len(row_ids) <= count:
+            return super().lock_first(columns, table, key, row_ids, where, count)
+        # The join follows the list. With ORDER BY, it would lock every row before sorting.
+        listed = "JSON_TABLE(%s, '$[*]' COLUMNS (listed_id VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin PATH '$'))"
+        rows = f"{listed} listed STRAIGHT_JOIN {table}{self.force_primary_key()} ON {key} = listed_id WHERE {where}"
+        return f"SELECT {columns} FROM {rows} LIMIT %s FOR UPDATE SKIP LOCKED", [json.dumps(row_ids), count]
 
     def null_order(self, column: str) -> str:
         return ""

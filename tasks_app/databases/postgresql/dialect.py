@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from tasks_app.databases.dialect import Dialect, Query, Rows, assignments, insert_statement
+from tasks_app.databases.dialect import Dialect, Query, Rows, assignments, insert_statement, placeholders
 from tasks_app.databases.postgresql import schema_indexes
 
 
@@ -51,10 +51,21 @@ class PostgreSQLDialect(Dialect):
     def union_all(self, selects: Sequence[str]) -> str:
         return " UNION ALL ".join(f"({select})" for select in selects)
 
-    def min_and_max(self, column: str, table: str, index: str, where: str, params: Sequence[object]) -> Query:
-        # An aggregate reads the whole range if the statistics describe it as small.
-        ordered = f"SELECT {column} FROM {table}{self.force_index(index)} WHERE {where} ORDER BY {column}"
-        return f"SELECT ({ordered} LIMIT 1), ({ordered} DESC LIMIT 1)", [*params, *params]
+    def for_each(self, select: str, names: Sequence[str], rows: Rows) -> Query:
+        # This is planned once. Planning a part of a UNION takes longer than running it.
+        columns = {name: f"each_{name}" for name in names}
+        values = ", ".join([f"({placeholders(names)})"] * len(rows))
+        listed = f"(VALUES {values}) listed ({', '.join(columns.values())})"
+        sql = f"SELECT found.* FROM {listed}, LATERAL ({select.format_map(columns)}) found"
+        return sql, [value for row in rows for value in row]
+
+    def lock_first(self, columns: str, table: str, key: str, row_ids: Sequence[str], where: str, count: int) -> Query:
+        if len(row_ids) <= count:
+            return super().lock_first(columns, table, key, row_ids, where, count)
+        # A lateral join follows the list, and stops at the limit.
+        one = f"SELECT {columns} FROM {table} WHERE {key} = listed_id AND {where} FOR UPDATE SKIP LOCKED"
+        sql = f"SELECT found.* FROM unnest(ARRAY[{placeholders(row_ids)}]) listed_id, LATERAL ({one}) found LIMIT %s"
+        return sql, [*row_ids, count]
 
     def null_order(self, column: str) -> str:
         return f"{column}, "  # The planner treats only a column that is compared with `=` as constant.

@@ -42,11 +42,6 @@ class SQLiteDialect(Dialect):
             selects = [self.union_all(selects[:middle]), self.union_all(selects[middle:])]
         return " UNION ALL ".join(f"SELECT * FROM ({select})" for select in selects)
 
-    def min_and_max(self, column: str, table: str, index: str, where: str, params: Sequence[object]) -> Query:
-        rows = f"{table} WHERE {where}"
-        # Two aggregates in one SELECT would read the whole range.
-        return f"SELECT (SELECT MIN({column}) FROM {rows}), (SELECT MAX({column}) FROM {rows})", [*params, *params]
-
     def null_order(self, column: str) -> str:
         return ""
 

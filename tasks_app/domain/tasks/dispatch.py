@@ -13,6 +13,7 @@ from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.attempts import attempts, starting
 from tasks_app.domain.tasks.attempts.starting import StartBatch
 from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.claims.candidates import FirstRead, plan_first_read
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
 from tasks_app.domain.tasks.fallbacks import log_fallback
 from tasks_app.domain.tasks.transitions import Ledger
@@ -55,10 +56,15 @@ def _is_mixed(items: Sequence[Item]) -> bool:
 def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> Cycle:
     def run(tx: Tx) -> Cycle:
         ledger = Ledger(tx)
-        limits = [] if request is None else [of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)]
-        batch = attempts.lock(tx, items, wait=False, claim_limits=limits)
-        results = attempts.move_in(ledger, batch, items)
-        claimed = None if request is None else _claim(ledger, batch, request, items, results)
+        if request is None:
+            batch = attempts.lock(tx, items, wait=False)
+            results, claimed = attempts.move_in(ledger, batch, items), None
+        else:
+            first = plan_first_read(tx, request)
+            limits = of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
+            batch = attempts.lock(tx, items, wait=False, claim_queries=[limits, *first.queries])
+            results = attempts.move_in(ledger, batch, items)
+            claimed = _claim(ledger, batch, request, first._replace(results=batch.claim_rows), items, results)
         starting.flush_and_spend(ledger, batch)
         if claimed is not None:
             claims.confirm(tx, claimed)
@@ -73,15 +79,21 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
 
 
 def _claim(
-    ledger: Ledger, batch: StartBatch, request: ClaimRequest, items: Sequence[Item], results: Sequence[Result]
+    ledger: Ledger,
+    batch: StartBatch,
+    request: ClaimRequest,
+    first: FirstRead,
+    items: Sequence[Item],
+    results: Sequence[Result],
 ) -> ClaimOutcome:
     finishes = (result for item, result in zip(items, results, strict=True) if isinstance(item, FinishItem))
     if any(result.answer not in FREES_SLOT for result in finishes):
         # An attempt that did not end keeps its slot, so `request.limit` is too high.
         return ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
     if ledger.makes_tasks_claimable:
-        ledger.flush(is_last=False)  # They may come first in the dispatch order.
-    return claims.claim_alongside(ledger, request, batch.grants)
+        ledger.flush(is_last=False)  # They may come first in the dispatch order, so the index is read again.
+        return claims.claim_alongside(ledger, request, batch.grants)
+    return claims.claim_alongside(ledger, request, batch.grants, first)
 
 
 def _claim_separately(request: ClaimRequest) -> ClaimOutcome | None:

@@ -218,11 +218,6 @@ def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal:
     )
 
 
-def time_of(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> int:
-    """The database's clock when it ran `principal_query`. Without a row, the clock is read now."""
-    return int(_PrincipalRow._make(rows[0]).now_us if rows else tx.rows(*tx.now_query())[0][0])
-
-
 @dataclass(frozen=True, slots=True)
 class IssuedCredential:
     credential_id: str

@@ -54,12 +54,12 @@ def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
     return results
 
 
-def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_limits: Sequence[Query] = ()) -> StartBatch:
+def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Query] = ()) -> StartBatch:
     """Locks the tasks of the items and of their successors with one statement."""
     starts = [item for item in items if isinstance(item, StartItem)]
     starts += filter(None, (item.next_start for item in items if isinstance(item, FinishItem)))
     task_ids = {item.held.task_id for item in items}
-    return starting.lock_and_authorize(tx, starts, wait=wait, also_lock=task_ids, claim_limits=claim_limits)
+    return starting.lock_and_authorize(tx, starts, wait=wait, also_lock=task_ids, claim_queries=claim_queries)
 
 
 def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Result]:

@@ -54,6 +54,7 @@ class StartBatch:
 
     tasks: LockedTasks
     grants: Grants
+    claim_rows: Sequence[Sequence[tuple[Any, ...]]]
     queues: Mapping[str, _StartLimits]
     applications: Mapping[str, _StartLimits]
     keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
@@ -86,28 +87,30 @@ def lock_and_authorize(
     *,
     wait: bool,
     also_lock: Collection[str] = (),
-    claim_limits: Sequence[Query] = (),
+    claim_queries: Sequence[Query] = (),
 ) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
 
-    If fairness keys have limits, those take another one. Without starts, the query in `claim_limits` replaces the
-    clock's, so that the transaction's claim need not run it.
+    If fairness keys have limits, those take another one. `claim_queries` are those of the transaction's claim. The
+    first reads its limits, unless there are starts. The rows of the others become `claim_rows`.
     """
     if not items:
-        tasks = LockedTasks(tx, also_lock, wait=wait, with_clock=claim_limits)
-        limits = queue_limits.by_queue(tx, tasks.also_read[0]) if claim_limits else {}
-        return StartBatch(tasks, Grants(limits), queues={}, applications={}, keys={})
+        tasks = LockedTasks(tx, also_lock, wait=wait, with_clock=claim_queries)
+        limit_rows, *claim_rows = tasks.also_read
+        limits = queue_limits.by_queue(tx, limit_rows) if claim_queries else {}
+        return StartBatch(tasks, Grants(limits), claim_rows, queues={}, applications={}, keys={})
     task_ids = sorted({item.held.task_id for item in items})
     credential_ids = sorted({item.starter.credential_id for item in items})
     queries = [queue_limits.of_tasks_query(tx, task_ids), *(principal_query(tx, one) for one in credential_ids)]
-    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=queries)
-    limit_rows, *principal_rows = tasks.also_read
+    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_queries[1:]])
+    limit_rows, *principal_rows = tasks.also_read[: len(queries)]
     limits = queue_limits.by_queue(tx, limit_rows)
     consumers = {one: authorized_consumer(tx, rows) for one, rows in zip(credential_ids, principal_rows, strict=True)}
     starting = filter(None, map(tasks.rows.get, task_ids))
     return StartBatch(
         tasks,
         Grants(limits, consumers),
+        claim_rows=tasks.also_read[len(queries) :],
         queues={one.queue_id: _start_limits(tx, one.queue, paused=one.paused) for one in limits.values()},
         applications={one.application_id: _start_limits(tx, one.application) for one in limits.values()},
         keys=_key_limits(tx, [row for row in starting if limits[row.queue_id].has_key_limits]),

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Sequence
 from copy import deepcopy
-from typing import Any
+from typing import Any, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
@@ -12,8 +12,9 @@ from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import capacity as claim_capacity
-from tasks_app.domain.tasks.claims import fronts, key_candidates, ready_index
+from tasks_app.domain.tasks.claims import fronts, key_candidates, lookahead, ready_index
 from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_urgent
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.states import Lane
@@ -21,122 +22,94 @@ from tasks_app.states import Lane
 _READ_AHEAD_TASKS = 32
 
 
-def read_with_capacity(ledger: Ledger, request: ClaimRequest, grants: Grants) -> tuple[Capacity, list[Candidate]]:
-    """Returns the capacity of a claim and its first candidates.
+class FirstRead(NamedTuple):
+    """A claim's first look at the index. It needs no limits, so it shares the round trip that reads them."""
 
-    To save a round trip, the index is read together with the limits, before it is known which queues are open and
-    which handlers are paused.
-    """
+    spares: int
+    seeks: list[Seek] | None
+    queries: list[Query]  # at most one: for the rows of a few known `seeks`, or else for the seeks with work
+    results: Sequence[Sequence[tuple[Any, ...]]] | None = None  # None until the queries have run
+
+
+def plan_first_read(tx: Tx, request: ClaimRequest) -> FirstRead:
+    spares, seeks = lookahead.spares_for(request), ready_index.known_seeks(tx, request)
+    if seeks is None:
+        return FirstRead(spares, None, [ready_index.seeks_query(tx, request)])
+    if request.is_empty or not 0 < len(seeks) <= ready_index.DIRECT_SEEKS_MAX:
+        return FirstRead(spares, seeks, [])
+    return FirstRead(spares, seeks, [ready_index.rows_query(tx, seeks, request.limit, request.max_urgent, spares)])
+
+
+def read_with_capacity(
+    ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None = None
+) -> tuple[Capacity, list[Seek], list[Candidate]]:
+    """Returns the capacity of a claim, the seeks that may have work for it, and its first candidates."""
     tx = ledger.tx
-    ranges = ready_index.ranges_of(request.claimant, request.queue_ids)
-    seeks = ready_index.direct_seeks(tx, ranges)
-    if seeks == []:
-        capacity, _ = _capacity_and_rows(ledger, request, grants)
-        return capacity, []
-    if seeks is not None:
-        rows_query = ready_index.rows_query(tx, seeks, request.limit, request.max_urgent, tried=0)
-        capacity, (index_rows,) = _capacity_and_rows(ledger, request, grants, rows_query)
-        seeks = [seek for seek in seeks if seek.handler_ref not in capacity.paused_handlers]
-        found = _eligible(index_rows, capacity, tried=())
-        # In a queue with fairness keys, these rows only show that there is work.
-        with_keys = capacity.queues_with_keys.intersection(candidate.queue_id for candidate in found)
-        plain = [candidate for candidate in found if candidate.queue_id not in with_keys]
-        return capacity, sorted(plain + _by_key(ledger, with_keys, seeks, capacity, tried=()))
-
-    capacity, bounds = _capacity_and_rows(ledger, request, grants, *ready_index.bounds_queries(tx, ranges))
-    ranges = ready_index.without(ranges, capacity.paused_handlers)
-    seeks = ready_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
-    return capacity, _read_seeks(ledger, seeks, capacity, tried=())
-
-
-def _capacity_and_rows(
-    ledger: Ledger, request: ClaimRequest, grants: Grants, *queries: Query
-) -> tuple[Capacity, list[list[tuple[Any, ...]]]]:
-    """Runs the queries. The same round trip reads the queues' limits, unless `grants` has them."""
-    tx = ledger.tx
-    if queries and grants.queues.keys() >= set(request.queue_ids):
-        limits, rows = {queue_id: grants.queues[queue_id] for queue_id in request.queue_ids}, tx.queries(*queries)
+    first = first or plan_first_read(tx, request)
+    unsent = first.queries if first.results is None else []
+    if grants.queues.keys() >= set(request.queue_ids):
+        limits = {queue_id: grants.queues[queue_id] for queue_id in request.queue_ids}
+        results = tx.queries(*unsent) if unsent else []
     else:
         limits_query = queue_limits.of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
-        limit_rows, *rows = tx.queries(limits_query, *queries)
+        limit_rows, *results = tx.queries(limits_query, *unsent)
         limits = queue_limits.by_queue(tx, limit_rows)
-    return claim_capacity.from_gates(ledger, request, limits), rows
+    rows = [row for result in first.results or results for row in result]
+    capacity = claim_capacity.from_gates(ledger, request, limits)
+    capacity.spares = first.spares
+
+    served = set(request.claimant.handler_refs) - capacity.paused_handlers
+    seeks = [seek for seek in first.seeks or map(Seek._make, rows) if seek.handler_ref in served]
+    if not (first.seeks and first.queries):
+        return capacity, seeks, read(ledger, seeks, capacity, tried=())
+    found = [one for one in ready_index.candidates_of(rows, capacity.paused_handlers) if capacity.is_open(one.queue_id)]
+    # In a queue with fairness keys, these rows only show that there is work.
+    with_keys = capacity.queues_with_keys.intersection(candidate.queue_id for candidate in found)
+    by_key = read(ledger, [seek for seek in seeks if seek.queue_id in with_keys], capacity, tried=())
+    return capacity, seeks, sorted(by_key + _first([one for one in found if one.queue_id not in with_keys], capacity))
 
 
-def read(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Returns the first candidates of every open queue, except the tasks that the claim has already `tried`."""
+def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Returns the first candidates of every open queue in order, except the tasks that the claim has `tried`."""
     tx = ledger.tx
-    ranges = ready_index.without(
-        ready_index.ranges_of(request.claimant, capacity.open_queues), capacity.paused_handlers
-    )
-    if not any(ranges.values()):
-        return []
-    seeks = ready_index.direct_seeks(tx, ranges)
-    if seeks is None:
-        bounds = tx.queries(*ready_index.bounds_queries(tx, ranges))
-        seeks = ready_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
-    return _read_seeks(ledger, seeks, capacity, tried)
+    seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
+    found: list[Candidate] = []
+    for queue_id in sorted(capacity.queues_with_keys):
+        if own_seeks := [seek for seek in seeks if seek.queue_id == queue_id]:
+            found += key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried)
+    if plain := [seek for seek in seeks if seek.queue_id not in capacity.queues_with_keys]:
+        extra = len(tried) + capacity.spares
+        rows = tx.rows(*ready_index.rows_query(tx, plain, capacity.remaining, capacity.urgent_left, extra))
+        found += _first([one for one in ready_index.candidates_of(rows) if one.task_id not in tried], capacity)
+    return sorted(found)
 
 
-def read_ahead(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
     """Like `read`, but may return more tasks than the claim has room for. Leaves `capacity` unchanged."""
     wider = deepcopy(capacity)
     wider.remaining = _READ_AHEAD_TASKS
     if capacity.urgent_left > 0:
         wider.urgent_left = _READ_AHEAD_TASKS
-    return read(ledger, request, wider, tried)[:_READ_AHEAD_TASKS]
+    return read(ledger, seeks, wider, tried)[:_READ_AHEAD_TASKS]
 
 
-def _read_seeks(
-    ledger: Ledger, seeks: Sequence[ready_index.Seek], capacity: Capacity, tried: Collection[str]
-) -> list[Candidate]:
-    tx = ledger.tx
-    found = _by_key(ledger, capacity.queues_with_keys, seeks, capacity, tried)
-    if plain := [seek for seek in seeks if seek.queue_id not in capacity.queues_with_keys]:
-        index_rows = tx.rows(
-            *ready_index.rows_query(tx, plain, capacity.remaining, capacity.urgent_left, tried=len(tried))
-        )
-        found += _eligible(index_rows, capacity, tried)
-    return sorted(found)
-
-
-def _by_key(
-    ledger: Ledger,
-    queue_ids: Collection[str],
-    seeks: Sequence[ready_index.Seek],
-    capacity: Capacity,
-    tried: Collection[str],
-) -> list[Candidate]:
-    """Returns the candidates of these queues, which have fairness keys. Records the keys' limits in `capacity`."""
-    found: list[Candidate] = []
-    for queue_id in sorted(queue_ids):
-        if own_seeks := [seek for seek in seeks if seek.queue_id == queue_id]:
-            found += key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried)
-    return found
-
-
-def _eligible(index_rows: Sequence[tuple[Any, ...]], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Returns the untried tasks of open queues in claim order. Urgent and normal tasks are capped per queue."""
-    eligible: list[Candidate] = []
+def _first(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
+    """Keeps as many urgent and normal tasks of each queue as a seek reads. Unread tasks may precede the others."""
+    kept: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
-    for candidate in ready_index.candidates_of(index_rows, capacity.paused_handlers):
-        if candidate.task_id in tried or not capacity.is_open(candidate.queue_id):
-            continue
+    for candidate in found:
         group = (candidate.queue_id, candidate.is_urgent)
         cap = min(capacity.remaining, capacity.urgent_left) if candidate.is_urgent else capacity.remaining
-        if counts[group] < cap:
+        if counts[group] < cap + capacity.spares:
             counts[group] += 1
-            eligible.append(candidate)
-    return eligible
+            kept.append(candidate)
+    return kept
 
 
 def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str, int]]:
     """Returns what `request` could claim now, in claim order, and the capacity of each queue."""
-    ledger = Ledger(tx)
-    capacity, _ = _capacity_and_rows(ledger, request, Grants())
-    if capacity.remaining < 1:
-        return [], {}
-    candidates = read(ledger, request, capacity, tried=())
+    first = plan_first_read(tx, request)._replace(spares=0)
+    capacity, _, candidates = read_with_capacity(Ledger(tx), request, Grants(), first)
     return cap_urgent(candidates, capacity.urgent_left), capacity.by_queue
 
 

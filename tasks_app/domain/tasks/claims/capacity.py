@@ -28,6 +28,7 @@ class Capacity:
 
     remaining: int = 0
     urgent_left: int = 0  # how many of the tasks may have a priority above 0
+    spares: int = 0  # how many more candidates it reads than it can take (see `lookahead.py`)
     by_queue: dict[str, int] = field(default_factory=dict)
     weights: dict[str, int] = field(default_factory=dict)
     reason: EmptyReason | None = None  # why the first closed queue is closed
@@ -44,6 +45,8 @@ class Capacity:
     scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
     has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
     needs_free_slot: bool = False  # as in `ClaimOutcome`
+    before_slow_key: int = 0  # with `needs_free_slot`, how many tasks may be taken
+    busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that hold a slot
     may_have_more: bool = False  # it stopped before it had seen all keys that might have a task
 
     @property
@@ -66,6 +69,11 @@ class Capacity:
         """Whether the task would hold a scarce permit."""
         return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
 
+    def lacks_free_slot(self, task: TaskRow) -> bool:
+        """Whether the task's slow key already holds a slot, and the task would have to wait in the reserve."""
+        key = (task.queue_id, task.fairness_key)
+        return self.free_slots < 1 and key in self.slow_keys and key in self.busy_keys
+
     def retry_by(self, start_at: int | None) -> None:
         """Records when a start rate allows the next start. The earliest time is kept."""
         self.retry_at = min((at for at in (self.retry_at, start_at) if at is not None), default=None)
@@ -75,6 +83,8 @@ class Capacity:
         self.remaining -= 1
         self.free_slots = max(0, self.free_slots - 1)
         self.by_queue[task.queue_id] -= 1
+        if task.queue_id in self.queues_with_keys:
+            self.busy_keys.add((task.queue_id, task.fairness_key))
         if task.priority > 0:
             self.urgent_left -= 1
 

@@ -1,8 +1,8 @@
 """Claims tasks: gives the next ones in a queue to a connected worker.
 
-A claim reads candidates without locking them, chooses among them, locks the chosen tasks with SKIP LOCKED, and assigns
-them to the worker. If it loses some to another worker, it repeats these steps a limited number of times. One SELECT ...
-FOR UPDATE would be simpler, but could not share a claim fairly among queues and customers.
+A claim reads candidates without locking them, and lets a policy put them in order. One statement then locks the first
+ones that no other claim holds (`lookahead.py`), and they are assigned to the worker. The steps are repeated if a task
+turns out to be expired or blocked, or if others hold more tasks than were read.
 
 The worker receives each claimed task as an `Offer`. The task is RESERVED until the worker asks to start it, or already
 RUNNING if it is safe to retry and the worker will run it without asking.
@@ -19,7 +19,8 @@ from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, run_tr
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import candidates as claim_candidates
-from tasks_app.domain.tasks.claims import reservation, start_budgets
+from tasks_app.domain.tasks.claims import lookahead, reservation, start_budgets
+from tasks_app.domain.tasks.claims.candidates import FirstRead
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.reservation import ResourcePermits
 from tasks_app.domain.tasks.claims.suspects import Suspects
@@ -54,19 +55,23 @@ def claim(request: ClaimRequest, *, within_seconds: float = TRANSACTION_SECONDS_
     return outcome
 
 
-def claim_alongside(ledger: Ledger, request: ClaimRequest, grants: Grants) -> ClaimOutcome:
+def claim_alongside(
+    ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None = None
+) -> ClaimOutcome:
     """Claims in a transaction that has other work. The caller flushes, then calls `confirm` and `committed`."""
-    return _claim_in(ledger, request, grants, wait_for_resource_keys=False)
+    return _claim_in(ledger, request, grants, first, wait_for_resource_keys=False)
 
 
-def _claim_in(ledger: Ledger, request: ClaimRequest, grants: Grants, *, wait_for_resource_keys: bool) -> ClaimOutcome:
+def _claim_in(
+    ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None, *, wait_for_resource_keys: bool
+) -> ClaimOutcome:
     """Collects the state changes of a claim in the `ledger`.
 
     A resource key limits how many tasks use one resource at once. If another transaction has locked a task's key, the
     claim waits for it, or skips the task if `wait_for_resource_keys` is False.
     """
     ends_at = time.monotonic() + _RESERVATION_SHARE_MAX * settings.ORBIT.reservation_ms / 1000
-    capacity, candidates = claim_candidates.read_with_capacity(ledger, request, grants)
+    capacity, seeks, candidates = claim_candidates.read_with_capacity(ledger, request, grants, first)
     if capacity.remaining < 1:  # The queues are paused, or at a concurrency or rate limit.
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
@@ -74,34 +79,42 @@ def _claim_in(ledger: Ledger, request: ClaimRequest, grants: Grants, *, wait_for
     suspects = Suspects(ledger, request.claimant)
     offers: list[Offer] = []
     tried: set[str] = set()
+    passed: set[str] = set()  # Others have them. The reads have as many spares, because they may still show them.
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
         if (offers or round_number > 1) and time.monotonic() >= ends_at:
             capacity.may_have_more = True
             break
         if suspects.postponed_any:  # Hundreds may follow, and a claim for one slot would need a round for each.
-            refused = suspects.refuse_leading(claim_candidates.read_ahead(ledger, request, capacity, tried))
+            refused = suspects.refuse_leading(claim_candidates.read_ahead(ledger, seeks, capacity, tried))
             if refused:
                 tried.update(candidate.task_id for candidate in refused)
-                locked = reservation.lock_tasks(ledger.tx, request, refused, grants)
+                locked = reservation.lock_tasks(ledger.tx, request, [lookahead.Line(refused, len(refused))], grants)
                 reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Postpones them.
                 continue
         if round_number > 0:
-            candidates = claim_candidates.read(ledger, request, capacity, tried)
+            found = claim_candidates.read(ledger, seeks, capacity, tried)
+            candidates = [candidate for candidate in found if candidate.task_id not in passed]
         # By default, this takes the first candidates. With strict priorities, it shares them among queues by weight.
-        chosen = request.allocate(candidates, capacity.remaining, capacity.weights, capacity.urgent_left)
+        limit = capacity.before_slow_key if capacity.needs_free_slot else capacity.remaining
+        chosen = request.allocate(candidates, limit, capacity.weights, capacity.urgent_left)
         if not chosen:
             break
-        tried.update(candidate.task_id for candidate in chosen)
 
-        locked = reservation.lock_tasks(ledger.tx, request, chosen, grants)
+        lines = lookahead.lines(chosen, candidates, capacity, capacity.spares - len(passed))
+        locked = reservation.lock_tasks(ledger.tx, request, lines, grants)
+        tried.update(offer.task.task_id for offer in locked.unassigned)
+        passed.update(locked.passed)
         offers += reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Uses capacity.
 
-        is_full = capacity.remaining < 1
-        chose_all = len(chosen) == len(candidates)
-        lost_any = len(offers) < len(tried)
+        got_all = len(locked.unassigned) == len(chosen) and len(offers) == len(tried)
         # The read asked for enough tasks to fill the claim. If we got all that it found, the queues are empty.
-        if is_full or (chose_all and not lost_any):
+        is_drained = got_all and len(chosen) == len(candidates)
+        waits_for_slot = capacity.needs_free_slot and (got_all or (bool(passed) and capacity.free_slots < 1))
+        if capacity.remaining < 1 or is_drained or waits_for_slot or len(passed) >= lookahead.SPARES_MAX:
             break
+        if locked.passed:
+            capacity.spares = lookahead.widened(len(passed))
+    lookahead.remember(request, len(passed))
     return _outcome(offers, capacity, permits, suspects)
 
 
@@ -125,7 +138,7 @@ def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOu
 
     def run(tx: Tx) -> ClaimOutcome:
         ledger = Ledger(tx)
-        outcome = _claim_in(ledger, request, Grants(), wait_for_resource_keys=True)
+        outcome = _claim_in(ledger, request, Grants(), None, wait_for_resource_keys=True)
         ledger.flush()
         confirm(tx, outcome)
         return outcome

@@ -9,6 +9,7 @@ Nothing here locks or changes a row. Keys whose rows are out of date are noted i
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import Tx
@@ -40,31 +41,43 @@ def candidates(
 
     It records in `capacity` which keys have limits, and when a start rate allows the next start.
     """
-    first, contenders, tasks = _read_keys_and_tasks(ledger, queue_id, seeks, capacity, tried)
+    wide = _with_spares(capacity)
+    first, contenders, tasks = _read_keys_and_tasks(ledger, queue_id, seeks, capacity, wide, tried)
+    capacity.may_have_more |= wide.may_have_more
     chosen = key_choice.choose(
-        contenders, tasks, clock=first.clock, limit=capacity.remaining, urgent_limit=capacity.urgent_left
+        contenders, tasks, clock=first.clock, limit=wide.remaining, urgent_limit=wide.urgent_left
     )
+    keys = [key for key, _ in chosen]
     slow = [contender for contender in contenders if (queue_id, contender.key) in capacity.slow_keys]
-    fitting = key_choice.until_slow_key([key for key, _ in chosen], slow, free_slots=capacity.free_slots)
-    capacity.needs_free_slot = fitting < len(chosen)
-    del chosen[fitting:]
-    _note_next_start(capacity, first.backlogs, Counter(key for key, _ in chosen), ledger.tx.now_us)
+    capacity.busy_keys.update((queue_id, contender.key) for contender in slow if contender.running)
+    fitting = capacity.before_slow_key = key_choice.until_slow_key(keys, slow, free_slots=capacity.free_slots)
+    capacity.needs_free_slot = fitting < min(len(chosen), capacity.remaining)
+    _note_next_start(capacity, first.backlogs, Counter(keys[:fitting]), ledger.tx.now_us)
+    del chosen[fitting + capacity.spares :]
     return [candidate._replace(position=position) for position, (_, candidate) in enumerate(chosen)]
 
 
+def _with_spares(capacity: Capacity) -> Capacity:
+    """Returns the capacity of a claim that would take the spares too: the tasks whose turns come next."""
+    lines = 2 if 0 < capacity.urgent_left < capacity.remaining else 1
+    urgent_left = capacity.urgent_left + capacity.spares if capacity.urgent_left > 0 else 0
+    return replace(capacity, remaining=capacity.remaining + lines * capacity.spares, urgent_left=urgent_left)
+
+
 def _read_keys_and_tasks(
-    ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]
+    ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, wide: Capacity, tried: Collection[str]
 ) -> _KeysWithTasks:
     """Reads the keys whose turn is next, and their first tasks. Reads again if unusable rows may have hidden a key."""
     tx = ledger.tx
     skipped: set[tuple[str, Group]] = set()
     extra_rows = 0
     for _ in range(_READS_MAX):
-        first = read_first_keys(ledger, queue_id, seeks, capacity, tried, skipped, extra_rows)
+        first = read_first_keys(ledger, queue_id, seeks, wide, tried, skipped, extra_rows)
         held = [backlog for backlog in first.backlogs if backlog.gate.hold(tx.now_us) is not None]
         usable = [backlog for backlog in first.backlogs if backlog.gate.hold(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
-        tasks, empty = _read_tasks(tx, queue_id, _wanted(first, usable, contenders, capacity), tried)
+        wanted = _wanted(first, usable, contenders, capacity, wide)
+        tasks, empty = _read_tasks(tx, queue_id, wanted, tried, per_tier=wide.remaining if capacity.spares else 0)
         _note_limits(capacity, queue_id, first)
 
         # Such a row may have hidden a key that should come before those that were read.
@@ -72,7 +85,7 @@ def _read_keys_and_tasks(
         for backlog in stale:
             ledger.keys.of(queue_id, backlog.key).may_be_empty = True
             skipped.add((backlog.key, backlog.group))
-        if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, capacity.remaining, extra_rows):
+        if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, wide.remaining, extra_rows):
             extra_rows += 2 * len(usable)
         elif not stale:
             break
@@ -102,31 +115,46 @@ def _contender(backlog: Backlog, now_us: int) -> Contender:
 
 
 def _wanted(
-    first: FirstKeys, usable: Sequence[Backlog], contenders: Mapping[str, Contender], capacity: Capacity
+    first: FirstKeys, usable: Sequence[Backlog], contenders: Mapping[str, Contender], capacity: Capacity, wide: Capacity
 ) -> list[tuple[Backlog, int]]:
-    """Returns the backlogs that the claim may take tasks from, each with the most that it can take."""
+    """Returns each backlog with the most tasks that the claim can take from it, or with its part of the spares."""
     tiers: dict[int, dict[Key, Contender]] = defaultdict(dict)
     for backlog in usable:
         tiers[backlog.group.tier][backlog.key] = contenders[backlog.key]
     for task in first.keyless_tasks:
         tiers[task.tier][None] = first.keyless
     by_tier = {tier: list(of_tier.values()) for tier, of_tier in tiers.items()}
-    most = key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left)
-    return [(backlog, count) for backlog in usable if (count := most[backlog.key, backlog.group.tier])]
+    most = Counter(key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left))
+    # The demand grows with the square of its limit, so spares are read as if no key ran out of tasks.
+    for tier, of_tier in by_tier.items() if capacity.spares else ():
+        endless = dict.fromkeys(tiers[tier], [Group(0, 0, 0)] * wide.remaining)
+        turns = key_choice.choose(of_tier, endless, clock=first.clock, limit=wide.remaining, urgent_limit=0)
+        most |= Counter((key, tier) for key, _ in turns)
+    return [(backlog, most[backlog.key, backlog.group.tier]) for backlog in usable]
 
 
 def _read_tasks(
-    tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]], tried: Collection[str]
+    tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]], tried: Collection[str], *, per_tier: int
 ) -> tuple[dict[Key, list[Candidate]], list[Backlog]]:
-    """Returns the first untried tasks of each key in order, and the backlogs that have none."""
+    """Returns the first untried tasks of each key in order, and the backlogs that have none.
+
+    If a tier has fewer than `per_tier` because keys ran out of tasks, a second read makes that up from the others.
+    """
     tasks: dict[Key, list[Candidate]] = defaultdict(list)
     with_tasks: set[tuple[str, Group]] = set()
-    found = read_first_tasks(tx, queue_id, [(backlog, count + len(tried)) for backlog, count in wanted])
-    for candidate, key, group in sorted(found):
+    found = read_first_tasks(tx, queue_id, [(backlog, count + len(tried)) for backlog, count in wanted if count])
+    in_backlog, in_tier = Counter((one.key, one.group) for one in found), Counter(one.group.tier for one in found)
+    deeper = [
+        (backlog, count + len(tried) + missing)
+        for backlog, count in wanted
+        if (missing := per_tier - in_tier[backlog.group.tier]) > 0 and in_backlog[backlog.key, backlog.group] >= count
+    ]
+    by_id = {one.candidate.task_id: one for one in found + read_first_tasks(tx, queue_id, deeper)}
+    for candidate, key, group in sorted(by_id.values()):
         if candidate.task_id not in tried:
             with_tasks.add((key, group))
             tasks[key].append(candidate)
-    return tasks, [backlog for backlog, _ in wanted if (backlog.key, backlog.group) not in with_tasks]
+    return tasks, [backlog for backlog, count in wanted if count and (backlog.key, backlog.group) not in with_tasks]
 
 
 # -- What the claim's caller needs to know about limits

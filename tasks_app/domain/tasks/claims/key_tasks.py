@@ -1,7 +1,7 @@
 """Reads the first tasks of fairness keys from `task_of_fairness_key`, without locks, for `key_candidates.py`."""
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
@@ -56,10 +56,8 @@ def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
 def _several_query(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Query:
     select = (
         f"SELECT {_COLUMNS} FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
-        " WHERE queue_id = %s AND state = 'READY' AND fairness_key = %s AND lane = %s AND handler_ref = %s"
-        " AND tier = %s ORDER BY dispatch_at, available_at, task_id LIMIT %s"
+        " WHERE queue_id = {queue_id} AND state = 'READY' AND fairness_key = {key} AND lane = {lane} AND handler_ref ="
+        " {handler_ref} AND tier = {tier} ORDER BY dispatch_at, available_at, task_id LIMIT {count}"
     )
-    params: list[Any] = []
-    for backlog, count in wanted:
-        params += [queue_id, backlog.key, *backlog.group, count]
-    return tx.dialect.union_all([select] * len(wanted)), params
+    rows = [(queue_id, backlog.key, *backlog.group, count) for backlog, count in wanted]
+    return tx.dialect.for_each(select, ("queue_id", "key", *Group._fields, "count"), rows)

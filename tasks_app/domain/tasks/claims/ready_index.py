@@ -1,27 +1,25 @@
 """Reads the first READY tasks from the claim index, without locks (docs/internals/decisions/claim-index.md).
 
 The index groups tasks by queue, lane and handler, and keeps each group in claim order. A "seek" reads the start of one
-group. A "range" is all the groups of one queue and lane. `candidates.py` merges the rows.
+group. `candidates.py` merges the rows.
 
 A READY task is claimable in two lanes: OPEN (it has no resource key) and KEYED (its key has a free permit). Within a
 group, `tier` sorts first. It is below 0 for urgent tasks (see `Candidate`).
 """
 
-from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from itertools import product
 from typing import Any, NamedTuple
 
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.claims import fronts
-from tasks_app.domain.tasks.claims.values import Candidate
-from tasks_app.rules.attempt_items import Claimant
+from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest
 from tasks_app.states import Lane
 
-_DIRECT_SEEKS_MAX = 4  # with more index seeks than this, a claim first finds out which of them have rows
-
-Ranges = dict[tuple[str, int], Sequence[int]]  # queue, lane -> the handlers that may have work there, sorted
+DIRECT_SEEKS_MAX = 4  # with more index seeks than this, a claim first finds out which of them have rows
+_ORDER = "tier, dispatch_at, available_at, task_id"
 
 
 class Seek(NamedTuple):
@@ -30,63 +28,79 @@ class Seek(NamedTuple):
     handler_ref: int
 
 
-def ranges_of(claimant: Claimant, queue_ids: Sequence[str]) -> Ranges:
-    """Returns the ranges of these queues that the session can serve, each with all of its handlers."""
-    lanes = (Lane.OPEN.value, Lane.KEYED.value) if claimant.resource_keys else (Lane.OPEN.value,)
-    refs = sorted(claimant.handler_refs)
-    return {(queue_id, lane): refs for queue_id in queue_ids for lane in lanes if refs}
-
-
-def without(ranges: Ranges, handler_refs: Collection[int]) -> Ranges:
-    """Removes handlers. A range that becomes empty stays, so that the ranges still match their `bounds_queries`."""
-    if not handler_refs:
-        return ranges
-    return {queue_lane: [ref for ref in refs if ref not in handler_refs] for queue_lane, refs in ranges.items()}
-
-
-def direct_seeks(tx: Tx, ranges: Ranges) -> list[Seek] | None:
-    """Returns the seeks to read, or None if it is cheaper to find the `seeks_with_work` first."""
+def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
+    """Returns the seeks to read, or None if it is cheaper to run the `seeks_query` first."""
+    queue_ids, lanes, refs = request.queue_ids, _lanes(request), request.claimant.handler_refs
+    seeks = map(Seek._make, product(queue_ids, lanes, refs))
     if (known := fronts.current()) is not None:
-        known.place_announced(tx, {queue_id for queue_id, _ in ranges})
-        return [seek for seek in _all_seeks(ranges) if known.of(*seek)]
-    return _all_seeks(ranges) if sum(map(len, ranges.values())) <= _DIRECT_SEEKS_MAX else None
+        known.place_announced(tx, queue_ids)
+        return [seek for seek in seeks if known.of(*seek)]
+    return list(seeks) if len(queue_ids) * len(lanes) * len(refs) <= DIRECT_SEEKS_MAX else None
 
 
-def _all_seeks(ranges: Ranges) -> list[Seek]:
-    """Returns a seek for every handler in every range."""
-    return [Seek(queue_id, lane, ref) for (queue_id, lane), handler_refs in ranges.items() for ref in handler_refs]
+def _lanes(request: ClaimRequest) -> list[int]:
+    return [Lane.OPEN.value, Lane.KEYED.value] if request.claimant.resource_keys else [Lane.OPEN.value]
+
+
+def seeks_query(tx: Tx, request: ClaimRequest) -> Query:
+    """Selects the seeks that have rows, in unpaused queues. They may include handlers that the session lacks."""
+    lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
+    ready = f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE state = 'READY'"
+    if tx.dialect.has_correlated_ranges:  # Each step jumps to the next handler with work.
+        lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in _lanes(request))
+        sql = (
+            f"SELECT * FROM (WITH RECURSIVE s AS (SELECT queue_id, lane, CAST({lowest - 1} AS bigint) AS ref"
+            f" FROM orbit_queue, ({lanes}) lanes WHERE queue_id IN ({placeholders(request.queue_ids)}) AND NOT paused"
+            f" UNION ALL SELECT queue_id, lane, (SELECT handler_ref {ready} AND queue_id = s.queue_id AND lane = s.lane"
+            f" AND handler_ref BETWEEN s.ref + 1 AND {highest} ORDER BY handler_ref LIMIT 1)"
+            f" FROM s WHERE ref < {highest}) SELECT * FROM s) seeks WHERE ref >= {lowest}"
+        )
+        return sql, list(request.queue_ids)
+    # This probes the handlers between the first and the last with work. GROUP BY would scan if the statistics are old.
+    selects: list[str] = []
+    params: list[str] = []
+    for queue_id, lane in product(request.queue_ids, _lanes(request)):
+        in_lane = f"{ready} AND queue_id = %s AND lane = {lane}"
+        own = f"{in_lane} AND handler_ref BETWEEN {lowest} AND {highest}"
+        selects.append(
+            f"SELECT q.queue_id, {lane}, h.handler_ref FROM orbit_queue q, orbit_handler h"
+            " WHERE q.queue_id = %s AND NOT q.paused AND h.namespace_id = q.namespace_id"
+            f" AND h.handler_ref BETWEEN (SELECT MIN(handler_ref) {own}) AND (SELECT MAX(handler_ref) {own})"
+            f" AND (SELECT 1 {in_lane} AND handler_ref = h.handler_ref LIMIT 1) = 1"
+        )
+        params += [queue_id] * 4
+    return tx.dialect.union_all(selects), params
 
 
 def rows_query(
     tx: Tx, seeks: Sequence[Seek], wanted: int, urgent_left: int, tried: int, *, keyless: bool = False
 ) -> Query:
-    """Selects the first rows of each seek: `wanted` rows, plus as many as were already tried.
+    """Selects at least the first rows of each queue: `wanted` rows, plus as many as were already tried.
 
-    With `keyless`, it selects only tasks without a fairness key.
+    Up to `DIRECT_SEEKS_MAX` seeks each return that many. With `keyless`, it selects only tasks without a fairness key.
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
+    known = fronts.current()
+    names = Seek._fields if known is None else (*Seek._fields, "tier", "front")
     select = (
-        f"SELECT tier, dispatch_at, available_at, task_id, queue_id, handler_ref FROM orbit_task{index}"
-        f" WHERE queue_id = %s AND state = 'READY'{' AND fairness_key IS NULL' if keyless else ''}"
-        " AND lane = %s AND handler_ref = %s{start}{urgency}"
-        f" ORDER BY {key_order}tier, dispatch_at, available_at, task_id LIMIT %s"
-    )
+        f"SELECT {_ORDER}, queue_id, handler_ref FROM orbit_task{index}"
+        f" WHERE state = 'READY'{' AND fairness_key IS NULL' if keyless else ''}"
+        " AND queue_id = {queue_id} AND lane = {lane} AND handler_ref = {handler_ref}"
+    ) + ("" if known is None else " AND tier = {tier} AND dispatch_at >= {front}")
+    starts: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
+    for seek in seeks:
+        starts[seek.queue_id] += [seek] if known is None else [(*seek, *front) for front in known.of(*seek).items()]
+
     selects: list[str] = []
     params: list[Any] = []
-    for seek in seeks:
-        for start, (urgency, limit) in product(_starts(seek), urgency_limits(wanted, urgent_left)):
-            selects.append(select.format(start=start, urgency=urgency))
-            params += [*seek, limit + tried]
-    return tx.dialect.union_all(selects) if len(selects) > 1 else selects[0], params
-
-
-def _starts(seek: Seek) -> list[str]:
-    """Returns a condition for each part of the seek's group that must be read."""
-    known = fronts.current()
-    if known is None:
-        return [""]
-    return [f" AND tier = {tier} AND dispatch_at >= {at}" for tier, at in known.of(*seek).items()] or [" AND FALSE"]
+    for of_queue, (urgency, limit) in product(filter(None, starts.values()), urgency_limits(wanted, urgent_left)):
+        first = f"{_ORDER} LIMIT {limit + tried}"
+        sql, values = tx.dialect.for_each(f"{select}{urgency} ORDER BY {key_order}{first}", names, of_queue)
+        is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX
+        selects.append(f"SELECT * FROM ({sql}) merged ORDER BY {first}" if is_merged else sql)
+        params += values
+    return tx.dialect.union_all(selects) if len(selects) > 1 else next(iter(selects), "SELECT 1 WHERE FALSE"), params
 
 
 def candidates_of(rows: Sequence[tuple[Any, ...]], paused_handlers: Collection[int] = ()) -> list[Candidate]:
@@ -101,39 +115,3 @@ def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
     """
     reads = [("", wanted)] if urgent_left >= wanted else [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]
     return [(urgency, limit) for urgency, limit in reads if limit > 0]
-
-
-def bounds_queries(tx: Tx, ranges: Ranges) -> list[Query]:
-    """For each range, the lowest and the highest handler with READY rows."""
-    where = "queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
-    return [
-        tx.dialect.min_and_max("handler_ref", "orbit_task", "task_to_claim", where, [*queue_lane, refs[0], refs[-1]])
-        for queue_lane, refs in ranges.items()
-    ]
-
-
-def seeks_with_work(
-    tx: Tx, open_queues: Collection[str], ranges: Ranges, bounds: Sequence[Sequence[tuple[Any, ...]]]
-) -> list[Seek]:
-    """Returns the seeks in open queues that have READY rows. `bounds` are the results of `bounds_queries(ranges)`.
-
-    In each range, the lowest and the highest handler have work, and the next round trip asks about those between them.
-    The cost therefore does not depend on the number of tasks. If at most one handler has work, no query is needed.
-    """
-    seeks: list[Seek] = []
-    while True:
-        undecided: Ranges = {}
-        for ((queue_id, lane), handler_refs), ((lowest, highest),) in zip(ranges.items(), bounds, strict=True):
-            if lowest is None or queue_id not in open_queues:
-                continue
-            # A bound may be a handler that this session does not have.
-            seeks += [Seek(queue_id, lane, ref) for ref in sorted({lowest, highest}) if ref in handler_refs]
-            if between := _strictly_between(handler_refs, lowest, highest):
-                undecided[queue_id, lane] = between
-        if not undecided:
-            return seeks
-        ranges, bounds = undecided, tx.queries(*bounds_queries(tx, undecided))
-
-
-def _strictly_between(sorted_refs: Sequence[int], lowest: int, highest: int) -> Sequence[int]:
-    return sorted_refs[bisect_right(sorted_refs, lowest) : bisect_left(sorted_refs, highest)]

@@ -7,16 +7,16 @@ from typing import Any, NamedTuple
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.attempts.starting import Grants, authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.lookahead import Line
 from tasks_app.domain.tasks.claims.suspects import Suspects, can_survive_loss
-from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, Offer
+from tasks_app.domain.tasks.claims.values import ClaimRequest, Offer
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.domain.tenants.credentials import Principal, principal_query, time_of
+from tasks_app.domain.tenants.credentials import Principal, principal_query
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules.attempt_items import Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
@@ -25,38 +25,44 @@ from tasks_app.states import EventType, Lane, RetryMode, TaskState
 class LockedCandidates(NamedTuple):
     unassigned: list[Offer]  # in the order in which the tasks were chosen
     consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
+    passed: list[str]  # the tasks that another transaction has locked or taken
 
 
-def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate], grants: Grants) -> LockedCandidates:
-    """Locks the chosen tasks that are still claimable, skipping those that others have locked.
+def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Grants) -> LockedCandidates:
+    """Locks the first tasks of each line that are still claimable, skipping those that others have locked.
 
     The starter's credential is read in the same round trip, unless `grants` has it.
     """
-    position = {candidate.task_id: number for number, candidate in enumerate(chosen)}
-    sql = (
-        f"SELECT {TASK_COLUMNS}, payload, payload_version,"
+    columns = (
+        f"{tx.now_sql}, {TASK_COLUMNS}, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
         " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
-        f" FROM orbit_task{tx.dialect.force_primary_key()} WHERE task_id IN ({dialect.placeholders(chosen)})"
-        f" AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value}) ORDER BY task_id"
-        f"{tx.dialect.for_update(skip_locked=True)}"
     )
-    # Read the clock again: since the gates were read, an attempt may have ended or a deadline may have passed.
-    lock, credential_id = (sql, sorted(position)), request.starter and request.starter.credential_id
+    claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
+    wanted = [([candidate.task_id for candidate in line.candidates], line.wanted) for line in lines]
+    locks = [tx.dialect.lock_first(columns, "orbit_task", "task_id", line, claimable, count) for line, count in wanted]
+    credential_id = request.starter and request.starter.credential_id
     if credential_id and credential_id not in grants.consumers:
-        rows, principal_rows = tx.queries(lock, principal_query(tx, credential_id))
-        tx.set_now(time_of(tx, principal_rows), again=True)
+        *results, principal_rows = tx.queries(*locks, principal_query(tx, credential_id))
         consumer = authorized_consumer(tx, principal_rows)
     else:
-        rows, ((now_us,),) = tx.queries(lock, tx.now_query())
-        tx.set_now(now_us, again=True)
-        consumer = grants.consumers.get(credential_id or "")
-    offers = sorted(map(_offer_from, rows), key=lambda offer: position[offer.task.task_id])
-    return LockedCandidates(offers, consumer)
+        results, consumer = tx.queries(*locks), grants.consumers.get(credential_id or "")
+
+    locked = LockedCandidates([], consumer, [])
+    for (task_ids, count), rows in zip(wanted, results, strict=True):
+        # Since the gates were read, an attempt may have ended or a deadline may have passed.
+        tx.set_now(max((now_us for now_us, *_ in rows), default=0), again=True)
+        offers = {offer.task.task_id: offer for offer in map(_offer_from, rows)}
+        for task_id in task_ids:
+            if task_id in offers:
+                locked.unassigned.append(offers.pop(task_id))
+            elif offers or len(rows) < count:  # Otherwise the statement stopped before this task.
+                locked.passed.append(task_id)
+    return locked
 
 
 def _offer_from(row: Sequence[Any]) -> Offer:
-    *task_columns, payload, payload_version, resource_key, traceparent, parent_queue_id = row
+    _, *task_columns, payload, payload_version, resource_key, traceparent, parent_queue_id = row
     return Offer(from_columns(task_columns), payload, payload_version, resource_key, traceparent, parent_queue_id)
 
 
@@ -121,6 +127,9 @@ def assign_tasks(
         if task.is_past_deadline(ledger.tx.now_us):
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
             continue
+        if capacity.lacks_free_slot(task):  # A spare has moved up, and the tasks behind it must not pass it.
+            capacity.needs_free_slot = True
+            break
         if not capacity.is_open(task.queue_id) or not suspects.admit(task) or not permits.acquire(task):
             continue
         starter = request.starter if _may_start(task, request, locked.consumer, capacity) else None

@@ -49,7 +49,8 @@ class MySQLDialect(Dialect):
         # The join follows the list. With ORDER BY, it would lock every row before sorting.
         listed = "JSON_TABLE(%s, '$[*]' COLUMNS (listed_id VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin PATH '$'))"
         rows = f"{listed} listed STRAIGHT_JOIN {table}{self.force_primary_key()} ON {key} = listed_id WHERE {where}"
-        return f"SELECT {columns} FROM {rows} LIMIT %s FOR UPDATE SKIP LOCKED", [json.dumps(row_ids), count]
+        lock = f"FOR UPDATE /*!80000 OF {table} */ SKIP LOCKED"  # MySQL needs OF here, and MariaDB lacks it.
+        return f"SELECT {columns} FROM {rows} LIMIT %s {lock}", [json.dumps(row_ids), count]
 
     def null_order(self, column: str) -> str:
         return ""

@@ -5,7 +5,9 @@ from contextlib import contextmanager
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks.claims import claims, reservation
+from tasks_app.databases.transactions import run_transaction
+from tasks_app.domain.tasks import rows
+from tasks_app.domain.tasks.claims import candidates, claims, reservation
 from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.submission import registry
 from tests.support.domain.claims import race_after
@@ -106,12 +108,22 @@ def test_only_the_first_collision_with_other_claims_takes_another_read(policy, k
 
 
 @SERVER
-def test_a_claim_locks_none_of_its_unused_spares(tenant, monkeypatch):
+def test_a_claim_locks_neither_unused_spares_nor_tasks_that_were_taken_since_its_read(tenant, monkeypatch):
     tasks = fill(tenant, 20)
     with held(tasks[:4]):
         claim(tenant, limit=2)
-        other = race_after(monkeypatch, reservation, "lock_tasks", lambda: claim(tenant, limit=2)[0])
-        assert (claim(tenant, limit=2)[0], other) == (tasks[6:8], [tasks[8:10]])
+    probes = []
+
+    def unlocked():
+        return set(run_transaction(lambda tx: rows.lock(tx, tasks, skip_locked=True)))
+
+    def rival():
+        claim(tenant, limit=4)
+        probes.append(race_after(monkeypatch, reservation, "lock_tasks", unlocked))
+
+    race_after(monkeypatch, candidates, "read_with_capacity", rival)
+    assert claim(tenant, limit=2)[0] == tasks[6:8]
+    assert probes == [[{*tasks[:6], *tasks[8:]}]]
 
 
 @SERVER

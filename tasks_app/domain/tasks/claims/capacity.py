@@ -29,6 +29,7 @@ class Capacity:
     remaining: int = 0
     urgent_left: int = 0  # how many of the tasks may have a priority above 0
     spares: int = 0  # how many more candidates it reads than it can take (see `lookahead.py`)
+    passed: set[str] = field(default_factory=set)  # the candidates that others have; reads may still show them
     by_queue: dict[str, int] = field(default_factory=dict)
     weights: dict[str, int] = field(default_factory=dict)
     reason: EmptyReason | None = None  # why the first closed queue is closed

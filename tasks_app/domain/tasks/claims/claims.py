@@ -79,7 +79,7 @@ def _claim_in(
     suspects = Suspects(ledger, request.claimant)
     offers: list[Offer] = []
     tried: set[str] = set()
-    passed: set[str] = set()  # Others have them. The reads have as many spares, because they may still show them.
+    passed = capacity.passed
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
         if (offers or round_number > 1) and time.monotonic() >= ends_at:
             capacity.may_have_more = True

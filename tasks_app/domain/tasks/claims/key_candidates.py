@@ -44,6 +44,9 @@ def candidates(
     wide = _with_spares(capacity)
     first, contenders, tasks = _read_keys_and_tasks(ledger, queue_id, seeks, capacity, wide, tried)
     capacity.may_have_more |= wide.may_have_more
+    for key in (contender.key for contender in contenders if contender.allowance is not None):
+        # Whoever has locked a task may not be claiming it, so it does not count against the key's limits.
+        tasks[key] = [task for task in tasks.get(key, ()) if task.task_id not in capacity.passed]
     chosen = key_choice.choose(
         contenders, tasks, clock=first.clock, limit=wide.remaining, urgent_limit=wide.urgent_left
     )

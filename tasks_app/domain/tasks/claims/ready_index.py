@@ -95,10 +95,11 @@ def rows_query(
     selects: list[str] = []
     params: list[Any] = []
     for of_queue, (urgency, limit) in product(filter(None, starts.values()), urgency_limits(wanted, urgent_left)):
-        first = f"{_ORDER} LIMIT {limit + tried}"
-        sql, values = tx.dialect.for_each(f"{select}{urgency} ORDER BY {key_order}{first}", names, of_queue)
-        is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX
-        selects.append(f"SELECT * FROM ({sql}) merged ORDER BY {first}" if is_merged else sql)
+        first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
+        sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
+        # Merging saves sending each seek's spares. A single writer has none.
+        is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX and not tx.dialect.has_single_writer
+        selects.append(f"SELECT * FROM ({sql}) merged ORDER BY {_ORDER} LIMIT {limit + tried}" if is_merged else sql)
         params += values
     return tx.dialect.union_all(selects) if len(selects) > 1 else next(iter(selects), "SELECT 1 WHERE FALSE"), params
 

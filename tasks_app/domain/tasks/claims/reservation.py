@@ -34,7 +34,7 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
     The starter's credential is read in the same round trip, unless `grants` has it.
     """
     columns = (
-        f"{tx.now_sql}, {TASK_COLUMNS}, payload, payload_version,"
+        f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
         " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
     )

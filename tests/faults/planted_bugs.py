@@ -227,8 +227,9 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "a claim changes rows by their ids alone",
                 "running attempts|attempts counted|without a committed start|fault of its own",
                 f"{TASKS}/claims/reservation.py",
-                'f"{tx.dialect.for_update(skip_locked=True)}"',
-                '""',
+                "for line, count in wanted]\n",
+                "for line, count in wanted]\n"
+                '    locks = [(sql.replace(" FOR UPDATE SKIP LOCKED", ""), params) for sql, params in locks]\n',
                 (
                     f"{TASKS}/transitions.py",
                     " AND state = {state} AND fencing_token = {token}",

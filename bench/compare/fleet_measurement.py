@@ -24,7 +24,6 @@ from tools.steps import run_program
 ROUND_TRIP_MS, COMMIT_MS, TASK_MS = 1, 2, 100  # at real speed
 RAMP_SECONDS, WINDOW_SECONDS = 2.5, 12.0
 SPARE_SECONDS = 3.0  # The backlog must outlast the window, even after the workers have prefetched from it.
-FILL_SECONDS_MAX = 120
 RELAY_RATE_MAX = 300  # entries per second; it only sizes the outbox's backlog
 SERVER_COMMAND = ("-m", "django", "orbit_server")
 
@@ -93,12 +92,7 @@ class RunningFleet(ExitStack):
     def loaded(self) -> Iterator[None]:
         """Provide a backlog and a slow database. Raises MeasurementFailed unless the backlog outlasts the block."""
         seconds = RAMP_SECONDS + self._window_seconds + SPARE_SECONDS
-        deadline = time.monotonic() + FILL_SECONDS_MAX
-        while (missing := self._capacity * seconds - self._waiting()) > 0:
-            if time.monotonic() > deadline:
-                raise MeasurementFailed(f"no sufficient backlog formed within {FILL_SECONDS_MAX} s")
-            self._enqueue(round(missing + self._capacity * SPARE_SECONDS))
-            self._wait_until(lambda: not self._is_relaying(), "the relay")
+        self._fill(self._capacity * (seconds + SPARE_SECONDS))
         self._set_delays(enabled=True)
         try:
             if self._shape.is_relayed:
@@ -153,6 +147,21 @@ class RunningFleet(ExitStack):
         program = self.enter_context(running(command, self._log, self._environ, piped=piped, stop_signal=stop_signal))
         self._programs.append(program)
         return program
+
+    def _fill(self, backlog: float) -> None:
+        """Orbit is paused meanwhile, or its workers would take the tasks as the relay delivers them."""
+        self._set_paused(paused=True)
+        try:
+            self._enqueue(max(1, round(backlog - self._waiting())))
+            self._wait_until(lambda: not self._is_relaying(), "the relay")
+        finally:
+            self._set_paused(paused=False)
+        waiting = self._waiting()
+        self._wait_until(lambda: self._waiting() <= waiting - len(self.workers) * SLOTS, "the first tasks")
+
+    def _set_paused(self, *, paused: bool) -> None:
+        if self.project.setup.is_orbit:
+            self._database.query(f"UPDATE {self._database.orbit_schema}.orbit_queue SET paused = {paused}")
 
     def _enqueue(self, count: int) -> None:
         self._producer.call("enqueue_fleet", count)

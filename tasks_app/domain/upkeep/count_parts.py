@@ -3,12 +3,13 @@
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import cached_property, partial
 from typing import Final
 
 from django.db import Error
 from django.db.models import Exists, OuterRef, Q
 
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import reading, run_idempotent_transaction
 from tasks_app.domain.limits import count_parts
 from tasks_app.models import CountPart, Queue
@@ -45,14 +46,20 @@ class PartUpkeep:
     def fold_due(self) -> None:
         """Closes the parts of the queues that need a recount, and folds the others' if that is due."""
         with reading() as tx:
+            found = tx.rows(*self._queues_with_parts)
+        self._has_seen_parts = bool(found)
+        self._in_batches(count_parts.close, [(owner, pk) for owner, pk, recount, _ in found if recount])
+        self._in_batches(count_parts.fold, [(owner, pk) for owner, pk, recount, due in found if due and not recount])
+
+    @cached_property
+    def _queues_with_parts(self) -> Query:
+        """Building this query costs more than running it."""
+        with reading() as tx:
             has_changes = Exists(CountPart.objects.filter(queue=OuterRef("pk")).exclude(unfinished=0, running=0))
             is_due = Q(has_changes, parts_folded_at__lte=count_parts.seconds_ago(tx, FOLD_SECONDS))
             queues = Queue.objects.exclude(parts_folded_at=None)
             queues = queues.annotate(needs_recount=count_parts.needs_recount(tx), is_due=is_due)
-        found = list(queues.values_list("application_id", "pk", "needs_recount", "is_due"))
-        self._has_seen_parts = bool(found)
-        self._in_batches(count_parts.close, [(owner, pk) for owner, pk, recount, _ in found if recount])
-        self._in_batches(count_parts.fold, [(owner, pk) for owner, pk, recount, due in found if due and not recount])
+        return queues.values_list("application_id", "pk", "needs_recount", "is_due").query.sql_with_params()
 
     def close_all(self) -> None:
         """Leaves whole counts in the rows, in case an older release starts next. Remaining nodes open new parts."""

@@ -12,7 +12,7 @@ from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import capacity as claim_capacity
-from tasks_app.domain.tasks.claims import fronts, key_candidates, lookahead, ready_index
+from tasks_app.domain.tasks.claims import fronts, key_candidates, lookahead, ready_index, shared_reads
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_urgent
@@ -73,10 +73,12 @@ def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Colle
     """Returns the first candidates of every open queue in order, except the tasks that the claim has `tried`."""
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
-    found: list[Candidate] = []
-    for queue_id in sorted(capacity.queues_with_keys):
-        if own_seeks := [seek for seek in seeks if seek.queue_id == queue_id]:
-            found += key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried)
+    by_key = [
+        key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried)
+        for queue_id in sorted(capacity.queues_with_keys)
+        if (own_seeks := [seek for seek in seeks if seek.queue_id == queue_id])
+    ]
+    found = [candidate for of_queue in shared_reads.run_together(tx, by_key) for candidate in of_queue]
     if plain := [seek for seek in seeks if seek.queue_id not in capacity.queues_with_keys]:
         extra = len(tried) + capacity.spares
         rows = tx.rows(*ready_index.rows_query(tx, plain, capacity.remaining, capacity.urgent_left, extra))

@@ -20,6 +20,7 @@ from tasks_app.domain.tasks.claims.capacity import Capacity, is_scarce
 from tasks_app.domain.tasks.claims.key_index import Backlog, FirstKeys, read_first_keys
 from tasks_app.domain.tasks.claims.key_tasks import read_first_tasks
 from tasks_app.domain.tasks.claims.ready_index import Seek
+from tasks_app.domain.tasks.claims.shared_reads import Read
 from tasks_app.domain.tasks.claims.values import Candidate
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.rules import key_choice
@@ -36,13 +37,13 @@ class _KeysWithTasks(NamedTuple):
 
 def candidates(
     ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]
-) -> list[Candidate]:
+) -> Read[list[Candidate]]:
     """Returns the queue's next untried tasks, numbered in the order in which they get slots.
 
     It records in `capacity` which keys have limits, and when a start rate allows the next start.
     """
     wide = _with_spares(capacity)
-    first, contenders, tasks = _read_keys_and_tasks(ledger, queue_id, seeks, capacity, wide, tried)
+    first, contenders, tasks = yield from _read_keys_and_tasks(ledger, queue_id, seeks, capacity, wide, tried)
     capacity.may_have_more |= wide.may_have_more
     for key in (contender.key for contender in contenders if contender.allowance is not None):
         # Whoever has locked a task may not be claiming it, so it does not count against the key's limits.
@@ -69,18 +70,20 @@ def _with_spares(capacity: Capacity) -> Capacity:
 
 def _read_keys_and_tasks(
     ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, wide: Capacity, tried: Collection[str]
-) -> _KeysWithTasks:
+) -> Read[_KeysWithTasks]:
     """Reads the keys whose turn is next, and their first tasks. Reads again if unusable rows may have hidden a key."""
     tx = ledger.tx
     skipped: set[tuple[str, Group]] = set()
     extra_rows = 0
     for _ in range(_READS_MAX):
-        first = read_first_keys(ledger, queue_id, seeks, wide, tried, skipped, extra_rows)
+        first = yield from read_first_keys(ledger, queue_id, seeks, wide, tried, skipped, extra_rows)
         held = [backlog for backlog in first.backlogs if backlog.gate.hold(tx.now_us) is not None]
         usable = [backlog for backlog in first.backlogs if backlog.gate.hold(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         wanted = _wanted(first, usable, contenders, capacity, wide)
-        tasks, empty = _read_tasks(tx, queue_id, wanted, tried, per_tier=wide.remaining if capacity.spares else 0)
+        tasks, empty = yield from _read_tasks(
+            tx, queue_id, wanted, tried, per_tier=wide.remaining if capacity.spares else 0
+        )
         _note_limits(capacity, queue_id, first)
 
         # Such a row may have hidden a key that should come before those that were read.
@@ -138,21 +141,24 @@ def _wanted(
 
 def _read_tasks(
     tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]], tried: Collection[str], *, per_tier: int
-) -> tuple[dict[Key, list[Candidate]], list[Backlog]]:
+) -> Read[tuple[dict[Key, list[Candidate]], list[Backlog]]]:
     """Returns the first untried tasks of each key in order, and the backlogs that have none.
 
     If a tier has fewer than `per_tier` because keys ran out of tasks, a second read makes that up from the others.
     """
     tasks: dict[Key, list[Candidate]] = defaultdict(list)
     with_tasks: set[tuple[str, Group]] = set()
-    found = read_first_tasks(tx, queue_id, [(backlog, count + len(tried)) for backlog, count in wanted if count])
+    found = yield from read_first_tasks(
+        tx, queue_id, [(backlog, count + len(tried)) for backlog, count in wanted if count]
+    )
     in_backlog, in_tier = Counter((one.key, one.group) for one in found), Counter(one.group.tier for one in found)
     deeper = [
         (backlog, count + len(tried) + missing)
         for backlog, count in wanted
         if (missing := per_tier - in_tier[backlog.group.tier]) > 0 and in_backlog[backlog.key, backlog.group] >= count
     ]
-    by_id = {one.candidate.task_id: one for one in found + read_first_tasks(tx, queue_id, deeper)}
+    found += yield from read_first_tasks(tx, queue_id, deeper)
+    by_id = {one.candidate.task_id: one for one in found}
     for candidate, key, group in sorted(by_id.values()):
         if candidate.task_id not in tried:
             with_tasks.add((key, group))

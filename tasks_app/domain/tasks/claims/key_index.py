@@ -14,6 +14,7 @@ from tasks_app.domain.limits.key_gates import Defaults, KeyGate, KeyRow
 from tasks_app.domain.tasks.claims import ready_index
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.ready_index import Seek
+from tasks_app.domain.tasks.claims.shared_reads import Read
 from tasks_app.domain.tasks.claims.values import Candidate
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.rules import key_choice
@@ -66,7 +67,7 @@ def read_first_keys(
     tried: Collection[str],
     skipped: Collection[tuple[str, Group]],
     extra_rows: int,
-) -> FirstKeys:
+) -> Read[FirstKeys]:
     """Returns the keys that could get one of the claim's slots, except the `skipped` rows."""
     tx, changes = ledger.tx, ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)
@@ -76,7 +77,7 @@ def read_first_keys(
     extra_rows += len(skipped) + len(claimed)
     # Other nodes may have emptied any number of keys. Checking each row is slower, so the first read does not.
     skips_empty = bool(skipped) and deferred.applies_to(queue_id)
-    (queue_row,), backlog_rows, keyless_rows, *counts = tx.queries(
+    (queue_row,), backlog_rows, keyless_rows, *counts = yield (
         _queue_query(tx, queue_id),
         _backlogs_query(tx, queue_id, seeks, capacity, {*changes, *outdated}, extra_rows, skips_empty=skips_empty),
         ready_index.rows_query(tx, seeks, capacity.remaining, capacity.urgent_left, tried=len(tried), keyless=True),
@@ -87,7 +88,7 @@ def read_first_keys(
     slots = dict.fromkeys(outdated, 0)
     for _, key, count in chain(*counts):
         slots[key] += count
-    stored = _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes, slots)
+    stored = yield from _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes, slots)
     found = {(one.key, one.group): one for one in stored}
     found |= {(one.key, one.group): one for one in _unwritten_backlogs(tx, queue_id, changes, found, clock)}
 
@@ -182,7 +183,7 @@ def _backlogs_from(
     defaults: Defaults,
     changes: Mapping[str, KeyChange],
     slots: Mapping[str, int],
-) -> list[Backlog]:
+) -> Read[list[Backlog]]:
     """Returns the rows of `_backlogs_query` with their gates. Keys with limits take another round trip.
 
     The counted `slots` replace the stored shares.
@@ -198,7 +199,8 @@ def _backlogs_from(
                 limited[row.key] = gate
     # The stored share is enough to rank a key. A limit needs a count: with a stale share, claims would keep failing.
     if limited:
-        gates |= key_gates.with_counts(limited, tx.rows(*key_gates.counts_query(tx, queue_id, limited)))
+        (counts,) = yield [key_gates.counts_query(tx, queue_id, limited)]
+        gates |= key_gates.with_counts(limited, counts)
     gates = {key: _after(gate, changes.get(key)) for key, gate in gates.items()}
     return [
         Backlog(row.backlog_ref, row.key, row.group, row.turn, row.turn_at, row.opens_at, gates[row.key])

@@ -8,6 +8,7 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.fairness.changes import Group
 from tasks_app.domain.tasks.claims.key_index import Backlog
+from tasks_app.domain.tasks.claims.shared_reads import Read
 from tasks_app.domain.tasks.claims.values import Candidate
 
 _COLUMNS: Final = "t.tier, t.dispatch_at, t.available_at, t.task_id, t.fairness_key, t.lane, t.handler_ref"
@@ -19,7 +20,7 @@ class KeyTask(NamedTuple):
     group: Group
 
 
-def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> list[KeyTask]:
+def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Read[list[KeyTask]]:
     """Returns up to the wanted number of tasks from each backlog, in one round trip."""
     single: list[int] = []
     several: list[tuple[Backlog, int]] = []
@@ -30,9 +31,10 @@ def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]
             several.append((backlog, count))
     queries = [_single_query(tx, single)] if single else []
     queries += [_several_query(tx, queue_id, several)] if several else []
+    results = (yield queries) if queries else []
     return [
         KeyTask(Candidate(tier, dispatch_at, available_at, task_id, queue_id), key, Group(lane, handler_ref, tier))
-        for rows in (tx.queries(*queries) if queries else ())
+        for rows in results
         for tier, dispatch_at, available_at, task_id, key, lane, handler_ref in rows
     ]
 

@@ -80,6 +80,18 @@ def test_five_queues_take_the_round_trips_of_one(strict_tenant):
 
 
 @SERVER
+@pytest.mark.parametrize("key_max_running", [None, 50])
+def test_five_queues_with_keys_take_the_round_trips_of_one(strict_tenant, key_max_running):
+    if not connection.sends_batches:
+        pytest.skip("psycopg2 sends each statement by itself")
+    queues = [f.make_queue(strict_tenant, key_max_running=key_max_running) for _ in range(5)]
+    tasks = [fill(strict_tenant, 30, keys=5, queue_id=one, priority=number) for number, one in enumerate(queues)]
+    claimed, trips = claim(strict_tenant, limit=10, queue_ids=queues)
+    assert sorted(claimed) == tasks[-1][:10]
+    assert trips <= claim(strict_tenant, limit=10, queue_ids=queues[:1])[1]
+
+
+@SERVER
 @pytest.mark.parametrize(("handlers", "trips_max"), [(1, 2), (30, 3)])
 def test_a_cycle_reads_the_index_while_it_locks_its_finishes(tenant, handlers, trips_max):
     report = f.report_of(f.running(tenant))

@@ -25,9 +25,11 @@ print(sum(pool.threads for pool in pools) + len(loops))
 
 
 def _threads(**settings: str) -> int:
-    """Builds a node with all roles. It is not started, so it connects to nothing."""
+    """Builds a node with all roles, for the engine with the most loops. It is not started, so it connects to nothing."""
     arguments = ("shell", "--no-imports", "--command", COUNT_THREADS)
-    done = manage("sqlite:///unused.sqlite3", *arguments, ORBIT_NOTIFY_URL="http://127.0.0.1/unused", **settings)
+    done = manage(
+        "postgresql://orbit@127.0.0.1/unused", *arguments, ORBIT_NOTIFY_URL="http://127.0.0.1/unused", **settings
+    )
     return int(done.stdout) + OTHER_THREADS
 
 

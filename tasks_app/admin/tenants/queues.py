@@ -203,6 +203,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     list_filter = ("paused", FullFilter, filters.DeletedFilter)
     search_fields = ("=name", "=queue_id")
     search_help_text = _("Exact name or ID")
+    hidden_fields = ("parts_folded_at",)
     panel_template = "orbit/queue.html"
     evidence_template = "orbit/queue_status.html"
     object_actions = QUEUE_ACTIONS

@@ -25,7 +25,7 @@ print(sum(pool.threads for pool in pools) + len(loops))
 
 
 def _threads(**settings: str) -> int:
-    """Builds a node with all roles, for the engine with the most loops. It is not started, so it connects to nothing."""
+    """Builds a node with all roles for PostgreSQL, which has the most loops. It is not started and never connects."""
     arguments = ("shell", "--no-imports", "--command", COUNT_THREADS)
     done = manage(
         "postgresql://orbit@127.0.0.1/unused", *arguments, ORBIT_NOTIFY_URL="http://127.0.0.1/unused", **settings

@@ -277,7 +277,7 @@ class WorkersHub:
             self.dispatcher.work_found(skipped)
 
     def _queues_to_skip(self) -> set[str]:
-        """The queues whose new tasks this node need not hear of."""
+        """The queues for which this node needs no events about new tasks."""
         if fronts.current() is not None:
             return set()  # Any new task may lie before its bookmark.
         yielding = (one.offers.claimant for one in self._sessions() if one.offers.reservations_that_could_yield())

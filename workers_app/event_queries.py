@@ -19,6 +19,7 @@ _HANDLER = (
 _FREES_PERMIT = "e.state <> 'RUNNING' AND e.type <> 'ACCEPTED'"
 _RESOURCE = f"CASE WHEN {_FREES_PERMIT} THEN (SELECT t.resource_ref {_OF_TASK}) END"
 _WITH_DETAILS = f"{_COLUMNS}, {_APPLICATION} AS application_id, {_HANDLER} AS handler_ref, {_RESOURCE} AS resource_ref"
+_NO_DETAILS = f"{_COLUMNS}, '', NULLIF(0, 0), NULLIF(0, 0)"  # In a subquery, a plain NULL would count as text.
 _STOPS_ATTEMPT = "(e.type = 'CANCEL_REQUESTED' OR e.state IN ('CANCELED', 'EXPIRED'))"
 _KEYS_EXIST = "(SELECT MAX(resource_ref) FROM orbit_resource_key) IS NOT NULL"
 
@@ -30,7 +31,7 @@ class TailEvent(NamedTuple):
     task_id: str
     type: str
     state: str
-    # A quiet node reads the details only while other nodes write events.
+    # The details are left out if the node cannot need them.
     application_id: str = ""
     ready_handler_ref: int | None = None  # None unless the event left the task ready, and it still is
     resource_ref: int | None = None  # None unless the event may have freed a permit of the task's resource key
@@ -66,22 +67,27 @@ def read_matching(tx: Tx, after: str, interest: Interest) -> Window:
     summary = f"SELECT COUNT(*), MAX(event_id){padding} FROM ({_newest('event_id', BUSY_EVENTS)}) e"
     selects = [*_by_task(tx, after, interest), *_by_time(after, interest), (summary, [after])]
     rows = tx.rows(" UNION ALL ".join(sql for sql, _ in selects), [one for _, params in selects for one in params])
-    events = sorted(TailEvent(*columns) for count, *columns in rows if count < 0)
+    events = [TailEvent(*columns) for count, *columns in rows if count < 0]
+    events.sort(key=lambda event: (event.event_id, not event.application_id))  # Of two copies, only the first counts.
     ((total, newest_id),) = ((count, event_id) for count, event_id, *_ in rows if count >= 0)
     return Window(events, newest_id or "", total >= BUSY_EVENTS)
 
 
 def _by_task(tx: Tx, after: str, interest: Interest) -> list[Query]:
+    """Planning the details costs more than the read, and stopping an attempt needs none of them."""
+    reads = [(interest.held_tasks, _NO_DETAILS, _STOPS_ATTEMPT), (interest.polled_tasks, _WITH_DETAILS, "TRUE")]
+    return [_of_tasks(tx, after, task_ids, columns, condition) for task_ids, columns, condition in reads if task_ids]
+
+
+def _of_tasks(tx: Tx, after: str, task_ids: Collection[str], columns: str, condition: str) -> Query:
     """Seeks the events of each task, so those of other tasks cost nothing and cannot hide them."""
-    select = (
-        f"SELECT -1, {_WITH_DETAILS} FROM orbit_event e{tx.dialect.force_index('event_of_task')}"
-        " WHERE e.event_id > (SELECT %s)"  # If PostgreSQL saw the value, it would scan the end of the primary key.
-    )
-    return [
-        (f"{select} AND e.task_id IN ({placeholders(task_ids)}) AND {condition}", [after, *task_ids])
-        for task_ids, condition in [(interest.held_tasks, _STOPS_ATTEMPT), (interest.polled_tasks, "TRUE")]
-        if task_ids
-    ]
+    hint = tx.dialect.force_index("event_of_task")
+    select = f"SELECT -1, {columns} FROM orbit_event e{hint} WHERE {condition}"
+    if hint:
+        return f"{select} AND e.event_id > %s AND e.task_id IN ({placeholders(task_ids)})", [after, *task_ids]
+    # Only that index can serve this comparison. With old statistics, PostgreSQL would prefer the primary key.
+    select += " AND (e.task_id, e.event_id) > ({first}, {after}) AND e.task_id <= {last} OFFSET 0"
+    return tx.dialect.for_each(select, ("first", "after", "last"), [(one, after, one) for one in task_ids])
 
 
 def _by_time(after: str, interest: Interest) -> list[Query]:

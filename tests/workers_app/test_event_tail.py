@@ -1,6 +1,7 @@
 """Hints from other nodes: one read of the newest events."""
 
 import pytest
+from django.db import connection
 
 from tasks_app.databases.transactions import database_now_us, reading
 from tasks_app.models import Event
@@ -8,6 +9,7 @@ from tasks_app.runtime.hints import Hint, HintKind, subscribe
 from tasks_app.runtime.overload import Load
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, statements, work_of
+from tests.support.domain.table_statistics import analyze_tables, misleading_statistics  # noqa: F401
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
 from workers_app.event_queries import BUSY_EVENTS, ROWS_MAX, Interest, read_matching
@@ -180,8 +182,22 @@ def test_each_interest_selects_only_its_own_events(tenant: Tenant) -> None:
 
 
 @pytest.mark.each_engine
-def test_a_full_node_pays_for_neither_the_events_of_others_nor_its_own_old_ones(tenant: Tenant) -> None:
+def test_a_held_task_that_is_canceled_frees_the_permit_that_the_node_waits_for(tail: EventTail, tenant: Tenant) -> None:
+    held = factories.id_of(factories.reserved(tenant, resource_key="printer"))
+    factories.cancel(tenant, held)
+    interest = Interest(held_tasks=[held], limited_applications=[tenant.application_id])
+    hints = tail.to_hints(tail.read(database_now_us(), interest))
+    freed = [(hint.application_id, hint.resource_key) for hint in hints if hint.kind is HintKind.PERMIT_FREED]
+    assert freed == [(tenant.application_id, True)]
+
+
+@pytest.mark.each_engine
+@pytest.mark.usefixtures("misleading_statistics")
+@pytest.mark.parametrize("analyzed", [False, True])
+def test_a_full_node_pays_for_neither_the_events_of_others_nor_its_own_old_ones(tenant: Tenant, analyzed: bool) -> None:
     held = factories.id_of(factories.running(tenant))
+    if analyzed and connection.vendor != "sqlite":
+        analyze_tables()
     factories.submit_many(tenant, 200)
     old_events = list(Event.objects.order_by("pk"))
     after = old_events[-1].pk

@@ -37,9 +37,16 @@ def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
     """Selects `queue_id` and `handler_ref` of each group of the claim index, and perhaps rows without a handler."""
     ready = f"orbit_task t{tx.dialect.force_index('task_to_claim')} WHERE t.state = 'READY'"
     in_queues = f"queue_id IN ({placeholders(queue_ids)})"
-    if tx.dialect.has_loose_index_scan:
-        return f"SELECT queue_id, handler_ref FROM {ready} AND {in_queues} GROUP BY queue_id, state, lane, handler_ref"
     lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in Lane.values)
+    if not tx.dialect.has_correlated_ranges:
+        # This probes each handler in the lanes with work. GROUP BY would scan if the statistics are old.
+        in_lane = f"SELECT 1 FROM {ready} AND t.queue_id = q.queue_id AND t.lane = lanes.lane"
+        join = tx.dialect.ordered_join
+        return (
+            f"SELECT q.queue_id, own.handler_ref FROM orbit_queue q {join} ({lanes}) lanes"
+            f" {join} orbit_handler own ON own.namespace_id = q.namespace_id WHERE {in_queues}"
+            f" AND ({in_lane} LIMIT 1) = 1 AND ({in_lane} AND t.handler_ref = own.handler_ref LIMIT 1) = 1"
+        )
     following = (
         f"SELECT CAST(t.handler_ref AS bigint) FROM {ready} AND t.queue_id = w.queue_id AND t.lane = w.lane"
         " AND t.handler_ref > w.handler_ref ORDER BY t.handler_ref LIMIT 1"

@@ -1,9 +1,11 @@
 """`GET /v1/ready-handlers`: what a worker compares with its own handlers."""
 
 import pytest
+from django.db import connection
 
 from tasks_app.domain.tasks import ready_handlers
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
+from tests.support.domain.table_statistics import analyze_tables, misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f
 
 pytestmark = pytest.mark.each_engine
@@ -27,11 +29,16 @@ def test_each_queue_lists_the_handlers_of_its_ready_tasks_once(tenant, caller, f
     assert [item["handlers"] for item in foreign_caller.get("/v1/ready-handlers").data["items"]] == [[]]
 
 
-def test_the_list_does_not_read_the_backlog(tenant):
+@pytest.mark.usefixtures("misleading_statistics")
+@pytest.mark.parametrize("analyzed", [False, True])
+def test_the_list_does_not_read_the_backlog(tenant, analyzed):
     def read():
         ready_handlers.page(tenant.principal, limit=10, after=None)
 
+    f.submit(tenant, handler="idle", delay_ms=600_000)
     f.submit(tenant)
+    if analyzed and connection.vendor != "sqlite":
+        analyze_tables()
     alone = work_of(read)
-    f.submit_many(tenant, BACKLOG)
+    f.backlog(f.submit(tenant), BACKLOG)
     assert_not_more(work_of(read), alone)

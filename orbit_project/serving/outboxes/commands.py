@@ -3,16 +3,21 @@
 import hashlib
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
+from django.db.backends.base.base import BaseDatabaseWrapper
+
 from orbit_project.serving.outboxes.schedules import apply_change
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import cancellation, reads, references
-from tasks_app.domain.tasks.submission.submission import Outcome
+from tasks_app.domain.tasks.bulk_cancellation import cancel_for_relay
+from tasks_app.domain.tasks.submission.outbox_requests import submission_of
+from tasks_app.domain.tasks.submission.submission import Accepted, Outcome, accept_some
 from tasks_app.domain.tasks.workflows import children, signals
+from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import (
     AlreadyExists,
@@ -28,6 +33,7 @@ from tasks_app.errors import (
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.outbox import commands, schedules
+from tasks_app.shared.outbox.bulk_cancels import TOO_LATE, BulkCancels
 from tasks_app.shared.outbox.erasures import DUE_ERASURES, Database, erase_due
 from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
@@ -40,6 +46,9 @@ _PERMANENT: Final = (*_INVALID, PermissionDenied)
 
 class Project(Database, Protocol):
     """What delivery needs from the project's outbox."""
+
+    @property
+    def connection(self) -> BaseDatabaseWrapper: ...
 
     def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome: ...
 
@@ -58,13 +67,19 @@ class Commands:
         statement = f"SELECT * FROM ({commands.DUE_REFERENCES}) commands UNION ALL {erasures}"
         now = self._project.timestamp()
         due = self._project.execute(statement, "", now, "", now)
-        for (reference,) in dict.fromkeys(due):
-            if reference is None:
-                self._change_schedules(self._principal())
-                erase_due(self._project, "", partial(_has_ended, self._principal()))
-            else:
-                _Delivery(self._project, self._principal()).deliver_in_order(reference)
+        if task_references := [reference for (reference,) in dict.fromkeys(due) if reference is not None]:
+            self._deliver(task_references, self._principal())
+        if (None,) in due:
+            self._change_schedules(self._principal())
+            erase_due(self._project, "", partial(_has_ended, self._principal()))
         return bool(due)
+
+    def _deliver(self, task_references: list[str], principal: Principal) -> None:
+        together = _BulkCancels(self._project, principal).send(task_references)
+        for command, message in together.refused.items():
+            _log.error("The CANCEL for the task %s was refused: %s: %s", command.reference, TOO_LATE, message)
+        for reference in together.left:
+            _Delivery(self._project, principal).deliver_in_order(reference)
 
     def _change_schedules(self, principal: Principal) -> None:
         for change in schedules.claim_due(self._project, ""):
@@ -77,6 +92,30 @@ class Commands:
                 _log.warning("The schedule %s will be changed later: %s: %s", change.name, error.code, error.message)
             else:
                 commands.record_delivery(self._project, change.id)
+
+
+class _BulkCancels(BulkCancels):
+    def __init__(self, project: Project, principal: Principal) -> None:
+        super().__init__(project, project.connection, destination="")
+        self._principal = principal
+
+    def _submit_placeholders(self, requests: Mapping[str, str]) -> dict[str, str]:
+        principal, known = self._principal, queues_by_name(self._principal.namespace_id)
+        try:
+            submissions = [submission_of(principal, known, key, _placeholder(one)) for key, one in requests.items()]
+            outcomes = zip(requests, accept_some(principal, submissions), strict=False)
+        except OrbitError as error:
+            _log.debug("Placeholders are submitted one by one: %s", error.message)
+            return {}
+        return {key: outcome.receipt.task_id for key, outcome in outcomes if isinstance(outcome, Accepted)}
+
+    def _cancel(self, payloads: Mapping[str, str]) -> dict[str, str | None]:
+        reasons = {task_id: json.loads(payload) for task_id, payload in payloads.items()}
+        try:
+            return cancel_for_relay(self._principal, reasons, SYSTEM)
+        except OrbitError as error:
+            _log.debug("Cancels are delivered one by one: %s", error.message)
+            return {}
 
 
 class _Delivery(commands.Delivery[None]):

@@ -1,4 +1,4 @@
-"""`POST /v1/tasks:cancel` for the in-memory Orbit, which handles all matching tasks in one request."""
+"""Bulk cancels for the in-memory Orbit, which handles all matching tasks in one request."""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
@@ -41,6 +41,18 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
         "created_to": created_to.strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
         "next_cursor": None,
     }
+
+
+def cancel_for_relay(store: Store, task_ids: Sequence[str]) -> dict[str, Any]:
+    store.run_maintenance()
+    items = []
+    for task in filter(None, map(store.tasks.get, task_ids)):
+        if task.document["handler"] != FLOW_HANDLER:
+            is_allowed = task.state in (*_CANCELABLE, TaskState.CANCELED) or task.cancel_requested
+            if is_allowed:
+                store.stop(task)
+            items.append({"task_id": task.task_id, "refusal": None if is_allowed else f"the task is {task.state}"})
+    return {"items": items}
 
 
 def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:

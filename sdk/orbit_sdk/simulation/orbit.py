@@ -27,7 +27,7 @@ from orbit_sdk.models.batches import FROM_ACCEPTANCE_HEADER
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.attempts import LocalAttempt, offer_of
-from orbit_sdk.simulation.cancellations import cancel_matching, enqueue_times
+from orbit_sdk.simulation.cancellations import cancel_for_relay, cancel_matching, enqueue_times
 from orbit_sdk.simulation.dispatch import key_waiting_reason, start_next
 from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
 from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
@@ -289,6 +289,8 @@ class _MemoryTransport:
                 return _task(store.dismiss(task_id, document))
             case "POST /v1/tasks/{id}:replay":
                 return self._accepted(key, store.replay(key, task_id, document))
+            case "POST /v1/outbox:cancel":
+                return cancel_for_relay(store, [task["task_id"] for task in document["tasks"]])
             case "POST /v1/outbox:release":
                 return {"days": None, "keys": []}
             case "GET /v1/events":

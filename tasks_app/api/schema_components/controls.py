@@ -8,6 +8,7 @@ from tasks_app.api.schema_components.common import ANY, COUNT, PRIORITY, REASON
 from tasks_app.domain.tasks import bulk_reconciliation
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.incidents import Cause
+from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.wire.json_schema import (
     BOOLEAN,
     STRING,
@@ -67,6 +68,14 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         children_canceled=described(COUNT, "Descendants that were canceled or asked to stop."),
         created_to=ref("Instant"),
         next_cursor=nullable(STRING),
+    ),
+    "OutboxCancels": request_object(
+        ["tasks"],
+        tasks={
+            **array_of(request_object(["task_id"], task_id=ref("Id"), reason=REASON)),
+            "minItems": 1,
+            "maxItems": CANCELS_MAX,
+        },
     ),
     "SignalRequest": request_object(
         ["name"],

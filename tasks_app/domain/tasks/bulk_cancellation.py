@@ -5,7 +5,7 @@ interrupted, the task therefore still matches the filter, and the next run finds
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
@@ -24,6 +24,7 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import FailedPrecondition
 from tasks_app.models import Child, Task
 from tasks_app.states import TaskState
 
@@ -120,6 +121,30 @@ def cancel_tasks(
             if is_over():
                 return done
     return done
+
+
+def cancel_for_relay(principal: Principal, reasons: Mapping[str, str | None], actor: Actor) -> dict[str, str | None]:
+    """Cancels tasks in one transaction. Returns, by task ID, None or why the task's state forbids the cancel.
+
+    It leaves out flows, and tasks that the principal cannot see.
+    """
+    handlers = with_ids(Task, reasons).values_list("task_id", "handler__handler")
+    task_ids = [task_id for task_id, handler in handlers if handler != children.FLOW_HANDLER]
+
+    def cancel(tx: Tx) -> dict[str, str | None]:
+        refusals: dict[str, str | None] = {}
+        ledger = Ledger(tx)
+        for task_id, row in lock(tx, task_ids).items():
+            if row.namespace_id == principal.namespace_id and principal.in_scope(row.queue_id):
+                try:
+                    add_cancel(ledger, row, revision=row.revision, reason=reasons[task_id], actor=actor)
+                    refusals[task_id] = None
+                except FailedPrecondition as refusal:
+                    refusals[task_id] = refusal.message
+        ledger.flush()
+        return refusals
+
+    return run_idempotent_transaction(cancel)
 
 
 def _parents_among(task_ids: Sequence[str], *, only_flows: bool) -> set[str]:

@@ -75,6 +75,7 @@ class Ledger:
         self._updates: dict[str, _TaskUpdate] = {}  # by task
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
         self._statements: list[Query] = []
+        self._audit_entries: list[Sequence[Any]] = []
         self._events: list[EventRow] = []
         self._begun: dict[str | None, Sequence[Any]] = {}  # by attempt
         self._resources = resource_keys.Changes()
@@ -185,7 +186,7 @@ class Ledger:
         if revision is not None:
             more |= {"revision_before": revision, "revision_after": row.revision}
         entry = audit.entry(self.tx, actor, action, "task", row.task_id, namespace_id=row.namespace_id, **more)
-        self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, [entry]))
+        self._audit_entries.append(entry)
 
     def begin_attempt(self, task: TaskRow, starter: Starter) -> None:
         """Records the attempt of a task that was just moved to RUNNING."""
@@ -238,6 +239,8 @@ class Ledger:
 
         The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
         """
+        if self._audit_entries:
+            self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
         update = [_update_tasks(self.tx, self._updates)] if self._updates else []
         self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
         self.keys.note_tasks_written()
@@ -354,8 +357,8 @@ class Ledger:
         permit = (task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
         if running:
             self._freed[permit] -= running
-        elif unfinished:
-            self._hints.append(_permit_freed(*permit))
+        elif unfinished and (hint := _permit_freed(*permit)) not in self._hints[-1:]:
+            self._hints.append(hint)
         if to is TaskState.READY:
             self._hint_about(task, HintKind.WORK_ADDED, handler_ref=task.handler_ref, priority=task.priority)
 

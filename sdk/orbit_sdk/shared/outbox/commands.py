@@ -15,7 +15,8 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE, Timestamp
 
-COMMANDS_PER_ROUND = 32
+COMMANDS_PER_ROUND = 32  # that are delivered one by one
+CANCELS_MAX = 200  # that are delivered together
 # The tasks of the first commands that can be delivered. The parameters are the destination and the current time.
 DUE_REFERENCES = (
     f"SELECT reference FROM {COMMAND_TABLE} c WHERE state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
@@ -23,8 +24,9 @@ DUE_REFERENCES = (
     # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
     f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
     " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
-    f" ORDER BY next_attempt_at LIMIT {COMMANDS_PER_ROUND}"
+    f" ORDER BY next_attempt_at LIMIT {CANCELS_MAX}"
 )
+IS_CANCELING = "state = 'REFUSED' AND error_code = 'CANCELING'"
 _PENDING = "reference = %s AND state = 'PENDING' AND destination = %s"
 
 TaskT = TypeVar("TaskT")
@@ -108,9 +110,8 @@ class Delivery(ABC, Generic[TaskT]):
 
     def _end_canceling(self, command: Command, **changes: str) -> None:
         columns = ", ".join(f"{column} = %s" for column in (*changes, "updated_at"))
-        canceling = "id = %s AND state = 'REFUSED' AND error_code = 'CANCELING'"
         values = (*changes.values(), self._database.timestamp(), command.entry_id)
-        self._database.execute(f"UPDATE {ENTRY_TABLE} SET {columns} WHERE {canceling}", *values)
+        self._database.execute(f"UPDATE {ENTRY_TABLE} SET {columns} WHERE id = %s AND {IS_CANCELING}", *values)
 
     @abstractmethod
     def _submit_placeholder(self, key: str, request: str) -> str: ...

@@ -24,6 +24,11 @@ def update_pending(database: Any, changes: Mapping[int, Changes], *, only_untrie
     With `only_untried`, an entry that has attempts also stays as it is.
     """
     guard = "state = 'PENDING' AND attempts = 0" if only_untried else "state = 'PENDING'"
+    update_where(database, changes, guard)
+
+
+def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
+    """Like `update_pending`, for the entries that meet the condition `guard`."""
     updated = _update_without_message(database, changes, guard)
     if updated < len(changes):
         updated += _update(database, changes, guard)
@@ -37,13 +42,13 @@ def update_pending(database: Any, changes: Mapping[int, Changes], *, only_untrie
             _update(database, {entry_id: changes[entry_id]}, guard)
 
 
-def delete(database: Any, ids: Iterable[int]) -> int:
-    """Delete the entries with these IDs, of which there is at least one, and return how many there were."""
-    table = by_index(database, "PRIMARY")
+def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
+    """Delete the table's rows with these IDs, of which there is at least one, and return how many there were."""
+    table = by_index(database, "PRIMARY", name)
     if database.vendor == "mysql":
         # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
         listed = " UNION ALL ".join(f"SELECT {entry_id:d} AS listed_id" for entry_id in sorted(ids))
-        statement = f"DELETE {ENTRY_TABLE} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id"
+        statement = f"DELETE {name} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id"
     else:
         statement = f"DELETE FROM {table} WHERE id IN ({id_list(ids)})"
     with database.cursor() as cursor:
@@ -73,13 +78,13 @@ def _in_state(database: Any, state: str) -> str:
     return f"state = (SELECT '{state}')" if database.vendor == "postgresql" else f"state = '{state}'"
 
 
-def by_index(database: Any, name: str) -> str:
+def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
     """Return the table for a FROM clause, with a hint to use this index."""
     if database.vendor not in ("mysql", "sqlite"):
-        return ENTRY_TABLE
+        return table
     if database.vendor == "mysql":
-        return f"{ENTRY_TABLE} FORCE INDEX ({name})"
-    return f"{ENTRY_TABLE} NOT INDEXED" if name == "PRIMARY" else f"{ENTRY_TABLE} INDEXED BY {name}"
+        return f"{table} FORCE INDEX ({name})"
+    return f"{table} NOT INDEXED" if name == "PRIMARY" else f"{table} INDEXED BY {name}"
 
 
 def _update_without_message(database: Any, changes: Mapping[int, Changes], guard: str) -> int:

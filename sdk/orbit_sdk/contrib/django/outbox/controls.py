@@ -5,12 +5,13 @@ from collections.abc import Callable
 from typing import Any
 
 from django.db import connections, transaction
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import MAIN
-from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.relay.command_relay import PERMANENT, CommandRelay
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
@@ -33,18 +34,15 @@ class OutboxControl:
         self._client = client
         self._destination = destination
         self._alias = entries.database()
-        self._entry = entries.with_reference(reference)
-        self._commands = OutboxCommand.objects.using(self._alias).filter(reference=reference)
 
     def cancel(self, reason: str | None) -> Task | None:
-        # The entry is canceled if Orbit refused it too, or an operator could send it again.
-        unsent = self._entry.exclude(state=OutboxState.SENT).exclude(error_code__in=(CANCELING, CANCELED))
-        message = "The task was canceled before it left the outbox."
-        with transaction.atomic(using=self._alias):
-            unsent.update(
-                state=OutboxState.REFUSED, error_code=CANCELING, error_message=message, updated_at=timezone.now()
-            )
-            entry = entries.find(self._reference)
+        is_autocommit = self._is_autocommit()
+        with transaction.atomic(using=self._alias, savepoint=False):
+            entries.begin_writing(self._alias)
+            entry = self._entry_to_cancel()
+            if not is_autocommit or (entry is not None and entry.state != OutboxState.SENT):
+                cancels.store({self._reference: entry}, reason, self._destination)
+                return None
             command = self._store(entry, action=OutboxCommand.Action.CANCEL, payload=encode_text(reason))
         return self._deliver_now(entry, command)
 
@@ -68,6 +66,22 @@ class OutboxControl:
         refused = self._commands.filter(state=OutboxState.REFUSED).order_by("id")
         return [Refusal(*row) for row in refused.values_list("action", "name", "error_code", "error_message")]
 
+    @property
+    def _commands(self) -> QuerySet[OutboxCommand]:
+        return OutboxCommand.objects.using(self._alias).filter(reference=self._reference)
+
+    def _is_autocommit(self) -> bool:
+        connection = connections[self._alias]
+        return not connection.in_atomic_block and connection.get_autocommit()
+
+    def _entry_to_cancel(self) -> cancels.Entry | None:
+        found = cancels.find_entries([self._reference])
+        if not found:  # On MySQL, a change reveals an entry that is newer than the transaction's snapshot.
+            unsent = entries.with_reference(self._reference).exclude(state=OutboxState.SENT)
+            if unsent.update(updated_at=timezone.now()):
+                found = cancels.find_entries([self._reference])
+        return found.get(self._reference)
+
     def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
         """The error that is certain without asking Orbit, if there is one."""
         if entry is not None and entry.state == OutboxState.REFUSED:
@@ -81,7 +95,7 @@ class OutboxControl:
                 return already_signaled(name)
         return None
 
-    def _store(self, entry: OutboxEntry | None, **fields: str) -> OutboxCommand:
+    def _store(self, entry: OutboxEntry | cancels.Entry | None, **fields: str) -> OutboxCommand:
         now = timezone.now()
         return OutboxCommand.objects.using(self._alias).create(
             reference=self._reference,
@@ -92,13 +106,11 @@ class OutboxControl:
             **fields,
         )
 
-    def _deliver_now(self, entry: OutboxEntry | None, command: OutboxCommand) -> Task | None:
+    def _deliver_now(self, entry: OutboxEntry | cancels.Entry | None, command: OutboxCommand) -> Task | None:
         """Deliver the command if it is committed and nothing has to be sent before it. Raises Orbit's refusal."""
-        connection = connections[self._alias]
-        is_committed = not connection.in_atomic_block and connection.get_autocommit()
         is_unsent = entry is not None and entry.state != OutboxState.SENT
         if (
-            not is_committed
+            not self._is_autocommit()
             or is_unsent
             or self._commands.filter(state=OutboxState.PENDING, id__lt=command.pk).exists()
         ):

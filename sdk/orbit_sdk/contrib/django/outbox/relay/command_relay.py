@@ -2,8 +2,11 @@
 
 import logging
 from collections import Counter
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from datetime import datetime
+
+from django.db import connections
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import jittered
@@ -14,6 +17,7 @@ from orbit_sdk.contrib.django.outbox.relay.outages import Outage
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
+from orbit_sdk.encoding.wire import Answer, post, without_none
 from orbit_sdk.errors import (
     ApiError,
     Conflict,
@@ -26,8 +30,10 @@ from orbit_sdk.errors import (
     PermissionDenied,
 )
 from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
-from orbit_sdk.models.tasks import Task
+from orbit_sdk.models.batches import BatchItem
+from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.shared.outbox import commands, schedules
+from orbit_sdk.shared.outbox.bulk_cancels import TOO_LATE, BulkCancels
 from orbit_sdk.shared.outbox.commands import Command, Delivery
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.tasks.named_schedules import ScheduleChange
@@ -56,6 +62,7 @@ class CommandRelay(Delivery[Task]):
 
     def __init__(self, client: OrbitClient, *, using: str, destination: str) -> None:
         self._client = client
+        self._using = using
         self._table = OutboxTable(using, destination)
         super().__init__(self._table, destination)
 
@@ -63,7 +70,13 @@ class CommandRelay(Delivery[Task]):
         """Deliver some of what is due. Count the commands that are now SENT, REFUSED or still PENDING."""
         outcomes: Counter[str] = Counter()
         due = self._table.execute(commands.DUE_REFERENCES, self._destination, self._table.timestamp())
-        for (reference,) in dict.fromkeys(due):
+        references = [reference for (reference,) in dict.fromkeys(due)]
+        cancels = _BulkCancels(self._client, self._using, self._destination)
+        together = cancels.send(references[:1] if outage.is_detected else references)
+        for command, message in together.refused.items():
+            _log.error("Orbit refused the cancel for the task %s: %s: %s", command.reference, TOO_LATE, message)
+        outcomes.update({OutboxState.SENT: len(together.sent), OutboxState.REFUSED: len(together.refused)})
+        for reference in together.left:
             self._deliver_in_order(reference, outcomes, outage)
             if outage.is_detected:
                 break
@@ -126,14 +139,7 @@ class CommandRelay(Delivery[Task]):
         self.postpone(command, None if outage.explains(error, attempts) else delay, code, str(error))
 
     def _submit_placeholder(self, key: str, request: str) -> str:
-        placeholder = replace(
-            decode_request(request),
-            available_at=None,
-            debounce=None,
-            delay_ms=PLACEHOLDER_DELAY_MS,
-            expires_in_ms=PLACEHOLDER_EXPIRES_IN_MS,
-        )
-        return self._client.submit_task(key, placeholder).task_id
+        return self._client.submit_task(key, _placeholder(request)).task_id
 
     def _holder(self, key: str, request: str) -> str | None:
         original = decode_request(request)
@@ -157,3 +163,45 @@ class CommandRelay(Delivery[Task]):
 
     def _denied(self, message: str) -> Exception:
         return PermissionDenied(code="PERMISSION_DENIED", status=403, message=message)
+
+
+class _BulkCancels(BulkCancels):
+    def __init__(self, client: OrbitClient, using: str, destination: str) -> None:
+        super().__init__(OutboxTable(using, destination), connections[using], destination)
+        self._client = client
+
+    def _submit_placeholders(self, requests: Mapping[str, str]) -> dict[str, str]:
+        try:
+            result = self._client.submit_tasks([BatchItem(key, _placeholder(one)) for key, one in requests.items()])
+        except OrbitError as error:
+            _log.debug("Placeholders are submitted one by one: %s", error)
+            return {}
+        return {key: item.receipt.task_id for key, item in zip(requests, result.items, strict=True) if item.receipt}
+
+    def _cancel(self, payloads: Mapping[str, str]) -> dict[str, str | None]:
+        tasks = [without_none({"task_id": task_id, "reason": decode(text)}) for task_id, text in payloads.items()]
+        try:
+            return self._client.call(post("/v1/outbox:cancel", {"tasks": tasks}, _read_refusals))
+        except OrbitError as error:  # Servers before 1.8 lack the route.
+            _log.debug("Cancels are delivered one by one: %s", error)
+            return {}
+
+
+@dataclass(frozen=True)
+class _Handled:
+    task_id: str
+    refusal: str | None
+
+
+def _read_refusals(answer: Answer) -> dict[str, str | None]:
+    return {item.task_id: item.refusal for item in answer.member("items", list[_Handled])}
+
+
+def _placeholder(request: str) -> SubmitTask:
+    return replace(
+        decode_request(request),
+        available_at=None,
+        debounce=None,
+        delay_ms=PLACEHOLDER_DELAY_MS,
+        expires_in_ms=PLACEHOLDER_EXPIRES_IN_MS,
+    )

@@ -1,0 +1,70 @@
+"""Stores the cancels of up to `CANCELS_MAX` tasks with three statements, in the caller's transaction."""
+
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from django.db import connections
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.encoding.jsoncodec import encode_text
+from orbit_sdk.shared.outbox.statements import by_index, id_list
+from orbit_sdk.shared.outbox.table import COMMAND_TABLE, ENTRY_TABLE
+
+
+class Entry(NamedTuple):
+    pk: int
+    state: str
+    destination: str
+    task_id: str
+
+
+def find_entries(references: Collection[str]) -> dict[str, Entry]:
+    """The entries that exist, by reference. As in `entries.with_reference`, each engine needs its own condition."""
+    if not references:
+        return {}
+    connection = connections[entries.database()]
+    select = f"SELECT SUBSTR(key_digest, 1, 32), id, state, destination, task_id FROM {ENTRY_TABLE} WHERE "
+    values: list[Any]
+    if connection.vendor == "postgresql":
+        one = f"{select} key_digest ~>=~ prefix AND key_digest ~<~ (prefix || 'g') LIMIT 1"
+        statement, values = f"SELECT e.* FROM unnest(%s::text[]) prefix, LATERAL ({one}) e", [list(references)]
+    elif connection.vendor == "sqlite":
+        statement = " UNION ALL ".join([f"{select} key_digest >= %s AND key_digest < %s"] * len(references))
+        values = [bound for reference in references for bound in (reference, f"{reference}g")]
+    else:
+        statement = select + " OR ".join(["key_digest LIKE %s"] * len(references))
+        values = [f"{connection.ops.prep_for_like_query(reference)}%" for reference in references]
+    with connection.cursor() as cursor:
+        cursor.execute(statement, values)
+        return {reference: Entry(*row) for reference, *row in cursor.fetchall()}
+
+
+def store(tasks: Mapping[str, Entry | None], reason: str | None, destination: str) -> None:
+    """`tasks` has the entry of each reference or task ID. `destination` is for those without one."""
+    if not tasks:
+        return
+    connection = connections[entries.database()]
+    now = connection.ops.adapt_datetimefield_value(timezone.now())
+    # An entry that Orbit refused is canceled too, or an operator could send it again.
+    unsent = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]
+    rows = [(one, entry and entry.pk, entry.destination if entry else destination) for one, entry in tasks.items()]
+    common = (encode_text(reason), now, now)
+    with connection.cursor() as cursor:
+        if unsent:
+            cursor.execute(
+                f"UPDATE {by_index(connection, 'PRIMARY')}"
+                " SET state = 'REFUSED', error_code = %s, error_message = %s, updated_at = %s"
+                f" WHERE id IN ({id_list(unsent)}) AND (state <> 'SENT' AND error_code NOT IN (%s, %s)) IS TRUE",
+                [CANCELING, "The task was canceled before it left the outbox.", now, CANCELING, CANCELED],
+            )
+        cursor.execute(
+            f"INSERT INTO {COMMAND_TABLE} (reference, entry_id, destination, payload, next_attempt_at, created_at,"
+            " action, state, attempts, name, error_code, error_message) VALUES "
+            + ", ".join(["(%s, %s, %s, %s, %s, %s, 'CANCEL', 'PENDING', 0, '', '', '')"] * len(rows)),
+            [value for row in rows for value in (*row, *common)],
+        )
+    for relay in {row[2] for row in rows}:
+        wake_relay_on_commit(connection.alias, relay)

@@ -1,0 +1,105 @@
+"""Both outbox relays deliver many cancels together."""
+
+from collections import Counter
+
+import pytest
+from django.db import transaction
+
+from orbit_sdk import SubmitTask
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.simulation.orbit import _MemoryTransport
+from orbit_sdk.testing import InMemoryOrbit
+from tasks_app.models import AuditEntry, Task
+from tests.support.sdk.relays import node as node
+from tests.support.sdk.relays import outbox_statements, outcomes, write
+from tests.support.sdk.relays import send as send
+
+pytestmark = [pytest.mark.database, pytest.mark.each_engine, pytest.mark.usefixtures("transactional_db")]
+SENT, UNSENT = ([f"{name}{number}" for number in range(30)] for name in ("sent", "unsent"))
+
+
+def control(key):
+    return OutboxControl(outbox.reference_of(key), InMemoryOrbit)
+
+
+@transaction.atomic
+def cancel(*keys):
+    for key in keys:
+        control(key).cancel(f"because of {key}")
+
+
+def test_one_round_delivers_the_cancels_and_a_new_task_with_a_few_statements(send):
+    write(*SENT)
+    send()
+    write(*UNSENT)
+    with outbox_statements() as stored:
+        cancel(*SENT, *UNSENT)
+    write("new")
+
+    with outbox_statements() as delivered:
+        send()
+
+    assert set(outcomes().values()) == {("SENT", "")} and not OutboxCommand.objects.exists()
+    assert len(stored) <= 3 * len(SENT) + 4 * len(UNSENT)
+    assert len(delivered) <= 12
+
+
+def test_each_task_is_canceled_once_with_its_reason_and_after_its_signals(node):
+    write("sent", "looks-unsent", "pruned", "signaled", "kept")
+    node.send()
+    OutboxEntry.objects.filter(key="looks-unsent").update(state="PENDING", task_id="")
+    OutboxEntry.objects.filter(key="pruned").delete()
+    write("unsent")
+    keys = ["looks-unsent", "pruned", "sent", "signaled", "unsent"]
+    with transaction.atomic():
+        control("signaled").signal("go", None)
+        cancel(*keys, *keys)
+
+    node.send()
+
+    reasons = AuditEntry.objects.filter(action="task.cancel").values_list("reason", flat=True)
+    assert sorted(reasons) == [f"because of {key}" for key in keys]
+    assert Counter(Task.objects.values_list("state", flat=True)) == {"CANCELED": 5, "READY": 1}
+    assert not OutboxCommand.objects.exists()
+
+
+def test_more_unsent_tasks_are_canceled_than_their_queue_has_room_for(send):
+    write(*UNSENT[:6], queue="main")
+    cancel(*UNSENT[:6])
+
+    send()
+
+    assert not OutboxCommand.objects.exists()
+
+
+@pytest.mark.parametrize(("has_route", "requests_max"), [(True, 3), (False, 84)])
+def test_cancels_and_the_unique_calls_behind_them_take_few_requests(has_route, requests_max, monkeypatch, caplog):
+    orbit, requests, serve = InMemoryOrbit(queues=["work"]), [], _MemoryTransport._serve
+
+    def observe(transport, request):
+        requests.append(request.path)
+        if request.path == "/v1/outbox:cancel" and not has_route:
+            return 404, {"error": {"code": "NOT_FOUND", "message": "no such path"}}
+        return serve(transport, request)
+
+    relay = Relay(orbit)
+    for key in SENT:
+        outbox.add(key, SubmitTask("work", "h", None, unique_key=key))
+    relay.run_once()
+    orbit.become_unknown(outbox.reference_of(SENT[0]))
+    write(*UNSENT[:10])
+    cancel(*SENT, *UNSENT[:10])
+    for key in SENT[1:]:
+        outbox.add(f"{key}-again", SubmitTask("work", "h", None, unique_key=key))
+    monkeypatch.setattr(_MemoryTransport, "_serve", observe)
+
+    for _ in range(3):
+        relay.run_once()
+
+    assert len(requests) <= requests_max
+    assert Counter(task.state for task in orbit.list_tasks()) == {"UNKNOWN": 1, "CANCELED": 39, "READY": 29}
+    assert [refusal[2] for refusal in control(SENT[0]).refusals()] == ["FAILED_PRECONDITION"]
+    assert outbox.reference_of(SENT[0]) in caplog.text

@@ -15,9 +15,11 @@ T = TypeVar("T")
 
 NEWEST_TESTED = (3, 15)
 FORK_NAMES = (
+    Names("logging", ("_handlerList",)),
+    Names("logging:FileHandler", ("_open",)),
     Names("multiprocessing.process", ("_children",)),
     Names("multiprocessing.util", ("_finalizer_registry", "_run_after_forkers", "Finalize")),
-    Names("weakref:finalize", ("_registry",)),
+    Names("weakref:finalize", ("_registry", "_registered_with_atexit")),
 )
 WORKER_NAMES = (
     Names("atexit", ("_clear", "_run_exitfuncs")),
@@ -54,6 +56,13 @@ def forget_children_and_finalizers() -> None:
 
 def forget_atexit_handlers() -> None:
     atexit._clear()
+    # The next finalizer, such as that of a temporary folder, must register the handler that runs it again.
+    weakref.finalize._registered_with_atexit = False  # type: ignore[attr-defined]
+
+
+def reopen_log_file(handler: logging.FileHandler) -> None:
+    if (previous := handler.setStream(handler._open())) is not None:
+        previous.close()
 
 
 def run_fork_handlers() -> None:
@@ -109,6 +118,12 @@ def run_atexit_handlers() -> None:
 def members_of(members: weakref.WeakSet[T]) -> list[T]:
     references = members.data.copy()  # type: ignore[attr-defined]
     return [member for reference in references if (member := reference()) is not None]
+
+
+def all_log_handlers() -> list[logging.Handler]:
+    """It includes those that belong to no logger, such as the target of a `MemoryHandler`."""
+    references = logging._handlerList.copy()  # type: ignore[attr-defined]
+    return [handler for reference in references if (handler := reference()) is not None]
 
 
 def all_loggers() -> list[logging.Logger]:

@@ -84,7 +84,7 @@ def test_no_template_is_forked_if_its_children_could_not_start(monkeypatch):
     monkeypatch.delattr(util, "_run_after_forkers")
 
     with pytest.raises(ConfigError) as refusal:
-        Template(keeps_exit_handlers=False)
+        Template()
 
     assert f"Python {platform.python_version()} lacks multiprocessing.util._run_after_forkers." in str(refusal.value)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from celery.app.defaults import DEFAULTS
 from celery.app.utils import HIDDEN_SETTINGS
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from orbit_sdk.contrib.celery import deliveries
@@ -38,6 +38,7 @@ class Node:
     concurrency: int = 0
     processes: list[int] = field(default_factory=list)
     uptime: int = 0
+    in_hooks: dict[str, tuple[float, int]] = field(default_factory=dict)  # See `slow_hooks.review`.
 
 
 @dataclass(frozen=True)
@@ -58,6 +59,7 @@ def nodes() -> list[Node]:
         node.concurrency += description["concurrency"]
         node.processes += description.get("processes", ())  # A worker of 1.6.0 records neither.
         node.uptime = max(node.uptime, round(time.time() - description.get("started_at", worker.seen_at)))
+        node.in_hooks.update(description.get("in_hooks", {}))
     return list(found.values())
 
 
@@ -76,7 +78,8 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
 
 
 def _running(node: Node) -> QuerySet[Delivery]:
-    return Delivery.objects.filter(state=State.RUNNING, worker__in=node.workers).order_by("starts_at")
+    running = Q(state=State.RUNNING, worker__in=node.workers) | Q(reference__in=list(node.in_hooks))
+    return Delivery.objects.filter(running).order_by("starts_at")
 
 
 def _waiting(node: Node) -> QuerySet[Delivery]:
@@ -110,18 +113,19 @@ def _scheduled(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
 def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]]:
     ids = arguments.get("ids") or ()
     digests = [reference_of(str(one)) for one in ([ids] if isinstance(ids, str) else ids)]
-    found = (_waiting(node) | _running(node)).filter(id_digest__in=digests)
-    return {call.message.id: [_stage_of(call.delivery), _describe(call, node, arguments)] for call in calls(found)}
+    found = calls((_waiting(node) | _running(node)).filter(id_digest__in=digests))
+    return {call.message.id: [_stage_of(call.delivery, node), _describe(call, node, arguments)] for call in found}
 
 
-def _stage_of(delivery: Delivery) -> str:
-    if delivery.state == State.RUNNING:
+def _stage_of(delivery: Delivery, node: Node) -> str:
+    if delivery.state == State.RUNNING or delivery.reference in node.in_hooks:
         return "active"
     return "scheduled" if delivery.starts_at > time.time() else "reserved"
 
 
 def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
-    delivery, message, is_running = call.delivery, call.message, call.delivery.state == State.RUNNING
+    delivery, message, is_running = call.delivery, call.message, _stage_of(call.delivery, node) == "active"
+    started_at, pid = node.in_hooks.get(delivery.reference, (delivery.starts_at, delivery.pid))
     received = message.as_kombu(celery_app().conf.accept_content)
     args, kwargs = message.headers.get("argsrepr"), message.headers.get("kwargsrepr")
     if call.is_sensitive:
@@ -136,10 +140,10 @@ def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, An
         "args": args,
         "kwargs": kwargs,
         "hostname": node.name,
-        "time_start": delivery.starts_at if is_running else None,
+        "time_start": started_at if is_running else None,
         "acknowledged": is_running,
         "delivery_info": {**received.delivery_info, "priority": message.properties["priority"]},
-        "worker_pid": delivery.pid if is_running else None,
+        "worker_pid": pid if is_running else None,
     }
 
 

@@ -18,7 +18,7 @@ from typing import NoReturn
 
 from orbit_sdk.internals.checking import require
 from orbit_sdk.internals.python import FORK_NAMES, run_fork_handlers
-from orbit_sdk.worker.running import inheritance
+from orbit_sdk.worker.running import inheritance, log_rotation
 from orbit_sdk.worker.running.forks import detach_on_fork, detach_private_descriptors, stop_signals_blocked
 
 FORK_SECONDS_MAX = 60.0
@@ -27,13 +27,11 @@ Target = Callable[[Connection], None]  # What a child runs. It must be picklable
 
 
 class Template:
-    """The worker's side. Creating it forks the process. Raises OSError or ConfigError.
+    """The worker's side. Creating it forks the process. Raises OSError or ConfigError."""
 
-    With `keeps_exit_handlers`, children run the `atexit` functions that they inherit, and not only their own.
-    """
-
-    def __init__(self, *, keeps_exit_handlers: bool) -> None:
+    def __init__(self) -> None:
         require(FORK_NAMES)
+        log_rotation.follow_rotations()
         self._requests, requests = socket.socketpair()
         for end in (self._requests, requests):
             end.setblocking(True)  # The program may have set a default timeout.
@@ -45,7 +43,7 @@ class Template:
         with stop_signals_blocked(), requests:
             self.pid = os.fork()
             if self.pid == 0:
-                _run_and_exit(lambda: _Forker(requests, worker_pid, keeps_exit_handlers).run())
+                _run_and_exit(lambda: _Forker(requests, worker_pid).run())
 
     def start(self, target: Target, pipe: Connection) -> "ForkedProcess":
         """Fork a child that calls `target(pipe)`. Raises OSError or EOFError."""
@@ -98,9 +96,9 @@ class ForkedProcess:
 class _Forker:
     """The template's side."""
 
-    def __init__(self, requests: socket.socket, worker_pid: int, keeps_exit_handlers: bool) -> None:
+    def __init__(self, requests: socket.socket, worker_pid: int) -> None:
         detach_private_descriptors()
-        inheritance.disown_resources(keeps_exit_handlers=keeps_exit_handlers)
+        inheritance.disown_resources()
         self._requests = requests
         self._channels: dict[int, Connection] = {}  # by the child's ID
         self._signaled, self._wakeup = os.pipe()

@@ -49,6 +49,9 @@ class TestPrefork:
     def test_a_spawned_django_task_has_the_receivers_too(self, site):
         assert site.web("value_of(spawned.enqueue())") == ["received"]
 
+    def test_a_spawned_django_task_can_use_models_in_a_pool(self, site):
+        assert site.web("value_of(with_pools.enqueue())") == ["spawn", True, True, True]
+
     @pytest.mark.parametrize(
         ("expression", "expected"),
         [
@@ -101,6 +104,31 @@ class TestPrefork:
         launched.wait_for_line("Task handler raised error: TimeLimitExceeded")
         assert launched.output().count("[overdue] received") == 1
         assert launched.output().count("ERROR/MainProcess] Task handler raised error: TimeLimitExceeded(0.1") == 1
+
+    def test_tasks_whose_hooks_hang_are_listed_and_logged_but_not_stopped(self, site, launched):
+        for name, expression in (("on_success", "1"), ("on_failure", "1 / 0")):
+            site.web(f"hooked.apply_async([{expression!r}], task_id={name!r}, time_limit=4).id")
+        pids = {name: launched.wait_for(name)["pid"] for name in ("on_success", "on_failure")}
+
+        for name in pids:
+            launched.wait_for_line(f"ERROR/MainProcess] Task hooked[{name}] has passed its time limit (4s) in a hook")
+        eventually(lambda: site.web("active()") == pids, SECONDS, describe=launched.output)
+        assert site.web("app.control.inspect().query_task('on_success')['one@here']['on_success'][0]") == "active"
+
+        for name in pids:
+            (site.folder / name).touch()
+        eventually(lambda: site.web("active()") == {}, SECONDS, describe=launched.output)
+        assert site.result("on_success") == 1
+        assert launched.output().count("hooked[on_success] has passed") == 1
+
+    def test_a_hook_that_hangs_in_the_worker_after_a_hard_limit_is_listed_too(self, site, launched):
+        site.web("hooked.apply_async(['time.sleep(200)'], task_id='after_limit', time_limit=0.1).id")
+
+        launched.wait_for_line("Task hooked[after_limit] has passed its time limit")
+        eventually(lambda: site.web("active()") == {"after_limit": launched.process.pid}, SECONDS)
+
+        (site.folder / "after_limit").touch()
+        eventually(lambda: site.web("active()") == {}, SECONDS)
 
     def test_bootsteps_are_kept_and_have_a_timer(self, site, launched):
         site.in_task("1")
@@ -230,7 +258,9 @@ def test_each_supervised_worker_has_a_template_and_takes_its_children_along(site
         assert site.get("app.send_task('in_views')") == "found"
         assert site.get("app.send_task('of_second_app')") == "shared"
         large = site.in_task("kept.append(b'x' * 250_000_000) or os.getpid()")
-        assert worker.wait_for("inherited_exit_handler")["pid"] == large
+        assert worker.wait_for("own_exit_handler")["pid"] == large
+        assert have_ended(large)
+        assert worker.notes("inherited_exit_handler") == []
         assert site.in_task("Path(scratch.name).exists()")
         child, background = site.in_task("os.getpid(), subprocess.Popen(['sleep', '200'], process_group=0).pid")
         [started], template = worker.notes("worker_init"), parent_of(child)
@@ -241,6 +271,18 @@ def test_each_supervised_worker_has_a_template_and_takes_its_children_along(site
     assert "replacing worker" not in worker.output()  # The resident sizes of ten children would exceed the limit.
     assert "bootstep jobs.tasks.Needy" in worker.output()
     assert "succeeded in" in worker.output()
+
+
+@pytest.mark.parametrize(("queue", "method"), [("default", "fork"), ("gpu", "spawn")])
+def test_children_start_on_demand_without_a_celery_queue_or_a_template(site, queue, method):
+    more = f"CELERY_WORKER_POOL_START_METHOD = {method!r}"
+    with site.working(*MANAGE, f"--queue={queue}", "--concurrency=20", MORE_SETTINGS=more) as worker:
+        assert worker.notes("worker_process_init") == []
+
+        pid = site.get(f"evaluate.apply_async(['os.getpid()'], queue={queue!r})")
+
+        assert [one["pid"] for one in worker.notes("worker_process_init")] == [pid]
+        worker.stop()
 
 
 @pytest.mark.parametrize(("pool", "is_main_thread"), [("threads", False), ("solo", True)])

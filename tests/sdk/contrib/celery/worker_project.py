@@ -154,6 +154,16 @@ def hold(name):
 
 held, held_late = shared_task(name="held")(hold), shared_task(name="late", acks_late=True)(hold)
 
+def hold_hook(self, outcome, task_id, *_):
+    hold(task_id)
+
+@shared_task(name="hooked", on_success=hold_hook, on_failure=hold_hook)
+def hooked(expression):
+    return eval(expression)
+
+def active():
+    return {one["id"]: one["worker_pid"] for node in (app.control.inspect().active() or {}).values() for one in node}
+
 @shared_task
 def errback(request, error, traceback):
     note("errback", error=repr(error))
@@ -164,6 +174,16 @@ def receivers():
 @task(process=True)
 def spawned():
     return receivers()
+
+@task(process=True)
+def with_pools():
+    import django
+
+    with multiprocessing.Pool(1, initializer=django.setup) as new, multiprocessing.get_context("fork").Pool(1) as fork:
+        return [multiprocessing.get_start_method(), has_entries(), new.apply(has_entries), fork.apply(has_entries)]
+
+def has_entries():
+    return OutboxEntry.objects.exists()
 
 def value_of(result):
     result.wait(200)

@@ -21,8 +21,9 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
+from orbit_sdk.contrib.celery.logfile import enable_loggers
 from orbit_sdk.contrib.celery.messages import VERSION
-from orbit_sdk.contrib.celery.project import all_tasks
+from orbit_sdk.contrib.celery.project import all_tasks, declared_queues
 from orbit_sdk.contrib.celery.worker import child_connections, loading, losses
 from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_timer
 from orbit_sdk.contrib.celery.worker.presence import Presence
@@ -89,6 +90,8 @@ class Controller(CeleryWorker):
         """Enter the block before Orbit starts a thread or guards a connection, because the template is forked here."""
         with ExitStack() as stack:
             self.on_start()
+            if self.app.conf.task_always_eager:
+                _log.warning("task_always_eager is set, so delay() runs a task in its caller, and no worker gets it.")
             if self.pidlock is not None:
                 stack.callback(self.pidlock.release)
             stack.callback(self._stop)
@@ -105,7 +108,7 @@ class Controller(CeleryWorker):
             signals.worker_before_create_process.send(sender=self)
             close_before_fork()
             try:
-                self._template = Template(keeps_exit_handlers=not self.has_celery_defaults)
+                self._template = Template()
             except OSError as error:
                 raise OrbitError(f"the template process cannot be forked: {error}") from error
             stack.callback(self._template.close)
@@ -118,7 +121,7 @@ class Controller(CeleryWorker):
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
         """Surround the run of Orbit's worker."""
         if self.has_children:
-            worker.use_pool(VERSION, self._pool_options(worker.concurrency))
+            worker.use_pool(VERSION, self._pool_options(self._children_kept_ready(worker)))
         self.presence = Presence(self.app, worker, client)
         jobs = (self.presence.run, partial(self._send_signals, worker), self._watch_template)
         try:
@@ -131,6 +134,9 @@ class Controller(CeleryWorker):
             self._consumer_steps.stop(self.consumer, "close", "stop", "shutdown")
             signals.worker_shutdown.send(sender=self)
             self.presence.end()
+
+    def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
+        return worker.concurrency
 
     def _pool_options(self, size: int) -> PoolOptions:
         if self._template is None:
@@ -203,6 +209,12 @@ class ManagedController(Controller):
             if str(self.app.conf[name] or used) != str(used):
                 _log.warning("`manage.py orbit` ignores %s, and uses %s. `celery worker` follows it.", name, used)
 
+    def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
+        """Children start on demand if each must load the project, or if no Celery task is expected."""
+        served = {worker.credentials.queue_name(queue_id) for queue_id in worker.queue_ids}
+        expects_tasks = worker.adopts_queues or not served.isdisjoint(declared_queues(self.app))
+        return worker.concurrency if expects_tasks and self._template is not None else 0
+
     def on_consumer_ready(self, consumer: Consumer) -> None:
         signals.worker_ready.send(sender=consumer)
 
@@ -212,4 +224,5 @@ def set_up_logging(app: Celery) -> None:
     if not events.configured_level():  # The worker would take Celery's handler for a wish to see only warnings.
         events.logger.setLevel(logging.INFO)
     app.log.setup(logging.getLogger().level, hostname=this_worker().hostname)
+    enable_loggers()
     inherit_json_output()

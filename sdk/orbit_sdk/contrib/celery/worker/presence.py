@@ -13,6 +13,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.inspection import SILENCE_SECONDS_MAX
 from orbit_sdk.contrib.celery.models import Worker
+from orbit_sdk.contrib.celery.worker import slow_hooks
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.worker.announcing import ExtensibleWorker
@@ -20,6 +21,7 @@ from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.celery")
 CONNECT_SECONDS = 0.2
+REVIEW_SECONDS = 1.0
 RECORD_SECONDS = 5.0
 FORGET_SECONDS = 3600.0  # after which the row of a killed worker is deleted
 
@@ -31,6 +33,7 @@ class Presence:
         self._client = client
         self._name = this_worker().name
         self._queue_names: dict[str, str] = {}
+        self._in_hooks: dict[str, tuple[float, int]] = {}
         self._recorded_at = -math.inf
         self._started_at = time.time()
 
@@ -42,10 +45,12 @@ class Presence:
         poll(stopping, self._check, "answer pings")
 
     def _check(self) -> float:
+        earlier, self._in_hooks = self._in_hooks, slow_hooks.review()
         if not self._worker.connected:
             return CONNECT_SECONDS
-        self._record()
-        return RECORD_SECONDS
+        if self._in_hooks != earlier or time.monotonic() >= self._recorded_at + RECORD_SECONDS:
+            self._record()
+        return REVIEW_SECONDS
 
     def begin(self) -> None:
         """List the worker before it has connected."""
@@ -64,6 +69,7 @@ class Presence:
             "concurrency": self._worker.concurrency,
             "processes": self._worker.child_pids() or [this_worker().pid],
             "started_at": self._started_at,
+            "in_hooks": self._in_hooks,
         }
         fields = {"description": json.dumps(description), "seen_at": time.time()}
         if not Worker.objects.filter(name=self._name).update(**fields):

@@ -14,7 +14,7 @@ from kombu.exceptions import EncodeError
 from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.models import Delivery, State
-from orbit_sdk.contrib.celery.worker import results, time_limits
+from orbit_sdk.contrib.celery.worker import late_endings, results, time_limits
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.contrib.celery.worker.tracing import PolicyRetry, Trace
 from orbit_sdk.contrib.django.outbox import entries
@@ -42,13 +42,14 @@ class Run(Trace):
 
     def to_end(self) -> Ending:
         try:
-            with waiting_for_database(lambda: self._ctx.cancelled):
+            with waiting_for_database(partial(late_endings.should_stop, self._request.task, self._ctx)):
                 ending = self.run()
         except time_limits.Terminated:
             time.sleep(time_limits.KILL_SECONDS_MAX)
             raise
         finally:
             close_caches()
+        late_endings.alert_follower(self._ctx)
         if not self.is_committed and (self._own or ending.state is State.MOVED):
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
         return ending
@@ -120,9 +121,12 @@ class Run(Trace):
         connection = connections[entries.database()]
         if connection.in_atomic_block or (connection.connection is not None and not connection.autocommit):
             reset_connections()  # The task has left a transaction open, which would swallow the commit.
+        ended_at = time.monotonic()
         for pause in COMMIT_PAUSES:
             if pause:
                 time.sleep(pause)
+                if late_endings.outlives_lease(self._request.task):
+                    late_endings.wait_out_outage(ended_at)
             try:
                 if commit.write():
                     return True

@@ -91,7 +91,7 @@ class _Overseer:
             details = {"seconds": self.hard_seconds}
             self._terminate(pid, failure(HARD_LIMIT, message, details=details, retryable=self.retries_timeout))
             records.hard_limit_exceeded(self.hard_seconds, ctx.task.handler, self.celery_id)
-        if self.report is None and ctx.cancel_reason == "REQUESTED" and now >= self.look_up_at:
+        if self.report is None and ctx.cancel_reason in ("REQUESTED", "LEASE_LOST") and now >= self.look_up_at:
             self.look_up_at = now + LOOKUP_SECONDS
             self._follow_revocation(ctx, pid)
         if self.report is None and now >= self.soft_at:
@@ -105,7 +105,8 @@ class _Overseer:
             with own_statements():
                 revocation = revocations.find(self.celery_id)
         except DatabaseError as error:
-            ctx.log.warning("cannot read whether the canceled task must be terminated: %s", error)
+            self.look_up_at = time.monotonic() + 10 * LOOKUP_SECONDS
+            ctx.log.warning("cannot read whether the task must be terminated: %s", error)
             return
         finally:
             release_connections()

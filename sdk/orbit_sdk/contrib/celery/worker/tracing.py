@@ -10,12 +10,13 @@ import logging
 import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from celery import states
-from celery.exceptions import Reject, Retry, TaskError
+from celery.exceptions import Reject, Retry, TaskError, TaskPredicate
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
 
@@ -25,7 +26,7 @@ from orbit_sdk.contrib.celery.deliveries import REQUEUED, Ending
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.sending import Outgoing
-from orbit_sdk.contrib.celery.worker import records, requests, results
+from orbit_sdk.contrib.celery.worker import records, requests, results, slow_hooks
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.worker.outcomes import Fail
 
@@ -61,6 +62,8 @@ class Trace(abc.ABC):
         self._own: list[Outgoing] = []  # retries and replacements
         self._successors: list[Outgoing] = []
         self._chords: list[Callable[[], object]] = []  # calls that create the counters of successors
+        self._started_at = time.time()
+        self._hook_watch = ExitStack()
 
     def run(self, *, is_start: bool = True) -> Ending:
         """Only a start calls `before_start`, which could refuse a task whose result is already known."""
@@ -69,7 +72,7 @@ class Trace(abc.ABC):
             self._request.task.backend, apply_chord=self._hold_chord, store_result=self._intercept_store, **methods
         )
         try:
-            with sending.holding(self._hold), backend_calls:
+            with sending.holding(self._hold), backend_calls, self._hook_watch:
                 state, error = internals.run_tracer(self._request, self._call, is_start=is_start)
                 if self._phase is not _Phase.COMMITTED:
                     self._end_without_backend(state, error)
@@ -107,11 +110,17 @@ class Trace(abc.ABC):
         self._phase = _Phase.FUNCTION
         try:
             value = self._result_of(function)
-        except BaseException:
+        except BaseException as error:
             self._phase = _Phase.TRACER
+            if isinstance(error, TaskPredicate):  # If the tracer stores no result, its hooks precede the commit.
+                self._watch_hooks()
             raise
         self._phase = _Phase.RETURNED
         return value
+
+    def _watch_hooks(self) -> None:
+        self._hook_watch.close()
+        self._hook_watch.enter_context(slow_hooks.watching(self._request, self._delivery.reference, self._started_at))
 
     def _hold(self, outgoing: Outgoing) -> bool:
         """`retry()` and `replace()` raise an exception, which would roll their message back inside `atomic()`."""
@@ -199,6 +208,7 @@ class Trace(abc.ABC):
         self._ending, self._phase = ending, _Phase.COMMITTING
         try:
             if is_committed := self._write(commit):
+                self._watch_hooks()
                 commit.call_errbacks()
         finally:
             self._phase = _Phase.TRACER

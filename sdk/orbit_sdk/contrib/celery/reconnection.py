@@ -9,12 +9,14 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.worker.databases.guard import sparing_first_check
 
 T = TypeVar("T")
 _UNDEFINED = ("42P01", "42703", 1146, 1054)  # a table or a column, in PostgreSQL and in MySQL
 _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named")
 
 
+@sparing_first_check()
 def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
     """Call `function`. If that finds the connection lost outside a transaction, call it, or `repeat`, on a new one."""
     connection = connections[entries.database()]

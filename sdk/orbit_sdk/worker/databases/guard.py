@@ -99,6 +99,17 @@ def project_statements() -> Iterator[None]:
 
 
 @contextmanager
+def sparing_first_check() -> Iterator[None]:
+    """For statements that Orbit runs on a task's behalf. They do not count as its first query."""
+    used = [guard for guard in _guards() if guard.has_served_task]
+    try:
+        yield
+    finally:
+        for guard in _guards():
+            guard.has_served_task = guard in used
+
+
+@contextmanager
 def waiting_for_database(is_cancelled: Callable[[], bool]) -> Iterator[None]:
     """Let the task in the block wait for a connection to the main database, instead of failing at once."""
     outer = _is_cancelled.get()
@@ -146,6 +157,7 @@ class Guard:
         self._requests: list[Request] = []
         self._useless_session: Any = None
         self._is_check_due = False
+        self.has_served_task = connection.connection is not None  # If not, the project's next query needs a check.
         self._was_cut = False
         self._doublings = 0
         self.is_used_by_project = True  # False while the session has run only Orbit's own statements.
@@ -167,7 +179,7 @@ class Guard:
 
     def between_tasks(self) -> None:
         self.end_work()
-        self._is_check_due = True
+        self._is_check_due, self.has_served_task = True, False
 
     def end_work(self) -> None:
         self._doublings = min(self._doublings + 1, DOUBLINGS_MAX) if self._was_cut else 0
@@ -246,7 +258,7 @@ class Guard:
             pools.note_user(self._connection)
             _empty_pools.pop(self._connection.alias, None)
         self._is_check_due = False
-        self.is_used_by_project = not _is_own.get()
+        self.is_used_by_project = self.has_served_task = not _is_own.get()
         if not any(name.startswith("keepalives") for name in conn_params):
             sockets.enable_keepalive(drivers.descriptor_of(session))
         return session
@@ -312,6 +324,8 @@ class Guard:
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
         session, is_due, self._is_check_due = self._connection.connection, self._is_check_due, False
+        if not self.has_served_task and not _is_own.get():  # The session may have died since Orbit's own statements.
+            is_due = self.has_served_task = True
         if is_due and session is not None and not self.is_in_transaction and not self._works(session):
             self._give_up(session)
             self._close_if_useless()

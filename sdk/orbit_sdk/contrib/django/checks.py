@@ -124,13 +124,13 @@ def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) 
 
     for alias in databases or ():
         if alias == router.db_for_write(OutboxEntry):
-            yield from _check_engine(
+            yield from check_engine(
                 alias, OutboxEntry._meta.db_table, "A task runs even if its transaction is rolled back."
             )
-        yield from _check_engine(alias, CompletionRecord._meta.db_table, "An atomic task can commit twice.")
+        yield from check_engine(alias, CompletionRecord._meta.db_table, "An atomic task can commit twice.")
 
 
-def _check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMessage]:
+def check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMessage]:
     if connections[alias].vendor != "mysql":
         return
     with connections[alias].cursor() as cursor:

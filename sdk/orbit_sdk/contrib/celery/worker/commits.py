@@ -12,6 +12,7 @@ from django.db import connections, transaction
 
 from orbit_sdk.contrib.celery import deliveries, internals, origins, revocations, sending
 from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.worker.databases.guard import own_statements, project_statements
@@ -34,7 +35,7 @@ class Commit:
     def write(self) -> bool:
         """Write nothing and return False if the delivery has changed. After an error, this can be called again."""
         connection = connections[entries.database()]
-        with own_statements(), nullcontext() if self._is_one_statement else transaction.atomic(using=connection.alias):
+        with own_statements(), nullcontext() if self._is_one_statement else read_committed():
             if not deliveries.end(self.delivery, self.ending):
                 return False
             with (

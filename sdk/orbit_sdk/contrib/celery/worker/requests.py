@@ -7,17 +7,16 @@ from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
 from celery.exceptions import Reject, TaskRevokedError
 from celery.worker.request import Request
-from django.db import transaction
 
 from orbit_sdk.contrib.celery import deliveries, internals
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.identity import this_worker
+from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State
-from orbit_sdk.contrib.celery.worker import records
+from orbit_sdk.contrib.celery.worker import records, slow_hooks
 from orbit_sdk.contrib.celery.worker.commits import Commit, call_hook, forget_result
 from orbit_sdk.contrib.celery.worker.concealing import concealed
-from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.worker.outcomes import Fail, clean_message, report_of_exception, truncated_traceback
 
@@ -53,7 +52,7 @@ def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
 
 def reopen(task: Task, payload: Any, delivery: Delivery, task_id: str) -> None:
     """Give the delivery to the replay `task_id`."""
-    with transaction.atomic(using=entries.database()):
+    with read_committed():
         if deliveries.reopen(delivery, task_id):
             _forget_outcome(task, payload, delivery)
 
@@ -78,9 +77,10 @@ def failure_of(error: BaseException) -> Ending:
 def fail(request: Request, delivery: Delivery, error: Exception) -> None:
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
-        commit.call_errbacks()
-        announce_failure(request, error)
-        records.failed_outside_tracer(request, error)
+        with slow_hooks.watching(request, delivery.reference):
+            commit.call_errbacks()
+            announce_failure(request, error)
+            records.failed_outside_tracer(request, error)
 
 
 def store_failure(request: Request, error: Exception) -> None:
@@ -121,7 +121,8 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
 
     commit = Commit(request, delivery, ending, store)
     if commit.write():
-        commit.call_errbacks()  # Its chord may have some.
-        cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}
-        call_hook(signals.task_revoked.send, request.task, request=context, **cause)
+        with slow_hooks.watching(request, delivery.reference):
+            commit.call_errbacks()  # Its chord may have some.
+            cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}
+            call_hook(signals.task_revoked.send, request.task, request=context, **cause)
     return ending

@@ -1,0 +1,39 @@
+"""Runs the adapter's transactions at READ COMMITTED, whatever level the project has chosen for its own.
+
+In an older snapshot, a chord's last member would not see the other results, and would never send the body.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from orbit_sdk.contrib.django.outbox import entries
+
+
+@contextmanager
+def read_committed() -> Iterator[None]:
+    """An atomic block on the outbox's database. Inside a caller's transaction, it has that one's level."""
+    connection = connections[entries.database()]
+    must_set = connection.get_autocommit() and _may_be_stricter(connection) and not is_forbidden(connection)
+    with transaction.atomic(using=connection.alias):
+        if must_set:  # It must come first, and a project's wrapper of Django's cursor may add a query.
+            with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        yield
+
+
+def is_forbidden(connection: BaseDatabaseWrapper) -> bool:
+    """With a binary log of statements, InnoDB refuses to write at READ COMMITTED."""
+    if connection.vendor != "mysql" or not _may_be_stricter(connection):
+        return False
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT @@log_bin AND @@binlog_format = 'STATEMENT'")
+        return bool(cursor.fetchone()[0])
+
+
+def _may_be_stricter(connection: BaseDatabaseWrapper) -> bool:
+    if connection.vendor == "mysql":
+        return bool(connection.settings_dict["OPTIONS"].get("isolation_level", "read committed") != "read committed")
+    return connection.vendor == "postgresql"  # There, Django keeps the default of the role or the database.

@@ -69,7 +69,7 @@ EVENTS = _PRINTED | {
     "node_changed": (INFO, "trying the node at {url}"),
     "node_not_found": (WARNING, "{reason}; trying {url} again"),
     "credential_renewed": (INFO, "the token was rotated: reloaded {path}"),
-    "lease_lost": (WARNING, "attempt {attempt_id} of task {task_id} lost its lease: cancelling its handler"),
+    "lease_lost": (WARNING, "attempt {attempt_id} of task {task_id} lost its lease"),
     "result_discarded": (
         WARNING,
         "the result of attempt {attempt_id} of task {task_id} was discarded: its lease was lost",

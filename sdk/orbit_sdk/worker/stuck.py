@@ -44,7 +44,7 @@ class StuckHandlers:
         found = []
         for attempt, ended_at in list(self._watched.items()):
             if ended_at is None:
-                if attempt.lost or now >= attempt.hard_deadline:
+                if (attempt.lost and not attempt.outlives_lease) or now >= attempt.hard_deadline:
                     self._watched[attempt] = now
             elif now >= min(ended_at + GRACE_SECONDS, attempt.hard_deadline + OVERDUE_SECONDS):
                 del self._watched[attempt]

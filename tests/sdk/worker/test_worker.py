@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk import Cancelled, ConfigError, Context, Fail, Policy, Retry, Worker
+from orbit_sdk.worker import stuck
 from tests.sdk.fake_node import QUEUE, FakeNode
 from tests.sdk.worker.running import MakeWorker, holding, run
 from tests.support import wire
@@ -280,6 +281,29 @@ def test_a_handler_without_a_lease_is_not_counted_as_room(node: FakeNode, make_w
         node.wait(lambda: node.capacity == 1, "the capacity shrinks by the slot that is not free")
         release.set()
         node.wait(lambda: node.capacity == 2)
+
+
+def test_a_thread_that_may_outlive_its_lease_keeps_its_slot(
+    node: FakeNode, worker: Worker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(stuck, "GRACE_SECONDS", 0.0)
+    node.lease_ms = 1500
+    release = threading.Event()
+    for name in ("lasting", "other"):
+        worker.handler(name)(lambda ctx, payload: release.wait(60))
+    lasting, _ = worker.handlers
+    worker.handlers.let_outlive_lease(lasting.name, lasting.version, lambda ctx, report: None)
+
+    first, second = node.submit("lasting"), node.submit("other")
+    with worker:
+        node.wait(lambda: worker.running == 2)
+        node.lose(first)
+        node.wait(lambda: node.capacity == 3)
+        node.lose(second)
+        node.wait(lambda: any("other" in one and "stop" in one for one in caplog.messages))
+        assert worker.running == 1
+        release.set()
+        node.wait(lambda: first in node.attempts_in(wire.Finish))
 
 
 def test_a_cancel_that_only_a_renewal_reports_reaches_the_handler(node: FakeNode, worker: Worker) -> None:

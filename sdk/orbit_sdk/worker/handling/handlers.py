@@ -17,7 +17,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.reconciling import accepts, checked_after_ms
-from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.outcomes import Fail, Report
 
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
 _DECLARATION_BYTES = len(',"reconcile_after_ms":86400000')
@@ -65,6 +65,8 @@ class Handler:
     sensitive: bool = (
         False  # applies even to a task that was submitted without the option, or that an older node offers
     )
+    outlives_lease: bool = False  # A lost lease neither kills it nor frees its slot.
+    on_kill: Callable[[Context, Report], None] | None = None  # runs in the worker, after an overseer's verdict
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A reader cannot be pickled, so a child process makes its own."""
@@ -139,6 +141,9 @@ class Handlers:
         self._handlers[name, version] = handler
         self._announced_bytes += size
         return handler
+
+    def let_outlive_lease(self, name: str, version: str, on_kill: Callable[[Context, Report], None]) -> None:
+        self._handlers[name, version] = replace(self._handlers[name, version], outlives_lease=True, on_kill=on_kill)
 
 
 def _handler(

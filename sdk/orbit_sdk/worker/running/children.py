@@ -6,6 +6,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from multiprocessing.connection import Connection, Pipe
 from typing import Protocol
 
@@ -97,7 +98,7 @@ class Child:
         on_outcome: Callable[[Outcome], None],
     ) -> Report:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
-        self._pipe.send(job)
+        self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
         sent: tuple[str | None, float, Credentials] = (None, job.lease_ends_at, job.credentials)
         kill_at = attempt.hard_deadline + OVERDUE_SECONDS
         overseer: Overseer | None = None
@@ -105,7 +106,7 @@ class Child:
             status = (context.cancel_reason, attempt.lease_ends_at, credentials())
             if status != sent:
                 self._pipe.send(sent := status)
-                if context.cancel_reason == "LEASE_LOST":
+                if context.cancel_reason == "LEASE_LOST" and not attempt.outlives_lease:
                     kill_at = min(kill_at, elapsed() + processes.KILL_SECONDS)
             if self._pipe.poll(_POLL_SECONDS):
                 match self._pipe.recv():
@@ -123,6 +124,8 @@ class Child:
                         context.progress(*progress)
             if overseer is not None and (verdict := overseer(context, self.pid)) is not None:
                 self._kill_for_overseer()
+                if job.handler.on_kill is not None:
+                    job.handler.on_kill(context, verdict)
                 return verdict
         self.kill()
         raise EOFError("it did not stop after its lease was lost")

@@ -1,7 +1,7 @@
 """What a child process of a `Pool` runs, and the messages that it exchanges with its worker.
 
 The child watches its lease, in case its worker is frozen: a handler whose lease has expired is cancelled, and killed
-KILL_SECONDS later.
+KILL_SECONDS later unless it may outlive its lease.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
 """
@@ -55,6 +55,7 @@ class _Job:
     with_traceback: bool
     credentials: Credentials
     wants_outcome: bool = False  # After an upgrade in place, the worker may be too old to read an `_Outcome`.
+    outlives_lease: bool = False  # A pickled handler omits this, so that a child of another release can load it.
 
 
 @dataclass(frozen=True)
@@ -272,5 +273,5 @@ class _JobRunner:
         context._cancel("LEASE_LOST")
         if not self._pipe.poll(max(0.0, ends_at + KILL_SECONDS - elapsed())):
             with self._lock:
-                if self._running is not None:
+                if self._running is not None and not self._running.outlives_lease:
                     _exit_with_descendants()

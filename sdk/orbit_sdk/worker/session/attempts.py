@@ -60,6 +60,7 @@ class Attempt:
     has_timed_out: bool = False  # It ran for longer than its timeout.
     expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
     lost: bool = False  # The lease is lost for certain, so the handler's result is a late one.
+    outlives_lease: bool = False  # See `Handler`.
     open_step: str | None = None  # The latest once step that has begun.
     has_reconciled_step: bool = False  # A step has declared a reconcile function.
 

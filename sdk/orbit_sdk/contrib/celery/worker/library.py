@@ -3,8 +3,8 @@
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cached_property, partial
 
 from celery import Celery
@@ -15,16 +15,18 @@ from orbit_sdk.contrib.celery.messages import VERSION
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, declared_queues
-from orbit_sdk.contrib.celery.worker import chord_polls
+from orbit_sdk.contrib.celery.worker import chord_polls, late_endings
 from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
 from orbit_sdk.contrib.celery.worker.controller import Controller, ManagedController, set_up_logging
 from orbit_sdk.contrib.celery.worker.execution import reconciler_for, run_attempt
 from orbit_sdk.contrib.celery.worker.follower import Follower
 from orbit_sdk.contrib.celery.worker.loading import load_in_child, prepare_tasks
+from orbit_sdk.contrib.celery.worker.rate_limits import shorten_waits
 from orbit_sdk.errors import NotFound
 from orbit_sdk.tasks.execution import register
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.handling.handlers import Handlers
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -73,6 +75,8 @@ class CeleryTasks:
                 load=partial(load_in_child, name),
                 reconcile=reconciler_for(task, options),
             )
+            if late_endings.outlives_lease(task):
+                handlers.let_outlive_lease(name, VERSION, partial(late_endings.record_kill, task))
 
     def set_up_supervisor(self) -> None:
         prepare_tasks(self._app)
@@ -82,10 +86,13 @@ class CeleryTasks:
         self._controller = ManagedController(self._app, concurrency)
         return self._controller.running()
 
-    def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> AbstractContextManager[None]:
+    @contextmanager
+    def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
         assert self._controller is not None
         self._warn_about_long_tasks(worker.drain_timeout)
-        return self._controller.serving(worker, client)
+        shorten = partial(shorten_waits, self._app, worker, client)
+        with self._controller.serving(worker, client), in_background(shorten, on_failure=worker.drain):
+            yield
 
     def _warn_about_long_tasks(self, drain_timeout: float) -> None:
         limits = {name: task.time_limit or task.soft_time_limit or 0 for name, task in self._app.tasks.items()}

@@ -2,12 +2,13 @@
 
 from celery import Celery
 from django.db import Error as DatabaseError
-from django.db import transaction
 
 from orbit_sdk.contrib.celery import deliveries
+from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import submission_options
+from orbit_sdk.contrib.celery.worker.late_endings import outlives_lease
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.states import RetryMode
@@ -31,7 +32,7 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
         if was_running:
             _requeue(ctx)
         return report_of_exception(postponed(ctx, message), asked_to_stop=False, with_traceback=False)
-    is_plain = not (is_safe or options.atomic or options.reconcile)
+    is_plain = outlives_lease(app.tasks[ctx.task.handler])
     if loss is Loss.DIED and is_plain and fails_plain_tasks and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)
@@ -54,7 +55,7 @@ def _was_running(ctx: Context) -> bool:
     """If not, the task has not begun, or has committed an ending that its next attempt only reports."""
     row = Delivery.objects.filter(reference=reference_in(ctx.task.payload))
     try:
-        with own_statements(), transaction.atomic(using=row.db):
+        with own_statements(), read_committed():
             entries.begin_writing(row.db)  # The lock waits for a commit that the child has already sent.
             found = row.select_for_update().values_list("state", "task_id", "fencing_token").first()
     finally:

@@ -1,0 +1,133 @@
+"""Neither an outage of the project's database nor its isolation level harms a Celery task."""
+
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from tests.sdk.contrib.celery import crashing_project
+from tests.support.proxies import proxy_to
+from tests.support.sdk.celery_project import celery_project
+from tests.support.sdk.node_project import SECONDS, command_of
+from tests.support.waiting import eventually
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.database,
+    pytest.mark.each_engine,
+    pytest.mark.timeout(600),
+    pytest.mark.server_only("SQLite has no server to lose"),
+]
+SETTINGS = """
+if "PROXY" in os.environ:
+    level = "repeatable read" if "mysql" in DATABASES["default"]["ENGINE"] else 3
+    DATABASES["default"] |= {"HOST": "127.0.0.1", "PORT": os.environ["PROXY"], "OPTIONS": {"isolation_level": level}}
+"""
+TASKS = """
+from django.core.checks import run_checks
+from orbit_sdk.worker.running import processes
+
+processes.KILL_SECONDS = 0.1
+
+def meet(name, other):
+    Written.objects.count()  # This would begin a snapshot.
+    reach(name, "met")
+    wait_for(f"{other}.met")
+
+def hold(name, gate):
+    reach(name, "held")
+    wait_for(gate)
+"""
+LEASE = {"ORBIT_LEASE_MS": 12_000}
+DURING, AFTER, FOREVER = (f"hold(name, {gate!r})" for gate in ("during", "after", "never"))
+RETRY = "self.retry(['again'], countdown=0)"
+RUNS = {
+    "succeeds-during": DURING,
+    "fails-during": f"{DURING}; 1 / 0",
+    "retries-during": f"{DURING}; {RETRY}",
+    "queries-during": f"{DURING}; reach(name, 'query'); write_durably(name)",
+    "succeeds-after": AFTER,
+    "fails-after": f"{AFTER}; 1 / 0",
+    "retries-after": f"{AFTER}; {RETRY}",
+    "queries-after": f"{AFTER}; Written.objects.count()",
+    "sends-and-queries-after": f"plain.apply_async(countdown=3600); {AFTER}; Written.objects.count()",
+    "terminated": FOREVER,
+}
+
+
+@pytest.fixture(scope="module")
+def proxy():
+    with proxy_to() as proxy:
+        yield proxy
+
+
+@pytest.fixture(scope="module")
+def driver(tmp_path_factory, proxy):
+    with ExitStack() as stack:
+        texts = {"tasks": crashing_project.TASKS + TASKS, "settings": crashing_project.SETTINGS + SETTINGS}
+        project = celery_project(tmp_path_factory.mktemp("outages"), stack, **texts)
+        project.node["SETTINGS"] |= LEASE
+        driver = crashing_project.Driver(project)
+        arguments = ("-m", "celery", "-A", "jobs", "worker", "-c", str(len(RUNS) + 2), "-f", "worker.log")
+        worker = project.popen(*arguments, environ={"PROXY": str(proxy.port)})
+        yield driver
+        for gate in ("during", "after", "never"):
+            (project.folder / gate).touch()
+        worker.terminate()
+        worker.wait(SECONDS)
+
+
+def test_a_chord_runs_its_body_at_repeatable_read(driver):
+    driver.plan("left", SUCCESS=["meet(name, 'right')"])
+    driver.plan("right", SUCCESS=["meet(name, 'left')"])
+
+    driver("chord([plain.s(one).set(task_id=one) for one in ('left', 'right')], plain.s().set(task_id='body')).delay()")
+
+    assert driver.result("body") == ["left", "right"]
+    assert driver.visits("left", "SUCCESS") == driver.visits("right", "SUCCESS") == 1
+
+
+def test_tasks_that_cannot_run_again_outlive_their_leases(driver, proxy):
+    folder = driver.project.folder
+    log = (folder / "worker.log").read_text
+    for name, run in RUNS.items():
+        driver.send(name, run=[run])
+    driver.send("repeats", "late.s()", run=[FOREVER])
+    eventually(lambda: all(driver.visits(name, "held") for name in (*RUNS, "repeats")), SECONDS)
+    repeating = driver("deliveries_of('repeats').get().pid")
+    driver.send("limited", "plain.s().set(time_limit=10)", run=[FOREVER])
+    eventually(lambda: driver.visits("limited", "held"), SECONDS)
+
+    proxy.refuse()
+    proxy.cut()
+    eventually(lambda: log().count("lost its lease") > len(RUNS) and not command_of(repeating), SECONDS, describe=log)
+    [(last_lease_us,)] = driver.project.rows("SELECT MAX(lease_until) FROM orbit_task")
+    eventually(lambda: time.time() > last_lease_us / 1e6, SECONDS)  # A worker's estimate is earlier.
+    (folder / "during").touch()
+    eventually(lambda: log().count("storing the outcome") >= 3 and driver.visits("queries-during", "query"), SECONDS)
+    proxy.refuse(False)
+    for name in (name for name in RUNS if "during" not in name):
+        driver.wait(f"deliveries_of({name!r}).get().worker", "")  # The follower has found it UNKNOWN.
+    (folder / "after").touch()
+    driver("app.control.revoke('terminated', terminate=True)")
+
+    failures = {"fails-during": "ZeroDivision", "fails-after": "ZeroDivision", "limited": "TimeLimitExceeded"}
+    for name, error in failures.items():
+        assert error in driver.result(name, "FAILURE")
+    driver.result("terminated-next", "REVOKED")
+    for name in RUNS.keys() - {*failures, "terminated"}:
+        expected = ("again", 2, 1) if "retries" in name else ("value", 1, 1)
+        assert (driver.result(f"{name}-next"), driver.visits(name), driver.times_sent(f"{name}-next")) == expected
+    assert (driver.result("repeats-next"), driver.visits("repeats")) == ("value", 2)
+    query = "SELECT state, COUNT(*) FROM orbit_task WHERE state <> 'SUCCEEDED' GROUP BY state"
+    others = {"FAILED": len(failures), "CANCELED": 1, "SCHEDULED": 1}
+    eventually(lambda: dict(driver.project.rows(query)) == others, SECONDS, describe=lambda: driver.project.rows(query))
+
+
+@pytest.mark.mariadb_only("only MySQL has storage engines")
+def test_the_check_names_a_table_without_transactions(driver):
+    driver("connection.cursor().execute('ALTER TABLE orbit_celery_ratelimit ENGINE=MyISAM')")
+
+    [message] = driver("[one.msg for one in run_checks(databases=['default']) if one.id == 'orbit_sdk.W011']")
+
+    assert "orbit_celery_ratelimit uses the MyISAM engine" in message

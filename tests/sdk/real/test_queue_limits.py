@@ -4,7 +4,7 @@ import pytest
 
 from orbit_sdk import OrbitClient, StartRate
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
-from orbit_sdk.contrib.django.worker.queue_limits import apply_limits
+from orbit_sdk.contrib.django.worker.queue_limits import apply_limits, report_unlisted_limits
 from tests.sdk.fake_api import running_api
 
 pytestmark = pytest.mark.processes
@@ -40,6 +40,16 @@ def test_a_queue_that_is_not_listed_keeps_its_limits(orbit, queue):
     deploy(orbit, {f"{queue}-new": {"max_running": 1}})
 
     assert [orbit.get_queue(name).max_running for name in (queue, f"{queue}-new")] == [3, 1]
+
+
+def test_only_the_limits_of_unlisted_queues_are_named(orbit, queue):
+    deploy(orbit, {queue: {"max_running": 0, "start_rate": "2/m"}, f"{queue}-a": {"max_running": 1}, f"{queue}-b": {}})
+    reports = []
+
+    report_unlisted_limits(orbit, {f"{queue}-a": {}}, reports.append)
+
+    (report,) = [one for one in reports if f"'{queue}'" in one or f"'{queue}-" in one]
+    assert f"{queue!r} is not in QUEUE_LIMITS, and keeps its limits: max_running 0, start_rate 2/1m." in report
 
 
 @pytest.mark.parametrize("is_missing", [False, True])

@@ -54,3 +54,4 @@ _READERS = {
     "key_max_running": _count,
     "key_start_rate": _rate,
 }
+LIMIT_NAMES = tuple(_READERS)

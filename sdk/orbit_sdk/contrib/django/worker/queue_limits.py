@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.defining.queue_limits import Limits
-from orbit_sdk.errors import AlreadyExists, PermissionDenied, RevisionConflict
+from orbit_sdk.contrib.django.defining.queue_limits import LIMIT_NAMES, Limits
+from orbit_sdk.errors import AlreadyExists, OrbitError, PermissionDenied, RevisionConflict
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.queues import Queue, StartRate
 from orbit_sdk.models.rates import rate_text
@@ -23,6 +23,20 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
             continue
         if changes:
             report(f"QUEUE_LIMITS[{name!r}] changed {', '.join(changes)}")
+
+
+def report_unlisted_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
+    """Name the limits that stay although the project does not declare them. An operator may have set them."""
+    try:
+        unlisted = [queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX) if queue.name not in declared]
+    except OrbitError:  # A worker can start without queues:read, and it reports an unreachable server itself.
+        return
+    for queue in unlisted:
+        if kept := [f"{name} {_text(limit)}" for name in LIMIT_NAMES if (limit := getattr(queue, name)) is not None]:
+            report(
+                f"the queue {queue.name!r} is not in QUEUE_LIMITS, and keeps its limits: {', '.join(kept)}. "
+                f"To remove them, list it as {queue.name!r}: {{}}"
+            )
 
 
 def _create(client: OrbitClient, name: str, limits: Limits) -> Queue:

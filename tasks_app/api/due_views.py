@@ -1,4 +1,4 @@
-"""The views through which a worker learns what work is waiting."""
+"""The views through which a worker learns what work is waiting, and recalls tasks that it has postponed."""
 
 from typing import Final
 
@@ -8,11 +8,11 @@ from rest_framework.request import Request
 from tasks_app import limits
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
-from tasks_app.domain.tasks import due_work, ready_handlers
-from tasks_app.errors import InvalidArgument
+from tasks_app.domain.tasks import due_work, postponed, ready_handlers
+from tasks_app.errors import InvalidArgument, require_range
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields, read_identity, read_object
-from tasks_app.wire.json_schema import STRING, array_of, one_of, page, ref, response_object
+from tasks_app.wire.json_schema import STRING, array_of, integer, one_of, page, ref, response_object
 from tasks_app.wire.printable import printable_fault
 
 _DUE: Final = response_object(due=one_of([kind.value for kind in due_work.Due]))
@@ -43,6 +43,26 @@ class TasksDue(Endpoint):
             resource_keys=fields.boolean("resource_keys") is not False,
         )
         return self.respond({"due": due.value})
+
+
+class TasksAdvance(Endpoint):
+    @operation(
+        "advance_postponed_tasks",
+        action=Action.WORKERS_CONSUME,
+        summary="Shorten the waits of tasks that workers have postponed",
+        description="It fills the next 15 seconds with up to 500 tasks, and never extends a wait. You can repeat it.",
+        body="AdvanceRequest",
+        responses={200: Returns(response_object(advanced=integer(0)), "The number of shortened waits.")},
+    )
+    def post(self, request: Request) -> HttpResponse:
+        fields = self.fields()
+        queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
+        times = {name: fields.integer(name) or 0 for name in ("delay_ms", "interval_ms")}
+        for name, value in times.items():
+            require_range(name, value, 0, limits.HORIZON_MS_MAX)
+        queue_ids = [read_identity(node) for node in queues]
+        advanced = postponed.advance(self.principal, queue_ids, _name(fields, "handler"), **times)
+        return self.respond({"advanced": advanced})
 
 
 def _name(fields: Fields, member: str) -> str:

@@ -6,7 +6,17 @@ from typing import Final
 from tasks_app import limits
 from tasks_app.domain.alerts import relaying
 from tasks_app.shared.outbox.pruning import KEYS_MAX
-from tasks_app.wire.json_schema import BOOLEAN, STRING, Schema, array_of, described, one_of, ref, request_object
+from tasks_app.wire.json_schema import (
+    BOOLEAN,
+    STRING,
+    Schema,
+    array_of,
+    described,
+    integer,
+    one_of,
+    ref,
+    request_object,
+)
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
     "DueWorkRequest": request_object(
@@ -20,6 +30,13 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "maxItems": limits.HELLO_HANDLERS_MAX,
         },
         resource_keys=described(BOOLEAN, "Whether the worker takes tasks with a resource key. True by default."),
+    ),
+    "AdvanceRequest": request_object(
+        ["queue_ids", "handler"],
+        queue_ids={**array_of(ref("Id")), "maxItems": limits.HELLO_QUEUES_MAX},
+        handler=ref("Name"),
+        delay_ms=described(integer(0, limits.HORIZON_MS_MAX), "Until the first task is due. 0 by default."),
+        interval_ms=described(integer(0, limits.HORIZON_MS_MAX), "Between two tasks. 0 by default."),
     ),
     "OutboxKeys": request_object(["keys"], keys={**array_of(STRING), "maxItems": KEYS_MAX}),
     "AlertClaim": request_object(

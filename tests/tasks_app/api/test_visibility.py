@@ -97,8 +97,10 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("POST", f"/v1/tasks/{f.id_of(unknown)}:signal", {"name": "go"}, f"{queue}-signal"),
         Request("POST", f"/v1/tasks/{f.id_of(running)}:signal", {"name": "go"}, f"{queue}-signal-2"),
         Request("POST", "/v1/tasks:due", {"worker_name": "w", "queue_ids": [queue], "handlers": []}),
+        Request("POST", "/v1/tasks:advance", {"queue_ids": [queue], "handler": "h"}),
         Request("GET", "/v1/unknown-tasks"),
         Request("GET", "/v1/ready-handlers"),
+        Request("POST", "/v1/outbox:cancel", {"tasks": [{"task_id": f.id_of(running)}]}),
         Request("POST", "/v1/outbox:release", {"keys": ["k"]}),
         # The open step makes this skip the task, which is left for the next request.
         Request("POST", "/v1/tasks:reconcile", {"tasks": [listed], "decision": "SUCCEEDED", "reason": "checked"}),

@@ -1,37 +1,90 @@
 """Spaces the starts of a task evenly, across all workers."""
 
+import threading
 import time
 
-from celery import Task
+from celery import Celery, Task
 from celery.utils.time import rate
-from django.db import transaction
 
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import RateLimit
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.wire import post
+from orbit_sdk.errors import NotFound
+from orbit_sdk.worker.worker import Worker
 
 SLEEP_SECONDS_MAX = 0.3  # A task that must wait longer frees its slot.
-WAIT_SECONDS_MAX = 3600.0  # The tasks ahead of it may be canceled meanwhile.
+WAIT_SECONDS_MAX = 3600.0
 LATE_SECONDS_MAX = 5.0  # If a start stays unused for longer, no task is waiting for it.
+CLOCK_SKEW_SECONDS_MAX = 30.0
+CHECK_SECONDS = 10.0  # Each check fills the starts of the next 15 seconds.
+CATCH_UP_SECONDS = 1.0
+ADVANCED_MANY = 100  # More tasks are probably waiting than one request can advance.
 
 
 def take_start(task: Task) -> float | None:
     """Return None once the task may start, or else the time at which it should ask again."""
-    per_second = 0 if task.app.conf.worker_disable_rate_limits else rate(task.rate_limit)
-    if not per_second:
+    if not (interval := _interval(task)):
         return None
-    interval, digest = 1 / per_second, reference_of(task.name)
+    digest = reference_of(task.name)
     row = RateLimit.objects.filter(name_digest=digest)
     RateLimit.objects.bulk_create([RateLimit(name_digest=digest)], ignore_conflicts=True)
-    with transaction.atomic(using=row.db):
+    with read_committed():
         entries.begin_writing(row.db)
         limit, now = row.select_for_update().get(), time.time()
-        start = max(now, limit.next_start)
+        start = _next_start(limit, interval, now)
         if start > now + SLEEP_SECONDS_MAX:
             turn = min(max(start, limit.next_turn), now + WAIT_SECONDS_MAX)
             row.update(next_turn=turn + interval)
             return turn
         was_idle = now > limit.next_start + LATE_SECONDS_MAX
-        row.update(next_start=start + interval, next_turn=0.0 if was_idle else limit.next_turn)
+        row.update(next_start=start + interval, next_turn=min(limit.next_turn, now) if was_idle else limit.next_turn)
     time.sleep(max(0.0, start - time.time()))
     return None
+
+
+def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: threading.Event) -> None:
+    """A background job. A task's turn is too late if its limit was raised or removed, or tasks ahead were canceled."""
+    tasks = {reference_of(name): task for name, task in app.tasks.copy().items()}
+
+    def check() -> float:
+        since = time.time() - WAIT_SECONDS_MAX
+        in_use = [limit for limit in RateLimit.objects.filter(next_start__gt=since) if limit.pk in tasks]
+        if not in_use and not any(task.rate_limit for task in tasks.values()):
+            stopping.set()
+        advanced = [_advance(tasks[limit.pk], limit, worker, client) for limit in in_use if limit.next_turn > since]
+        return CATCH_UP_SECONDS if sum(advanced) >= ADVANCED_MANY else CHECK_SECONDS
+
+    poll(stopping, check, "shorten the waits for rate limits")
+
+
+def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) -> int:
+    interval, now = _interval(task), time.time()
+    start = _next_start(limit, interval, now)
+    if 0 <= now - limit.next_start < LATE_SECONDS_MAX:  # A task is probably on its way to this start.
+        start += interval
+    request = {
+        "queue_ids": worker.queue_ids,
+        "handler": task.name,
+        "delay_ms": round((start - now) * 1000),
+        "interval_ms": round(interval * 1000),
+    }
+    try:
+        return client.call(post("/v1/tasks:advance", request, lambda answer: int(answer.member("advanced", int))))
+    except NotFound:  # A server before 1.8.0 leaves each task its turn.
+        return 0
+
+
+def _interval(task: Task) -> float:
+    """The seconds between two starts, or 0 without a limit."""
+    per_second = 0 if task.app.conf.worker_disable_rate_limits else rate(task.rate_limit)
+    return 1 / per_second if per_second else 0.0
+
+
+def _next_start(limit: RateLimit, interval: float, now: float) -> float:
+    """A start that is more than an interval away was set under a lower limit."""
+    is_outdated = not interval or limit.next_start > now + interval + CLOCK_SKEW_SECONDS_MAX
+    return now if is_outdated else max(now, limit.next_start)

@@ -1,6 +1,8 @@
 """Writes a bearer token to a new file that only its owner can read."""
 
+import json
 import os
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.credentials import revoke_credential
 from tasks_app.management.tables import as_json
+from tasks_app.models import Namespace
 
 FILE_MODE = 0o600
 
@@ -58,3 +61,13 @@ def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, ac
 
     write_secret_file(path, make, undo=revoke, undone="the credential was revoked")
     return members
+
+
+def refresh_policy(path: Path) -> None:
+    """Gives a file its namespace's current policy. It is replaced in one step, because clients read it at any time."""
+    members = json.loads(path.read_text(encoding="utf-8"))
+    namespace = Namespace.objects.filter(pk=members.get("namespace_id")).first()
+    if namespace is not None and namespace.policy != members.get("policy"):
+        with tempfile.NamedTemporaryFile("w", encoding="utf-8", dir=path.parent, delete=False) as draft:
+            draft.write(as_json({**members, "policy": namespace.policy}) + "\n")
+        os.replace(draft.name, path)

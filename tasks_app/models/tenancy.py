@@ -64,7 +64,7 @@ class Application(StartRated, models.Model):
 
 
 class Namespace(models.Model):
-    """A part of an application with its own names, keys and ordering policy. The policy never changes."""
+    """A part of an application with its own names, keys and ordering policy."""
 
     namespace_id = IdField(primary_key=True, db_comment="32 hex digits")
     application = Reference(Application, db_comment="owner", related_name="namespaces", db_index=True)

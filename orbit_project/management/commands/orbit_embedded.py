@@ -68,6 +68,7 @@ from tasks_app.domain.tenants.project_outboxes import ProjectOutbox
 from tasks_app.domain.upkeep.copies import UNFINISHED_RECOVERY, CopyGuard, is_recovering
 from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
+from tasks_app.management.credential_files import refresh_policy
 from tasks_app.models import Application
 from tasks_app.observability.database_messages import safe_message
 from tasks_app.shared.driver_errors import refuses_login
@@ -184,6 +185,8 @@ def _set_up(setup: dict[str, Any]) -> None:
         renewal(setup["tenant"]["tokens"], actor=audit.command("orbit")).start()
     elif not Path(setup["bootstrap"]["credentials"]).exists():
         call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])
+    else:
+        refresh_policy(Path(setup["bootstrap"]["credentials"]))
 
 
 def _trust_project(setup: dict[str, Any]) -> None:

@@ -50,7 +50,7 @@ class AddNamespaceForm(CreateForm):
         label=_("Priority policy"),
         choices=lambda: fields.described(_POLICIES),
         initial=Policy.AGED,
-        help_text=_("You cannot change the policy later. Aged suits most projects."),
+        help_text=_("Changing it later needs downtime. Aged suits most projects."),
     )
     default_priority = fields.Integer(
         label=_("Default priority"),

@@ -103,6 +103,8 @@ def replay(
     source = own.select_related("handler", "resource").first()
     if source is None:
         return earlier_receipt(otherwise=errors.NotFound(NO_SUCH_TASK))  # it may have been pruned since
+    if priority is None:  # The task may have ended under another policy.
+        priority = max(source.priority, priority_range(principal.policy)[0])
     request = _replay_request(source, priority, delay_ms, edits.payload)
     steps_status = replay_steps_status(source_id, edits) if steps else Steps.NONE
     handler_ref = None
@@ -138,7 +140,7 @@ def replay(
         return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
 
 
-def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payload: str | None) -> SubmitRequest:
+def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: str | None) -> SubmitRequest:
     retry = NEVER
     if (mode := mode_of(task.retry_mode, task.retry_on_request)) != RetryMode.NEVER:
         with reading() as tx:
@@ -153,7 +155,7 @@ def _replay_request(task: Task, priority: int | None, delay_ms: int | None, payl
         handler_version=task.handler.handler_version,
         payload_version=task.payload_version,
         payload=task.payload if payload is None else payload,
-        priority=task.priority if priority is None else priority,
+        priority=priority,
         delay_ms=delay_ms,
         expires_in_ms=_expires_in_ms(task),
         attempt_timeout_ms=task.attempt_timeout_ms,

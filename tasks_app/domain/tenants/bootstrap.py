@@ -70,7 +70,7 @@ def bootstrap(request: BootstrapRequest, *, actor: Actor) -> dict[str, Any]:
         if request.superuser is not None and (difference := _superuser(tx, request.superuser, actor)):
             differences.append(f"superuser {request.superuser.name} is {difference}")
         if differences:
-            advice = "To change a limit, use orbit_application set or orbit_namespace set. Other values are permanent"
+            advice = "To change a limit or the policy, use orbit_application set, orbit_namespace set or set-policy"
             raise FailedPrecondition(f"already exists with different values: {'; '.join(differences)}. {advice}")
         existing = applications.queues_by_name(namespace.namespace_id)
         for name in dict.fromkeys(request.queues):

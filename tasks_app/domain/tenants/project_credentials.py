@@ -8,6 +8,7 @@ was rolled back. It therefore lets every such credential expire after an overlap
 the expiry of its own. A key stays valid only for as long as some node lists it.
 """
 
+import shlex
 from collections.abc import Sequence
 from typing import Final
 
@@ -75,7 +76,8 @@ def objections_to_project(
         found.append(objection)
     row = Namespace.objects.filter(application__name=application, name=namespace).first()
     if row is not None and row.policy != policy:
-        advice = 'set OPTIONS["POLICY"] to it, or name a new namespace in NODE["NAMESPACE"]'
+        command = f"manage.py orbit_server orbit_namespace set-policy {shlex.join([application, namespace, policy])}"
+        advice = f'set OPTIONS["POLICY"] to it, or stop all workers and run `{command}`'
         found.append(f"the namespace {namespace} has the policy {row.policy}; {advice}")
     current = Credential.objects.filter(token_digest=token_digest(tokens[0])).first()
     if current is not None and (current.revoked_at is not None or current.rotated_to is not None):

@@ -36,7 +36,7 @@ class Command(BaseCommand):
             "--policy",
             type=arguments.policy,
             choices=Policy.values,
-            help="priority policy; cannot be changed (default: AGED)",
+            help="priority policy (default: AGED)",
         )
         add("--default-priority", type=int, metavar="P", help="default task priority, STRICT only (default: 0)")
         add(

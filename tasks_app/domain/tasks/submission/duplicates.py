@@ -12,7 +12,7 @@ from tasks_app.domain.tasks import idempotency_locks
 from tasks_app.domain.tasks.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.instants import format_rfc3339
-from tasks_app.models import IdempotencyRecord, Operation
+from tasks_app.models import AuditEntry, IdempotencyRecord, Operation
 from tasks_app.rules import submission_request
 from tasks_app.shared.call_digests import different_options
 from tasks_app.shared.derived_keys import is_derived
@@ -42,13 +42,26 @@ def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt |
 
 
 def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: Submission) -> bytes:
-    """The submission's digest, with the unique key of the record's task if both keys are derived from arguments."""
-    if submission.digest == bytes(record.digest) or not is_derived(submission.request.unique_key):
-        return submission.digest
-    (first_key,) = tx.row("SELECT unique_key FROM orbit_task WHERE task_id = %s", [record.task_id]) or (None,)
-    if not is_derived(first_key):
-        return submission.digest
-    return submission_request.digest(replace(submission.request, unique_key=first_key), principal.policy)
+    """The submission's digest as it would have been when the record was written.
+
+    That takes the unique key of the record's task if both keys are derived from arguments, and the policy of that time.
+    """
+    request, digest, recorded = submission.request, submission.digest, bytes(record.digest)
+    if digest != recorded and is_derived(request.unique_key):
+        (first_key,) = tx.row("SELECT unique_key FROM orbit_task WHERE task_id = %s", [record.task_id]) or (None,)
+        if is_derived(first_key):
+            request = replace(request, unique_key=first_key)
+            digest = submission_request.digest(request, principal.policy)
+    if digest != recorded and request.priority is None:  # Only an omitted priority depends on the policy.
+        other = Policy.STRICT if principal.policy is Policy.AGED else Policy.AGED
+        if submission_request.digest(request, other) == recorded and _has_policy_changed(principal, record):
+            return recorded
+    return digest
+
+
+def _has_policy_changed(principal: Principal, since: Record) -> bool:
+    changes = AuditEntry.objects.filter(object_id=principal.namespace_id, action="namespace.set")
+    return changes.filter(created_at__gte=since.created_at, data__contains='"policy"').exists()
 
 
 def call_digest_of(submission: Submission, policy: Policy) -> str | None:

@@ -20,6 +20,7 @@ SETTINGS = """
 INSTALLED_APPS += ["orbit_sdk.contrib.celery", "django_celery_results"]
 CELERY_BROKER_URL = "orbit://"
 CELERY_RESULT_BACKEND = "django-db"
+OPTIONS["POLICY"] = "STRICT"
 """
 # For a `tasks` module. A worker gives up on each of these after a few seconds, which a busy machine can take.
 PATIENT_WORKER = """

@@ -30,6 +30,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import AGED_PRIORITY_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_outbox_key
+from orbit_sdk.states import Policy
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
 
@@ -145,6 +146,8 @@ def _level(app: Celery, priority: int | str) -> int:
     except (TypeError, ValueError):
         raise ConfigError(f"priority must be an integer, not {priority!r}") from None
     order = priority_order(app)
+    if level and orbit_backend().known_policy() is Policy.AGED:
+        _warn_about_aging()
     if order == "redis":
         return AGED_PRIORITY_MAX - level
     if level and order is None:
@@ -152,6 +155,15 @@ def _level(app: Celery, priority: int | str) -> int:
     if int(priority) > AGED_PRIORITY_MAX:
         _warn_about_range()
     return level or orbit_priority(0, orbit_backend().known_policy())
+
+
+@cache
+def _warn_about_aging() -> None:
+    _log.warning(
+        "Under the policy AGED, a priority level counts as only 30 seconds of waiting, so an urgent task stays behind "
+        'an older backlog. For a broker\'s order, set OPTIONS["POLICY"] in TASKS to "STRICT", and change the namespace '
+        "with `manage.py orbit_server orbit_namespace set-policy`."
+    )
 
 
 @cache

@@ -204,7 +204,7 @@ def test_annotations_change_only_the_options_that_they_name(web):
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize(("order", "levels"), [(None, [1, 3, 9]), ("rabbitmq", [1, 3, 9]), ("redis", [9, 6, 0])])
+@pytest.mark.parametrize(("order", "levels"), [(None, [0, 3, 9]), ("rabbitmq", [0, 3, 9]), ("redis", [9, 6, 0])])
 def test_priorities_follow_the_chosen_order(web, order, levels):
     assert web(f"[level(one, {order!r}) for one in (None, 3, 200)]") == levels
 

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.processes]
 
 SETTINGS = """
 TASKS["default"]["QUEUES"] = ["default", "mail"]
+del OPTIONS["POLICY"]
 OPTIONS["QUEUE_LIMITS"] = {"mail": {"max_running": 0}}
 """
 TASKS = """

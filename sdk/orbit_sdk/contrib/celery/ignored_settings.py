@@ -19,7 +19,7 @@ _HAS_NO_EVENTS = "Remove it, and monitor tasks with Orbit's admin site, /metrics
 # These work, or have their own check.
 _EXEMPT = (
     *("broker_url", "broker_read_url", "broker_write_url", "broker_transport", "broker_transport_options"),
-    "broker_pool_limit",
+    *("broker_pool_limit", "broker_connection_retry*", "broker_connection_max_retries"),
     *("worker_log_*", "worker_task_log_*", "worker_hijack_root_logger", "worker_redirect_stdouts"),
     *("worker_disable_rate_limits", "worker_deduplicate_successful_tasks", "worker_direct", "worker_consumer"),
     *("worker_concurrency", "worker_max_*_per_child", "worker_pool", "worker_pool_start_method"),

@@ -15,6 +15,7 @@ from kombu.transport import TRANSPORT_ALIASES
 from orbit_sdk.contrib.celery import internals, published
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.errors import unsupported
+from orbit_sdk.contrib.celery.logfile import LogFile
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.internals.checking import require
 
@@ -60,8 +61,11 @@ def _worker_for(app: Celery) -> str | None:
         return None
     from orbit_sdk.contrib.celery.project import require_django
 
+    context = click.get_current_context(silent=True)
+    flags = {} if context is None else context.params
     try:
-        require_django()
+        with LogFile(flags.get("logfile"), flags.get("hostname")).recording_crash():
+            require_django()
     except ConfigError as error:
         raise click.ClickException(str(error)) from None
     return "orbit_sdk.contrib.celery.worker.program:Worker"

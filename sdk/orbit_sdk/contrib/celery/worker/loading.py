@@ -12,6 +12,7 @@ from celery.app.utils import find_app
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
+from orbit_sdk.contrib.celery.logfile import enable_loggers
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
 from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
@@ -35,6 +36,7 @@ def set_up(index: int, kind: str = "Fork") -> None:
     signal.signal(signal.SIGQUIT, lambda number, frame: None)  # The worker decides how a cold stop ends a task.
     app.loader.init_worker_process()
     internals.set_up_child_logging(app, hostname)
+    enable_loggers()
     signals.worker_process_init.send(sender=hostname)
     shut_down = partial(signals.worker_process_shutdown.send, sender=hostname, pid=os.getpid(), exitcode=0)
     add_finalizer(shut_down)

@@ -3,6 +3,7 @@
 import logging
 import math
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -19,13 +20,16 @@ from django.core.management.base import CommandError
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.identity import this_process, this_worker
+from orbit_sdk.contrib.celery.logfile import LogFile
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.celery.worker.controller import Controller
+from orbit_sdk.contrib.celery.worker.database_wait import DatabaseWait
 from orbit_sdk.contrib.celery.worker.library import CeleryTasks
 from orbit_sdk.contrib.celery.worker.main_thread import MainThread
 from orbit_sdk.contrib.celery.worker.stops import Stops
 from orbit_sdk.contrib.django.management.commands import orbit
 from orbit_sdk.contrib.django.pooling import close_before_fork, release_connections
+from orbit_sdk.contrib.django.server.production import node_to_start, production_node
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConfigError, OrbitError
@@ -39,6 +43,8 @@ from orbit_sdk.worker.stuck import WorkerStuck
 from orbit_sdk.worker.zombies import collecting_zombies
 
 _log = logging.getLogger("orbit_sdk.celery")
+_node_log = logging.getLogger("orbit_sdk.node")
+_NODE_LEVEL = re.compile(r'"level": "(debug|info|warning|error|critical)"')
 POOLS = ("prefork", "threads", "solo")
 HEARTBEAT_SECONDS = 2.0
 BEAT_EXIT_SECONDS = 10.0
@@ -58,8 +64,11 @@ class Worker(Controller):
         self._has_named_queues = bool(options.get("queues"))
         self._excluded = set(str_to_list(options.get("exclude_queues")) or ())
         self.heartbeat_seconds = options.get("heartbeat_interval") or HEARTBEAT_SECONDS
-        with _exiting_on_errors():
-            _run_checks()
+        self.log_file = LogFile(options.get("logfile"), hostname)
+        self.log_file.connect()
+        self.database_wait = DatabaseWait(app)
+        with _exiting_on_errors(self.log_file):
+            self.database_wait.retrying(partial(_run_checks, self.log_file), options.get("pidfile"))
             super().__init__(app, hostname=hostname, **options)
             self.pool_name = _name_of(self.pool_cls)
         if self.pool_name == "solo":
@@ -72,14 +81,25 @@ class Worker(Controller):
         return self.pool_name == "prefork"
 
     def start(self) -> None:
-        with _exiting_on_errors():
+        with _exiting_on_errors(self.log_file):
             _Service(self).run()
         self.exitcode = self.shutdown.exitcode
         if self.shutdown.sig == "SIGHUP":
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
 
+    def on_init_blueprint(self) -> None:
+        super().on_init_blueprint()
+        self.log_file.connect()
+
+    def purge_messages(self) -> None:
+        self.database_wait.until_connected()
+        super().purge_messages()
+
     def on_start(self) -> None:
         super().on_start()
+        self.log_file.connect()
+        if node_to_start(orbit_backend().alias) is not None:  # Any other worker can start without the database.
+            self.database_wait.until_connected()
         if replacements := [text for is_given, text in self._replacements() if is_given]:
             _log.warning("On Orbit, %s.", "; ".join(replacements))
 
@@ -164,7 +184,27 @@ class _Service(orbit.Command):
         finally:
             abandon_leftovers(at=elapsed(), status=status)
 
-    def on_node_failure(self) -> None:
+    @contextmanager
+    def run_node(self, options: dict[str, Any]) -> Iterator[None]:
+        """The node can have a database of its own, which only it connects to."""
+        node = partial(
+            production_node,
+            options["backend"],
+            self._report,
+            on_failure=self._on_node_failure,
+            on_output=self._on_node_output,
+        )
+        with ExitStack() as stack:
+            self._controller.database_wait.retrying(lambda: stack.enter_context(node()))
+            yield
+
+    def _on_node_output(self, line: str) -> None:
+        if self._controller.log_file.path:
+            level = found[1].upper() if (found := _NODE_LEVEL.search(line)) else "WARNING"
+            _node_log.log(logging.getLevelNamesMapping()[level], "%s", line)
+        click.echo(line, file=sys.__stderr__)
+
+    def _on_node_failure(self) -> None:
         self._has_node_failed = True
 
     def _keeps_running(self, worker: ExtensibleWorker) -> bool:
@@ -179,6 +219,11 @@ class _Service(orbit.Command):
         release_connections()
 
     def _report(self, message: str) -> None:
+        if self._controller.log_file.path:
+            _log.info("%s", message)
+        self._print(message)
+
+    def _print(self, message: str) -> None:
         if not self._controller.quiet:
             print(f"orbit: {message}", file=sys.__stdout__, flush=True)  # noqa: T201 (below Celery's banner)
 
@@ -186,12 +231,15 @@ class _Service(orbit.Command):
         _log.warning("%s", message)
 
 
-def _run_checks() -> None:
+def _run_checks(log_file: LogFile) -> None:
     """As in Celery, the checks load the project, and its own errors do not stop the worker. Orbit's do."""
     if os.environ.get("CELERY_SKIP_CHECKS"):
         return
     own = [one for one in run_checks() if str(one.id).startswith("orbit_") and not one.is_silenced()]
+    log_file.connect()
     for message in own:
+        if log_file.path:
+            _log.log(message.level, "%s", message)
         click.echo(str(message), err=True)
     if any(message.is_serious() for message in own):
         raise ConfigError("the system checks above must pass")
@@ -205,12 +253,14 @@ def _name_of(pool: type) -> str:
 
 
 @contextmanager
-def _exiting_on_errors() -> Iterator[None]:
-    try:
-        with orbit.command_errors():
-            yield
-    except CommandError as error:
-        if sys.stderr is not sys.__stderr__:  # Celery has redirected it, and the log may be a file.
-            _log.critical("%s", error)
-        click.echo(f"Error: {error}", file=sys.__stderr__)
-        raise SystemExit(error.returncode) from None
+def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
+    with log_file.recording_crash():
+        try:
+            with orbit.command_errors():
+                yield
+        except CommandError as error:
+            if log_file.path or sys.stderr is not sys.__stderr__:  # Celery redirects it once the log is set up.
+                log_file.connect()
+                _log.critical("%s", error)
+            click.echo(f"Error: {error}", file=sys.__stderr__)
+            raise SystemExit(error.returncode) from None

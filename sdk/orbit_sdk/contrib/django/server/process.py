@@ -24,6 +24,7 @@ from typing import IO, Any, Self
 from orbit_sdk.contrib.django.server.installed import predates_heartbeats
 from orbit_sdk.contrib.django.server.progress import MigrationProgress
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.observers import errors_printed
 
 _log = logging.getLogger("orbit_sdk.node")
 POLL_SECONDS = 0.2
@@ -31,6 +32,7 @@ RESTART_SECONDS_MIN = 0.5
 RESTART_SECONDS_MAX = 30.0
 STABLE_SECONDS = 60.0  # A node that has run this long is restarted after the shortest delay.
 STOP_SECONDS_MAX = 45.0
+OUTPUT_SECONDS_MAX = 10.0  # for passing on the last lines of a node that has exited
 SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next node
 LOAD_SECONDS_MAX = 300.0  # for importing the server on a slow machine; heartbeats begin before it migrates
 
@@ -49,7 +51,7 @@ class NodeProcess:
     `server` is the command that runs the server. The node writes to `log`, by default this process's standard error.
     Before a node serves, `admit` gets the id of its database, whether that is a copy, whether it has lost a task, and
     the node's own objections. It runs in another thread, and raises ConfigError to refuse the node.
-    `report` gets the progress of migrations.
+    `report` gets the progress of migrations. `on_output` gets each line of standard error, in place of `log`.
     `on_login_refused` gets the message of a database that keeps refusing a node that has been ready.
     """
 
@@ -64,6 +66,7 @@ class NodeProcess:
         admit: Callable[[str, bool, bool, list[str]], None] = lambda *findings: None,
         report: Callable[[str], None] = lambda message: None,
         on_login_refused: Callable[[str], None] = lambda reason: None,
+        on_output: Callable[[str], None] | None = None,
     ) -> None:
         self._command = [*server, "orbit_embedded"]
         self._environ = environ
@@ -74,6 +77,8 @@ class NodeProcess:
         self._report = report
         self._on_login_refused = on_login_refused
         self._log = log
+        self._on_output = on_output
+        self._early_output: list[str] = []  # from before the first node was ready
         self._ready = threading.Event()
         self._stopping = threading.Event()
         self._has_been_ready = False
@@ -129,14 +134,18 @@ class NodeProcess:
                         env=self._environ,
                         stdin=theirs.fileno(),
                         stdout=self._log or subprocess.DEVNULL,
-                        stderr=self._log,
+                        stderr=self._log if self._on_output is None else subprocess.PIPE,
                         pass_fds=[self._listener.fileno()],
                         start_new_session=True,  # Ctrl-C must not stop the node before the worker has drained.
                     )
+                reader = threading.Thread(target=self._pass_output, args=(child,), name="orbit-node-log", daemon=True)
                 try:
+                    reader.start()
                     self._watch(child, ours)
                 finally:
                     status = self._stop(child, ours)
+                    if reader.is_alive():
+                        reader.join(OUTPUT_SECONDS_MAX)
         except _NodeHangs as error:
             return str(error)
         except ConfigError as error:
@@ -146,7 +155,20 @@ class NodeProcess:
         except Exception as error:  # Without this thread, the command would keep running with no node.
             _log.exception("supervising the Orbit node failed")
             return f"could not be supervised ({error})"
+        if status > 0 and self._early_output and not self._has_been_ready:
+            return f"exited with status {status}: " + "\n".join(self._early_output)
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}; see its error above"
+
+    def _pass_output(self, child: subprocess.Popen[bytes]) -> None:
+        if child.stderr is None or self._on_output is None:
+            return
+        with child.stderr:
+            for raw in child.stderr:
+                line = raw.decode(errors="replace").rstrip()
+                if not self._has_been_ready:
+                    self._early_output.append(line)
+                with errors_printed("passing on the node's output"):
+                    self._on_output(line)
 
     def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
         progress = MigrationProgress(self._report)

@@ -31,6 +31,7 @@ def production_node(
     starts: bool = True,
     is_burst: bool = False,
     on_failure: Callable[[], None] = lambda: None,
+    on_output: Callable[[str], None] | None = None,
 ) -> Iterator[None]:
     """Run a node for the duration of the block, if the backend's NODE has a database. Raises ConfigError.
 
@@ -65,7 +66,16 @@ def production_node(
             "burst": is_burst,
         }
         process = stack.enter_context(
-            NodeProcess(server, environ, listener, setup, admit=guard.admit, report=report, on_login_refused=stop)
+            NodeProcess(
+                server,
+                environ,
+                listener,
+                setup,
+                admit=guard.admit,
+                report=report,
+                on_login_refused=stop,
+                on_output=on_output,
+            )
         )
         guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)

@@ -21,7 +21,7 @@ from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.burst import BurstOutbox, with_database
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
-from orbit_sdk.contrib.django.worker.queue_limits import apply_limits
+from orbit_sdk.contrib.django.worker.queue_limits import apply_limits, report_unlisted_limits
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
@@ -156,6 +156,7 @@ class ProjectService:
         """Apply QUEUE_LIMITS, waiting up to `wait_seconds` until Orbit is reachable. Raises ConfigError."""
         declared = declared_limits(self._tasks.backend.options)
         self._once_reachable(partial(apply_limits, self.client, declared, self._warn), wait_seconds)
+        report_unlisted_limits(self.client, declared, self._warn)
 
     def _once_reachable(self, call: Callable[[], T], wait_seconds: float) -> T:
         has_warned, gives_up_at = False, time.monotonic() + wait_seconds

@@ -10,7 +10,7 @@ import signal
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -24,6 +24,7 @@ from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, l
 from orbit_sdk.contrib.django.server.guards import admit_worker, development_guard, guard_for
 from orbit_sdk.contrib.django.server.options import project_folder
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
+from orbit_sdk.contrib.django.worker.green_threads import patching_notice
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary, libraries_of
 from orbit_sdk.contrib.django.worker.serving import ProjectService
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
@@ -101,17 +102,11 @@ class Command(BaseCommand):
             else:
                 # After call_command(), the calling program decides what happens to its process.
                 is_program = is_from_command_line(self)
-                report = self._warn if options["json"] else self._report
+                node: AbstractContextManager[None]
                 if is_development:
                     node = self._using_development_node(options["backend"])
                 else:
-                    node = production_node(
-                        options["backend"],
-                        report,
-                        starts=self.starts_node,
-                        is_burst=options["burst"],
-                        on_failure=self.on_node_failure,
-                    )
+                    node = self.run_node(options)
                 with (
                     restarting_when_stuck(command_line()) if is_program else nullcontext(),
                     self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
@@ -124,6 +119,8 @@ class Command(BaseCommand):
     def _prepared(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
         """The libraries come first because they may fork, and even closing a guarded connection starts a thread."""
         with self.start_libraries(options, runs_worker=runs_worker) as libraries:
+            if notice := patching_notice():
+                self._warn(notice)
             guard_connections()
             yield libraries
 
@@ -143,8 +140,9 @@ class Command(BaseCommand):
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
         _require_finished(run_unsupervised(worker, json=options["json"]))
 
-    def on_node_failure(self) -> None:
-        """The node may never accept another result. This command's drain timeout already limits the wait for that."""
+    def run_node(self, options: dict[str, Any]) -> AbstractContextManager[None]:
+        report = self._warn if options["json"] else self._report
+        return production_node(options["backend"], report, starts=self.starts_node, is_burst=options["burst"])
 
     def _reloads(self, options: dict[str, Any]) -> bool:
         """Health checks mark a deployment, and must be answered by the process that starts the node."""
@@ -194,7 +192,7 @@ class Command(BaseCommand):
         # The node and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
-            self.stdout.write(f"orbit: creating a development node in {folder}")
+            self._report(f"creating a development node in {folder}")
         with (
             exit_on_stop_signal(),
             DevelopmentNode(folder.parent.name, self._report, policy=orbit_backend(alias).policy) as node,
@@ -202,12 +200,16 @@ class Command(BaseCommand):
             if node.is_shared:
                 self._report(f"using the node {node.url}, which another `manage.py orbit` runs")
             else:
-                self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
+                self._print(f"node {node.url}; its admin: user {USER}, password {node.password}")
             if mounted := mounted_path(alias):
                 self._report(f"admin site: {mounted} in your project, with your project's login")
             yield {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url}
 
     def _report(self, message: str) -> None:
+        self._print(message)
+
+    def _print(self, message: str) -> None:
+        """Unlike a report, this never reaches a log, so it can show a password."""
         self.stdout.write(f"orbit: {message}")
         self.stdout.flush()
 
@@ -310,4 +312,5 @@ def command_errors() -> Iterator[None]:
     try:
         yield
     except OrbitError as error:
-        raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from None
+        message = f"{error}\n{patching_notice()}".rstrip()
+        raise CommandError(message, returncode=2 if isinstance(error, ConfigError) else 1) from None

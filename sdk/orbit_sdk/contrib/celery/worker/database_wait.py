@@ -1,0 +1,101 @@
+"""Lets a starting `celery worker` wait for its database, as Celery's waits for its broker."""
+
+import logging
+import math
+import re
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from typing import TypeVar
+
+from celery import Celery, platforms
+from django.db import Error as DatabaseError
+from django.db import connections
+
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.driver_errors import refuses_login
+from orbit_sdk.shared.stop_signals import stop_signals
+
+_log = logging.getLogger("orbit_sdk.celery")
+T = TypeVar("T")
+STEP_SECONDS = 2
+PAUSE_SECONDS_MAX = 30
+CONNECT_SECONDS = 10
+# These match text, because libpq has no code for a failure to connect, and the node's error comes from its output.
+_NOT_CONNECTED = re.compile(
+    r"connection (failed|is bad|timeout|to server)|could not connect|(resolve|translate) host"
+    r"|\((1040|1053|2002|2003|2005|2006|2013), "
+)
+_MISCONFIGURED = re.compile(r"does not exist|pg_hba\.conf|no password supplied|permission denied|invalid \S+ value")
+
+
+class DatabaseWait:
+    """All steps of one start share the retries that Celery's settings allow."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._retries = 0
+
+    def until_connected(self) -> None:
+        """Wait for the outbox's database. If that fails, the first step that needs it ends the worker."""
+        try:
+            self.retrying(_connect)
+        except DatabaseError as error:
+            _log.warning("Not waiting for the database: %s", str(error).strip())
+
+    def retrying(self, step: Callable[[], T], pidfile: str | None = None) -> T:
+        """Repeat `step` while a database is down. `celery multi stop` needs the `pidfile` meanwhile."""
+        with ExitStack() as stack:
+            while True:
+                try:
+                    return step()
+                except (DatabaseError, ConfigError) as error:
+                    if not _is_down(error) or self._retries >= self._retries_max():
+                        raise
+                    reason = str(error).strip()
+                self._retries += 1
+                seconds = min(self._retries * STEP_SECONDS, PAUSE_SECONDS_MAX)
+                with _exiting_on_signals():
+                    if pidfile:
+                        stack.callback(platforms.create_pidlock(pidfile).release)
+                        pidfile = None
+                    _log.error("The database is not available. Trying again in %g seconds: %s", seconds, reason)
+                    time.sleep(seconds)
+
+    def _retries_max(self) -> float:
+        conf = self._app.conf
+        on_startup = conf.broker_connection_retry_on_startup
+        if not (conf.broker_connection_retry if on_startup is None else on_startup):
+            return 0
+        return math.inf if conf.broker_connection_max_retries is None else float(conf.broker_connection_max_retries)
+
+
+def _is_down(error: Exception) -> bool:
+    text = str(error)
+    return bool(_NOT_CONNECTED.search(text)) and not refuses_login(error) and not _MISCONFIGURED.search(text)
+
+
+def _connect() -> None:
+    """A pool would hide the reason of a failure."""
+    probe = connections.create_connection(entries.database())
+    if probe.vendor in ("postgresql", "mysql"):
+        options = {name: value for name, value in probe.settings_dict["OPTIONS"].items() if name != "pool"}
+        probe.settings_dict = {**probe.settings_dict, "OPTIONS": {"connect_timeout": CONNECT_SECONDS, **options}}
+        with _exiting_on_signals(), closing(probe):
+            probe.ensure_connection()
+
+
+@contextmanager
+def _exiting_on_signals() -> Iterator[None]:
+    """Unwind the start, with the exit status that a running worker has after the same signal."""
+
+    def leave(number: int, frame: object = None) -> None:
+        raise SystemExit(int(number != signal.SIGTERM))
+
+    with stop_signals(lambda: leave(received[-1])) as received, ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            stack.callback(signal.signal, signal.SIGQUIT, signal.signal(signal.SIGQUIT, leave))
+        yield

@@ -1,0 +1,19 @@
+"""Names the monkey patches of gevent and eventlet, whose effects on a worker do not point to them."""
+
+import sys
+
+# Both libraries answer only for names that they know, and each has its own for threads.
+_MODULES = ("thread", "threading", "socket", "select", "subprocess", "os")
+_QUERIES = {"gevent": ("gevent.monkey", "is_module_patched"), "eventlet": ("eventlet.patcher", "is_monkey_patched")}
+
+
+def patching_notice() -> str:
+    """What to tell the operator, or an empty string. A worker survives some patches, so it refuses none."""
+    for library, (module, function) in _QUERIES.items():
+        is_patched = getattr(sys.modules.get(module), function, None)
+        if is_patched is not None and any(map(is_patched, _MODULES)):
+            return (
+                f"{library} has monkey-patched this process, which can crash or block Orbit's threads. "
+                "Apply its patches only in your web server, for example in wsgi.py"
+            )
+    return ""

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from django.db import transaction
 from django.db.models import QuerySet
 
-from orbit_sdk.contrib.celery import statements
+from orbit_sdk.contrib.celery import bulk, statements
 from orbit_sdk.contrib.celery.identity import this_worker
+from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.django.atomic.databases import has_table
@@ -25,6 +25,7 @@ from orbit_sdk.worker.outcomes import Fail
 
 REQUEUED = "requeued"  # the outcome of `Reject(requeue=True)`
 _PURGED_AT = "purged_at"  # the only key in the outcome of a waiting delivery that must not start
+_PURGED = f'{{"{_PURGED_AT}"'  # how that outcome begins
 
 
 class Step(enum.Enum):
@@ -112,13 +113,23 @@ def link(delivery: Delivery, task_id: str) -> bool:
     return _take(Step.LINK, delivery, {"state": State.WAITING, "task_id": task_id})
 
 
-def purge(delivery: Delivery) -> bool:
-    return _take(Step.PURGE, delivery, {"state": State.WAITING, "outcome": as_text({_PURGED_AT: time.time()})})
+def purge(locked: list[Delivery]) -> list[Delivery]:
+    """PURGE for those that are still in their queues, which it returns."""
+    return bulk.update(_in_queue(locked), outcome=as_text({_PURGED_AT: time.time()}))
 
 
-def leave_queue(canceled: QuerySet[Delivery]) -> None:
+def leave_queue(locked: list[Delivery]) -> None:
     """PURGE for tasks that Orbit has canceled. It records no time, because no attempt has to be prevented."""
-    (canceled & waiting()).update(outcome=as_text({_PURGED_AT: None}))
+    bulk.update(_in_queue(locked), outcome=as_text({_PURGED_AT: None}))
+
+
+def _in_queue(found: list[Delivery]) -> list[Delivery]:
+    return [one for one in found if one.state == State.WAITING and not (one.outcome or "").startswith(_PURGED)]
+
+
+def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
+    """LINK and END for waiting deliveries. `task_ids` is by reference."""
+    bulk.update(locked, state=State.REVOKED.value, outcome=as_text("revoked"), has_ended=True, task_id=task_ids)
 
 
 def purged_at(delivery: Delivery) -> float | None:
@@ -153,7 +164,7 @@ def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
     if statements.find(Delivery, reference) is None:
         _recreate(ctx, reference)
     row = Delivery.objects.filter(reference=reference)
-    with transaction.atomic(using=row.db):
+    with read_committed():
         entries.begin_writing(row.db)
         yield row.select_for_update().get()
 
@@ -206,7 +217,7 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
 
 
 def waiting() -> QuerySet[Delivery]:
-    return Delivery.objects.filter(state=State.WAITING).exclude(outcome__startswith=f'{{"{_PURGED_AT}"')
+    return Delivery.objects.filter(state=State.WAITING).exclude(outcome__startswith=_PURGED)
 
 
 def queue_length(queue: str) -> int:

@@ -4,6 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support import engine
 from tests.support.sdk import celery_senders
 from tests.support.sdk.celery_project import PATIENT_WORKER, celery_project
 from tests.support.sdk.node_project import SECONDS
@@ -16,11 +17,13 @@ CELERY_RESULT_BACKEND_TRANSPORT_OPTIONS = {"auth": "hunter2"}
 CELERY_REDIS_PASSWORD = "hunter2"
 """
 TASKS = """
+from concurrent.futures import ThreadPoolExecutor
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 from orbit_sdk.contrib.celery import revocations
 from orbit_sdk.contrib.celery.models import Revocation
 from orbit_sdk.contrib.django import task
+from tests.support.waiting import eventually
 
 inspect = app.control.inspect
 
@@ -62,15 +65,46 @@ def revoke_now(*ids):
     with TestCase.captureOnCommitCallbacks(execute=True):
         app.control.revoke(ids)
 
-def cancel_many(count):
+def cancel_many(cancel, is_sent):
+    announced = []
+    def note(request, **_):
+        announced.append(request.id)
     with in_test_case() as orbit:
-        results = [app.send_task("missing") for _ in range(count)]
-        orbit.run_pending()
-        orbit.cancel_tasks(queue="celery")
-        with CaptureQueriesContext(connection) as queries:
+        results = [app.send_task("missing") for _ in range(100)]
+        last = (app.signature("missing") | echo.s()).delay()
+        ids = [one.id for one in (*results, last.parent)]
+        if is_sent:
             orbit.run_pending()
+        signals.task_revoked.connect(note)
+        with CaptureQueriesContext(connection) as queries:
+            cancel(orbit, ids)
+            orbit.run_pending()
+        signals.task_revoked.disconnect(note)
         own = sum("orbit_celery" in one["sql"] or "orbit_outbox" in one["sql"] for one in queries)
-        return [own, channel().client.llen("celery"), list({one.state for one in results})]
+        states = list({one.state for one in (*results, last)})
+        return [own, channel().client.llen("celery"), states, sorted(announced) == sorted(ids)]
+
+def purge_while_follower_waits():
+    from orbit_sdk.contrib.celery.worker.follower import Follower
+    from orbit_sdk.contrib.django.relay import Relay
+    from orbit_sdk.testing import InMemoryOrbit
+    orbit = InMemoryOrbit(queues=["celery"])
+    results = [app.send_task("missing") for _ in range(30)]
+    Relay(orbit).run_once()
+    orbit.cancel_tasks(queue="celery")
+    def follow():
+        try:
+            Follower(app, orbit).catch_up()
+        finally:
+            connection.close()
+    with ThreadPoolExecutor() as pool, transaction.atomic():
+        Delivery.objects.select_for_update().get(pk=Delivery.objects.order_by("pk")[15].pk)
+        following = pool.submit(follow)
+        eventually(lambda: channel().client.llen("celery") == 1, 120)
+        count = revocations.purge("celery")
+    following.result()
+    apps.get_model("orbit_outbox.FeedPosition").objects.all().delete()
+    return [count, list({one.state for one in results})]
 """
 
 
@@ -89,6 +123,7 @@ def process(project):
 @pytest.fixture
 def web(process):
     assert process("clear()") is None
+    assert process("apps.get_model('orbit_outbox.OutboxCommand').objects.all().delete() and None") is None
     return process
 
 
@@ -163,11 +198,25 @@ def test_purge_takes_what_a_broker_would_hold(web, prepare, count):
     assert web("app.control.purge(), app.control.purge(), channel().client.llen('celery')") == [count, 0, 0]
 
 
-def test_canceled_tasks_are_settled_together(web):
-    statements, length, states = web("cancel_many(100)")
+@pytest.mark.parametrize(
+    ("cancel", "is_sent"),
+    [
+        ("orbit.cancel_tasks(queue='celery')", True),
+        ("app.control.purge()", True),
+        ("app.control.purge()", False),
+        ("revoke_now(*ids)", True),
+    ],
+)
+def test_canceled_tasks_are_settled_together(web, cancel, is_sent):
+    statements, *outcome = web(f"cancel_many(lambda orbit, ids: {cancel}, {is_sent})")
 
-    assert (length, states) == (0, ["REVOKED"])
-    assert statements <= 2 * 100 + 60
+    assert outcome == [0, ["REVOKED"], True]
+    assert statements <= 90
+
+
+@pytest.mark.skipif(engine.chosen_engine() == engine.SQLITE, reason="SQLite has no row locks")
+def test_the_follower_holds_no_rows_while_it_waits_for_a_purge(web):
+    assert web("purge_while_follower_waits()") == [1, ["REVOKED"]]
 
 
 def test_a_real_worker_is_purged_inspected_and_told_to_terminate(project, web):

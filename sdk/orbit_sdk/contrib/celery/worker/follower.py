@@ -10,22 +10,23 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from functools import partial
 
 from celery import Celery
 from django.db.models import QuerySet
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
-from orbit_sdk.contrib.celery import deliveries, revocations, statements
+from orbit_sdk.contrib.celery import bulk, deliveries, revocations, statements
 from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.worker import mass_cancels
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
 from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.pooling import release_connections, release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
-from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound
 from orbit_sdk.limits import PAGE_LIMIT_MAX
@@ -39,7 +40,6 @@ WAIT_MS = 1000
 URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two such rounds, so that a large backlog costs little
-BATCH_MIN = 20  # The outbox has no index of task IDs, so for fewer cancels it is cheaper to ask Orbit about each.
 BATCH_SECONDS = 300.0  # after which a batch that lost its process is settled one by one
 PRUNE_SECONDS = 3600.0
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
@@ -62,7 +62,8 @@ class Follower:
         self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
         self._routine_at = 0.0
         self._prune_at = 0.0
-        self._batches: deque[tuple[list[int], float]] = deque()  # the outbox entries of canceled tasks, and their claim
+        # The outbox entries of canceled tasks, by reference, and their claim.
+        self._batches: deque[tuple[dict[str, int], float]] = deque()
 
     def run(self, stopping: threading.Event) -> None:
         def check() -> float:
@@ -102,7 +103,7 @@ class Follower:
     def _note(self, events: Sequence[Event]) -> None:
         latest = {event.task_id: event for event in events}
         canceled = {task_id for task_id, event in latest.items() if event.type is EventType.CANCELED}
-        if len(canceled) >= BATCH_MIN:
+        if len(canceled) >= revocations.BATCH_MIN:
             for task_id in self._add_batch(canceled):
                 del latest[task_id]
         known = list(Delivery.objects.filter(task_id__in=latest).values_list("reference", "task_id", "state"))
@@ -117,40 +118,40 @@ class Follower:
                 doubtful.add(reference)
         if agreed:
             statements.delete(Delivery, agreed)
-        if doubtful:
-            Delivery.objects.filter(reference__in=doubtful).update(is_urgent=True, check_at=0.0)
+        bulk.change(doubtful, partial(bulk.update, is_urgent=True, check_at=0.0))
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
         """Take canceled tasks out of their queues. Return the IDs of those that need no check of their own."""
-        sent = list(_outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True))
-        found = Delivery.objects.filter(pk__in=[reference_of(one.key) for one in sent], task_id__in=["", *task_ids])
-        waiting, claim = found.filter(state=State.WAITING, has_ended=False), time.time() + BATCH_SECONDS
-        waiting.update(is_urgent=True, check_at=claim)
-        deliveries.leave_queue(waiting)
-        self._batches.append(([one.pk for one in sent], claim))
-        covered = set((waiting | _settled(found)).values_list("pk", flat=True))
-        return {one.task_id for one in sent} - {one.task_id for one in sent if reference_of(one.key) not in covered}
+        rows = _outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True)
+        sent, claim = {reference_of(one.key): one for one in rows}, time.time() + BATCH_SECONDS
+        covered = {one.task_id for one in sent.values()}  # It includes Django tasks, which have no delivery.
+
+        def claim_waiting(locked: list[Delivery]) -> list[Delivery]:
+            waiting = []
+            for delivery in locked:
+                is_same_task = delivery.task_id in ("", sent[delivery.reference].task_id)
+                if is_same_task and delivery.state == State.WAITING and not delivery.has_ended:
+                    waiting.append(delivery)
+                elif not (is_same_task and _is_settled(delivery)):
+                    covered.discard(sent[delivery.reference].task_id)
+            deliveries.leave_queue(waiting)
+            return bulk.update(waiting, is_urgent=True, check_at=claim)
+
+        if claimed := bulk.change(sent, claim_waiting):
+            self._batches.append(({one.reference: sent[one.reference].pk for one in claimed}, claim))
+        return covered
 
     def _settle_batch(self) -> bool:
-        """Store the results of a batch, with the messages that the outbox has. Return False if there is none."""
+        """Store the results of a batch. Return False if there is none."""
         if not self._batches:
             return False
         entry_ids, claim = self._batches.popleft()
-        sent = _outbox().filter(pk__in=entry_ids).values_list("key", "task_id", "request", named=True)
-        by_reference = {reference_of(one.key): one for one in sent}
-        claimed = Delivery.objects.filter(pk__in=by_reference, check_at=claim)  # A later event replaces the claim.
         try:
-            for delivery in claimed.filter(state=State.WAITING):
-                entry = by_reference[delivery.reference]
-                submission = decode(entry.request)
-                if reference_in(submission.get("payload")) is not None:  # It may have been erased.
-                    Settlement(self._app, self._client, delivery).run_canceled(entry.task_id, submission)
+            mass_cancels.settle(self._app, self._client, list(entry_ids.values()), claim)
         except (Exception, SystemExit):  # Backends can raise anything.
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
-        check_at = time.time() + _PAUSES[NextCheck.AFTER_RETENTION][0]
-        _settled(claimed).update(is_urgent=False, check_at=check_at)
-        claimed.update(check_at=0.0)
+        bulk.change(entry_ids, partial(_end_claim, claim))
         return True
 
     def _reference_if_never_begun(self, event: Event) -> str | None:
@@ -200,6 +201,13 @@ def _outbox() -> QuerySet[OutboxEntry]:
     return OutboxEntry.objects.using(entries.database())
 
 
-def _settled(canceled: QuerySet[Delivery]) -> QuerySet[Delivery]:
+def _end_claim(claim: float, locked: list[Delivery]) -> list[Delivery]:
+    claimed = [one for one in locked if one.check_at == claim]  # A later event replaces the claim.
+    check_at = time.time() + _PAUSES[NextCheck.AFTER_RETENTION][0]
+    bulk.update([one for one in claimed if _is_settled(one)], is_urgent=False, check_at=check_at)
+    return bulk.update([one for one in claimed if not _is_settled(one)], check_at=0.0)
+
+
+def _is_settled(canceled: Delivery) -> bool:
     """A delivery with secrets needs further checks, which must notice an erasure."""
-    return canceled.filter(state=State.REVOKED).exclude(message__contains=SECRECY)
+    return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")

@@ -84,11 +84,14 @@ class Settlement:
             self._resolve_unknown(task)
         return self._settle_ended(task) if task.ended else NextCheck.ROUTINE
 
-    def run_canceled(self, task_id: str, submission: dict[str, Any]) -> None:
+    def run_canceled(self, task_id: str, request: Request) -> None:
         """Settle a waiting delivery without asking Orbit, whose feed has said that its task is canceled."""
         delivery = self._delivery
         if delivery.task_id == task_id or (not delivery.task_id and deliveries.link(delivery, task_id)):
-            requests.revoke(self._request(submission["handler"], submission["payload"]), delivery, "revoked")
+            requests.revoke(request, delivery, "revoked")
+
+    def request_in(self, submission: dict[str, Any]) -> Request:
+        return self._request(submission["handler"], submission["payload"])
 
     def _find(self, task_id: str) -> Task | None:
         try:
@@ -101,8 +104,7 @@ class Settlement:
         if entry.state == OutboxState.PENDING or entry.error_code == CANCELING:
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
-            submission = decode(entry.request)
-            request = self._request(submission["handler"], submission["payload"])
+            request = self.request_in(decode(entry.request))
             if entry.error_code == CANCELED:
                 requests.revoke(request, delivery, "revoked")
             else:

@@ -1,0 +1,81 @@
+"""Changes many deliveries at once, without deadlocks.
+
+The project's transactions lock deliveries in any order. A bulk change therefore takes the rows that are free, and then
+waits for each of the others in a transaction of its own.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any
+
+from django.db import connections
+
+from orbit_sdk.contrib.celery.isolation import read_committed
+from orbit_sdk.contrib.celery.models import Delivery
+from orbit_sdk.contrib.django.outbox import entries
+
+_COLUMNS = ", ".join(f"{Delivery._meta.db_table}.{field.attname}" for field in Delivery._meta.fields)
+
+Action = Callable[[list[Delivery]], list[Delivery]]
+
+
+def change(references: Collection[str], act: Action, *, only_waiting: bool = False) -> list[Delivery]:
+    """Call `act` with parts of the deliveries while they are locked. Return all that it returns."""
+    return [delivery for part in change_parts(references, act, only_waiting=only_waiting) for delivery in part]
+
+
+def change_parts(references: Collection[str], act: Action, *, only_waiting: bool) -> Iterator[list[Delivery]]:
+    """Like `change`, but yield after each transaction."""
+    connection, left = connections[entries.database()], set(references)
+    lock = "FOR UPDATE" if connection.features.has_select_for_update else ""
+    skip = "SKIP LOCKED" if connection.features.has_select_for_update_skip_locked else ""
+    condition = "AND (state = 'WAITING') IS TRUE" if only_waiting else ""  # This form cannot use the index of states.
+
+    def change_part(part: Collection[str], locking: str) -> list[Delivery]:
+        with read_committed():
+            entries.begin_writing(connection.alias)
+            locked = _read(part, f"{condition} ORDER BY reference {locking}")
+            left.difference_update(delivery.reference for delivery in locked)
+            return act(locked)
+
+    if left:
+        yield change_part(references, f"{lock} {skip}")
+    if left:
+        for busy in _read(left, f"{condition} ORDER BY reference"):
+            yield change_part([busy.reference], lock)
+
+
+def update(locked: list[Delivery], **fields: Any) -> list[Delivery]:
+    """Set columns, and return `locked`. A dictionary has a value for each reference."""
+    references = [delivery.reference for delivery in locked]
+    assignments, values = [], []
+    for name, value in fields.items():
+        if isinstance(value, dict):
+            assignments.append(f"{name} = CASE reference {'WHEN %s THEN %s ' * len(references)}END")
+            values += [part for reference in references for part in (reference, value[reference])]
+        else:
+            assignments.append(f"{name} = %s")
+            values.append(value)
+    if locked:
+        _execute(f"UPDATE {_table()} SET {', '.join(assignments)} {_where(references)}", [*values, *references])
+    return locked
+
+
+def _read(references: Collection[str], rest: str) -> list[Delivery]:
+    rows = _execute(f"SELECT {_COLUMNS} FROM {_table()} {_where(references)} {rest}", list(references))
+    return [Delivery(*row) for row in rows]
+
+
+def _table() -> str:
+    """With another index or a scan, MySQL would lock further rows."""
+    is_mysql = connections[entries.database()].vendor == "mysql"
+    return f"{Delivery._meta.db_table}{' FORCE INDEX (PRIMARY)' if is_mysql else ''}"
+
+
+def _where(references: Collection[str]) -> str:
+    return f"WHERE reference IN ({', '.join(['%s'] * len(references))})"
+
+
+def _execute(statement: str, values: Sequence[Any]) -> list[Any]:
+    with connections[entries.database()].cursor() as cursor:
+        cursor.execute(statement, values)
+        return list(cursor.fetchall()) if cursor.description else []

@@ -1,0 +1,78 @@
+"""Stores the results of many canceled tasks, with the messages that the outbox has."""
+
+from collections.abc import Sequence
+
+from celery import Celery, signals
+from celery.worker.request import Request
+from django.db import connections
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.celery import bulk, deliveries, internals
+from orbit_sdk.contrib.celery.messages import reference_in
+from orbit_sdk.contrib.celery.models import Delivery
+from orbit_sdk.contrib.celery.worker.commits import call_hook
+from orbit_sdk.contrib.celery.worker.concealing import concealed
+from orbit_sdk.contrib.celery.worker.settling import Settlement
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.worker.databases.guard import own_statements
+
+RESULTS_PER_TRANSACTION = 50
+
+
+def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
+    """End the entries' waiting deliveries whose `check_at` is still `claim`. Raises what the result backend does."""
+    connection = connections[entries.database()]
+    sent = OutboxEntry.objects.using(connection.alias).filter(pk__in=entry_ids)
+    rows = {reference_of(one.key): one for one in sent.values_list("key", "task_id", "request", named=True)}
+    task_ids = {reference: row.task_id for reference, row in rows.items()}
+    requests: dict[str, Request] = {}
+
+    def end_locked(locked: list[Delivery]) -> list[Delivery]:
+        for delivery in locked:
+            submission = decode(rows[delivery.reference].request)
+            is_claimed = delivery.check_at == claim and delivery.task_id in ("", task_ids[delivery.reference])
+            if is_claimed and reference_in(submission.get("payload")) is not None:  # It may have been erased.
+                requests[delivery.reference] = Settlement(app, client, delivery).request_in(submission)
+        readable = [one for one in locked if one.reference in requests]
+        alone = [one for one in readable if not _is_in_canvas(requests[one.reference])]
+        deliveries.end_canceled(alone, task_ids)
+        with internals.replaced(connection, close=lambda: None):  # See `Commit.write`.
+            for delivery in alone:
+                _store_result(requests[delivery.reference])
+        connection.validate_no_broken_transaction()
+        return readable
+
+    def finish(committed: list[Delivery]) -> None:
+        # An error in a canvas must not cost the others their signals, so they come first.
+        for delivery in sorted(committed, key=lambda one: _is_in_canvas(requests[one.reference])):
+            if _is_in_canvas(request := requests.pop(delivery.reference)):
+                Settlement(app, client, delivery).run_canceled(task_ids[delivery.reference], request)
+            else:
+                _announce(request)
+
+    references = list(rows)
+    with own_statements():
+        for start in range(0, len(references), RESULTS_PER_TRANSACTION):
+            part = references[start : start + RESULTS_PER_TRANSACTION]
+            for committed in bulk.change_parts(part, end_locked, only_waiting=True):
+                finish(committed)
+
+
+def _is_in_canvas(request: Request) -> bool:
+    """Its ending may lock a chord's counter or send messages, so it needs its own transaction."""
+    return bool(request.request_dict.get("chain") or request.request_dict.get("chord"))
+
+
+@concealed
+def _store_result(request: Request) -> None:
+    context = internals.context_of(request)
+    request.task.backend.mark_as_revoked(request.id, "revoked", request=context, store_result=request.store_errors)
+
+
+@concealed
+def _announce(request: Request) -> None:
+    cause = {"terminated": False, "signum": None, "expired": False}
+    call_hook(signals.task_revoked.send, request.task, request=internals.context_of(request), **cause)

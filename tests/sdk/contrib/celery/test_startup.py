@@ -73,7 +73,7 @@ def down(site):
     ("settings", "status", "reason"),
     [
         ("CELERY_TASK_PROTOCOL = 1", 2, "orbit_celery.E011"),
-        ("ROOT_URLCONF = 'absent'", 1, "No module named 'absent'"),
+        pytest.param(GEVENT + "ROOT_URLCONF = 'absent'", 1, "No module named 'absent'\ngevent has", id="crash"),
         ("INSTALLED_APPS.remove('orbit_sdk.contrib.celery')", 1, "in INSTALLED_APPS"),
     ],
 )

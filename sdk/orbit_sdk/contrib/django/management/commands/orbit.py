@@ -314,3 +314,7 @@ def command_errors() -> Iterator[None]:
     except OrbitError as error:
         message = f"{error}\n{patching_notice()}".rstrip()
         raise CommandError(message, returncode=2 if isinstance(error, ConfigError) else 1) from None
+    except Exception as error:
+        if (notice := patching_notice()) and notice not in getattr(error, "__notes__", ()):
+            error.add_note(notice)
+        raise

@@ -1,5 +1,6 @@
 """Gives queues the limits that the project declares. A pause is not a limit, so it stays."""
 
+import logging
 from collections.abc import Callable, Mapping
 
 from orbit_sdk.client.blocking import OrbitClient
@@ -8,6 +9,8 @@ from orbit_sdk.errors import AlreadyExists, OrbitError, PermissionDenied, Revisi
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.queues import Queue, StartRate
 from orbit_sdk.models.rates import rate_text
+
+_log = logging.getLogger("orbit_sdk.tasks")
 
 
 def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
@@ -29,7 +32,8 @@ def report_unlisted_limits(client: OrbitClient, declared: Mapping[str, Limits], 
     """Name the limits that stay although the project does not declare them. An operator may have set them."""
     try:
         unlisted = [queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX) if queue.name not in declared]
-    except OrbitError:  # A worker can start without queues:read, and it reports an unreachable server itself.
+    except OrbitError as error:  # A worker can start without queues:read, and it reports an unreachable server itself.
+        _log.info("The limits of queues that are not in QUEUE_LIMITS cannot be read: %s", error)
         return
     for queue in unlisted:
         if kept := [f"{name} {_text(limit)}" for name in LIMIT_NAMES if (limit := getattr(queue, name)) is not None]:

@@ -3,10 +3,12 @@
 from collections import Counter
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
+from django.utils import timezone
 
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+from orbit_sdk.contrib.django.outbox import cancels
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
@@ -55,8 +57,9 @@ def test_each_task_is_canceled_once_with_its_reason_and_after_its_signals(node):
     write("unsent")
     keys = ["looks-unsent", "pruned", "sent", "signaled", "unsent"]
     with transaction.atomic():
+        cancel("looks-unsent", "pruned", "sent", "unsent")
         control("signaled").signal("go", None)
-        cancel(*keys, *keys)
+        cancel(*keys)
 
     node.send()
 
@@ -103,3 +106,17 @@ def test_cancels_and_the_unique_calls_behind_them_take_few_requests(has_route, r
     assert Counter(task.state for task in orbit.list_tasks()) == {"UNKNOWN": 1, "CANCELED": 39, "READY": 29}
     assert [refusal[2] for refusal in control(SENT[0]).refusals()] == ["FAILED_PRECONDITION"]
     assert outbox.reference_of(SENT[0]) in caplog.text
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="reads PostgreSQL's counters")
+def test_entries_are_found_without_a_scan_of_the_outbox():
+    OutboxEntry.objects.bulk_create(outbox.new_entry(f"k{n}", "{}", 0, "", timezone.now()) for n in range(1000))
+    scanned = "SELECT pg_stat_get_xact_tuples_returned('orbit_outbox_outboxentry'::regclass)"
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute(scanned)
+        before = cursor.fetchone()
+
+        assert len(cancels.find_entries([outbox.reference_of(f"k{n}") for n in range(990, 1010)])) == 10
+
+        cursor.execute(scanned)
+        assert cursor.fetchone() == before

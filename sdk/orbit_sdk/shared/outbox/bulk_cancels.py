@@ -6,6 +6,7 @@ It handles the usual cases. Whatever it leaves, for any reason, is delivered one
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from . import statements
@@ -32,7 +33,7 @@ class BulkCancels(ABC):
         self._destination = destination
 
     def send(self, references: Sequence[str]) -> Result:
-        """Deliver the commands of those tasks that have only cancels."""
+        """Deliver the cancels that precede the first signal, because several references can name one unique task."""
         cancels = self._cancels(references) if len(references) > 1 else []
         sent, refused = [], {}
         for command, refusal in self._outcomes(cancels):
@@ -54,7 +55,8 @@ class BulkCancels(ABC):
         rows = self._database.execute(statement, self._destination, *references)
         pending = sorted(Command._make(row[1:]) for row in rows if row[0])
         signaled = {command.reference for command in pending if command.action != "CANCEL"}
-        return [command for command in pending if command.reference not in signaled]
+        first = set(takewhile(lambda reference: reference not in signaled, references))
+        return [command for command in pending if command.reference in first]
 
     def _outcomes(self, cancels: Sequence[Command]) -> Iterator[tuple[Command, str | None]]:
         sent_as = self._task_ids({command.entry_id for command in cancels if command.entry_id})

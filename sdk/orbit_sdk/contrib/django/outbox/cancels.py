@@ -29,7 +29,8 @@ def find_entries(references: Collection[str]) -> dict[str, Entry]:
     select = f"SELECT SUBSTR(key_digest, 1, 32), id, state, destination, task_id FROM {ENTRY_TABLE} WHERE "
     values: list[Any]
     if connection.vendor == "postgresql":
-        one = f"{select} key_digest ~>=~ prefix AND key_digest ~<~ (prefix || 'g') LIMIT 1"
+        # Without the order, the planner can expect a scan of the table to find the entry soon.
+        one = f"{select}key_digest ~>=~ prefix AND key_digest ~<~ (prefix || 'g') ORDER BY key_digest USING ~<~ LIMIT 1"
         statement, values = f"SELECT e.* FROM unnest(%s::text[]) prefix, LATERAL ({one}) e", [list(references)]
     elif connection.vendor == "sqlite":
         statement = " UNION ALL ".join([f"{select} key_digest >= %s AND key_digest < %s"] * len(references))

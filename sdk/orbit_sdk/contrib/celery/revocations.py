@@ -11,6 +11,7 @@ from celery import Celery, states
 from celery.backends.base import DisabledBackend
 from django.db import connections, transaction
 from django.db.models import Min
+from django.utils import timezone
 from kombu.utils import json as kombu_json
 
 from orbit_sdk.contrib.celery import bulk, deliveries, inspection, statements
@@ -18,7 +19,7 @@ from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, State
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.models import OutboxState
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.shared.outbox.commands import CANCELS_MAX
@@ -135,6 +136,12 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))
         cancels.store({target: found.get(target) for target in part}, reason, destination_of(orbit_backend().alias))
+
+
+def is_relay_behind() -> bool:
+    """Whether more commands are due than the relay delivers in one round."""
+    own = OutboxCommand.objects.using(entries.database()).filter(destination=destination_of(orbit_backend().alias))
+    return own.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())[CANCELS_MAX:].exists()
 
 
 def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:

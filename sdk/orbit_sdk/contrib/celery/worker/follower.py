@@ -41,6 +41,7 @@ URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two such rounds, so that a large backlog costs little
 BATCH_SECONDS = 300.0  # after which a batch that lost its process is settled one by one
+YIELD_SECONDS = 1.0  # between two rounds, while new tasks wait for the relay to deliver a mass cancel
 PRUNE_SECONDS = 3600.0
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
@@ -70,8 +71,11 @@ class Follower:
             is_behind = self._settle_due(stopping)
             is_behind |= bool(self._batches)
             events = self._read_events(wait_ms=None if is_behind else WAIT_MS)
+            must_yield = bool(self._batches) and revocations.is_relay_behind()
             if events < PAGE_LIMIT_MAX:  # Storing results is slow, so all canceled tasks leave their queues first.
                 self._settle_batch()
+            if must_yield:
+                return YIELD_SECONDS
             return 0.0 if is_behind else pause_after(events)
 
         def check_in_turn() -> float:

@@ -10,6 +10,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery import bulk, deliveries, internals
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery
+from orbit_sdk.contrib.celery.worker import slow_hooks
 from orbit_sdk.contrib.celery.worker.commits import call_hook
 from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.contrib.celery.worker.settling import Settlement
@@ -51,7 +52,8 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
             if _is_in_canvas(request := requests.pop(delivery.reference)):
                 Settlement(app, client, delivery).run_canceled(task_ids[delivery.reference], request)
             else:
-                _announce(request)
+                with slow_hooks.watching(request, delivery.reference):
+                    _announce(request)
 
     references = list(rows)
     with own_statements():

@@ -37,7 +37,7 @@ class OutboxControl:
 
     def cancel(self, reason: str | None) -> Task | None:
         is_autocommit = self._is_autocommit()
-        with transaction.atomic(using=self._alias, savepoint=False):
+        with transaction.atomic(using=self._alias):
             entries.begin_writing(self._alias)
             entry = self._entry_to_cancel()
             if not is_autocommit or (entry is not None and entry.state != OutboxState.SENT):

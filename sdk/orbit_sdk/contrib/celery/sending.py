@@ -161,8 +161,9 @@ def _level(app: Celery, priority: int | str) -> int:
 def _warn_about_aging() -> None:
     _log.warning(
         "Under the policy AGED, a priority level counts as only 30 seconds of waiting, so an urgent task stays behind "
-        'an older backlog. For a broker\'s order, set OPTIONS["POLICY"] in TASKS to "STRICT", and change the namespace '
-        "with `manage.py orbit_server orbit_namespace set-policy`."
+        'an older backlog. For a broker\'s order, set OPTIONS["POLICY"] in TASKS to "STRICT", stop all workers, and '
+        "run `manage.py orbit_server orbit_namespace set-policy django production STRICT`. If your application and "
+        "namespace have other names, use those."
     )
 
 

@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import Error as DatabaseError
@@ -20,6 +20,7 @@ from django.db.models.signals import post_save
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+from orbit_sdk.contrib.django.outbox import cancels
 from orbit_sdk.contrib.django.outbox.batches import KEYS_PER_QUERY
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.contrib.django.pooling import release_connections
@@ -102,11 +103,13 @@ class _Rows:
     @contextmanager
     def collecting(self) -> Iterator[None]:
         post_save.connect(self._note_command, OutboxCommand)
+        cancels.stored.connect(self._note_cancels, self._connection)
         try:
             with self._connection.execute_wrapper(self._note_entries):
                 yield
         finally:
             post_save.disconnect(self._note_command, OutboxCommand)
+            cancels.stored.disconnect(self._note_cancels, self._connection)
 
     def hold(self) -> None:
         """A debounced entry also leaves its burst, in which relays send or supersede entries that are not due."""
@@ -146,6 +149,10 @@ class _Rows:
         if connections[using] is self._connection:  # Other threads send the signal too.
             self._command_ids.append(instance.pk)
             self._destinations.add(instance.destination)
+
+    def _note_cancels(self, references: list[str], created_at: datetime, **signal_arguments: object) -> None:
+        for command in OutboxCommand.objects.using(self._alias).filter(reference__in=references, created_at=created_at):
+            self._note_command(command, self._alias)
 
     def _note_entries(self, execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
         """Most entries are inserted with plain SQL, which sends no signal and returns no IDs."""

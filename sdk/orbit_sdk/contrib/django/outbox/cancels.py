@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from django.db import connections
+from django.dispatch import Signal
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState
@@ -12,6 +13,9 @@ from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.shared.outbox.statements import by_index, id_list
 from orbit_sdk.shared.outbox.table import COMMAND_TABLE, ENTRY_TABLE
+
+# In place of `post_save`. Its sender is the connection, and it has the commands' `references` and `created_at`.
+stored = Signal()
 
 
 class Entry(NamedTuple):
@@ -47,8 +51,8 @@ def store(tasks: Mapping[str, Entry | None], reason: str | None, destination: st
     """`tasks` has the entry of each reference or task ID. `destination` is for those without one."""
     if not tasks:
         return
-    connection = connections[entries.database()]
-    now = connection.ops.adapt_datetimefield_value(timezone.now())
+    connection, created_at = connections[entries.database()], timezone.now()
+    now = connection.ops.adapt_datetimefield_value(created_at)
     # An entry that Orbit refused is canceled too, or an operator could send it again.
     unsent = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]
     rows = [(one, entry and entry.pk, entry.destination if entry else destination) for one, entry in tasks.items()]
@@ -67,5 +71,6 @@ def store(tasks: Mapping[str, Entry | None], reason: str | None, destination: st
             + ", ".join(["(%s, %s, %s, %s, %s, %s, 'CANCEL', 'PENDING', 0, '', '', '')"] * len(rows)),
             [value for row in rows for value in (*row, *common)],
         )
+    stored.send(connection, references=list(tasks), created_at=created_at)
     for relay in {row[2] for row in rows}:
         wake_relay_on_commit(connection.alias, relay)

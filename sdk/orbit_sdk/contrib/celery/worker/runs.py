@@ -55,7 +55,7 @@ class Run(Trace):
         return ending
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        """Nothing depends on STARTED or RETRY, so the task goes on if the backend cannot store them."""
+        """Nothing depends on STARTED or RETRY, so the task continues if the backend cannot store them."""
         connection = connections[entries.database()]
         try:
             with transaction.atomic(using=connection.alias) if connection.in_atomic_block else own_statements():

@@ -105,10 +105,13 @@ def test_the_keyboard_alone_reaches_an_action(world: World, log_in):
 def test_a_list_shows_the_present_but_not_while_rows_are_ticked(world: World, log_in):
     first = world.ready()
     page = log_in("operator")
-    page.clock.install()
+    # Time must not pass during a refresh, which would time out or delay the next one.
+    page.goto("about:blank")
+    page.clock.install(time="2030-01-01T00:00:00Z")
+    page.clock.pause_at("2030-01-02T00:00:00Z")
     page.goto(TASKS)
     second = world.ready()
-    page.clock.run_for(6_000)
+    page.clock.fast_forward(6_000)
     page.wait_for_selector(f"#result_list a[href*='{second.task_id}']")
     page.check(f"input.action-select[value='{first.task_id}']")
     asked: list[Any] = []
@@ -117,7 +120,7 @@ def test_a_list_shows_the_present_but_not_while_rows_are_ticked(world: World, lo
     assert asked == []
     third = world.ready()
     page.uncheck(f"input.action-select[value='{first.task_id}']")
-    page.clock.run_for(60_000)
+    page.clock.fast_forward(6_000)
     page.wait_for_selector(f"#result_list a[href*='{third.task_id}']")
     assert page.faults == []
 

@@ -100,7 +100,7 @@ def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
 
 def purge(queue: str) -> int:
     """Cancel the Celery tasks that wait in a queue, and return their number."""
-    waiting, due_by = deliveries.waiting().filter(queue=queue).order_by("pk"), math.inf
+    waiting, due_by = deliveries.waiting().filter(queue=queue).order_by("starts_at"), math.inf  # as workers take them
     if any(queue in node.queues for node in inspection.nodes()):  # Celery's worker would hold the scheduled ones.
         due_by = time.time()
         waiting = waiting.filter(starts_at__lte=due_by)

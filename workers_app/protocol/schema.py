@@ -382,6 +382,7 @@ def _task(attempt_description: str) -> Schema:
             "traceparent": STRING,
             "origin": STRING,
             "sensitive": described({"const": True}, "Keep the payload out of logs, errors and progress messages."),
+            "repeatable": described({"const": True}, "The retry mode is SAFE: a lost lease can start another attempt."),
         },
     )
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
-from tasks_app.states import Policy, TaskState
+from tasks_app.states import Policy, RetryMode, TaskState
 from workers_app.protocol.client_messages import Capability
 
 if TYPE_CHECKING:
@@ -131,6 +131,7 @@ def _task(
         traceparent=claimed.traceparent,
         origin=origin_of(task.task_id, task.origin),
         sensitive=True if task.is_sensitive else None,
+        repeatable=True if task.retry_mode == RetryMode.SAFE else None,
     )
     return _splice(members, "payload", claimed.payload)
 

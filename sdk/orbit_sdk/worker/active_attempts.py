@@ -41,7 +41,7 @@ class ActiveAttempts:
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
-        attempt.outlives_lease = handler.outlives_lease
+        attempt.outlives_lease = handler.outlives_lease and not context.task.repeatable
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
         self._runners.submit(attempt, handler, context, busy=self._protocol.slots.running)
 

@@ -61,6 +61,7 @@ class OfferedTask:
     origin: str | None = None  # identifies the work across replays, for the completion record of an atomic task
     traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
     sensitive: bool = False  # The payload must not appear in logs or errors.
+    repeatable: bool = False  # It was submitted with the retry mode SAFE. Servers before 1.8.0 do not say so.
 
     def __init__(self, members: Mapping[str, Any]) -> None:
         self.__dict__.update(members)

@@ -53,6 +53,7 @@ RUNS = {
     "sends-and-queries-after": f"plain.apply_async(countdown=3600); {AFTER}; Written.objects.count()",
     "terminated": FOREVER,
 }
+REPEATED = ("repeats", "was-late")
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +69,7 @@ def driver(tmp_path_factory, proxy):
         project = celery_project(tmp_path_factory.mktemp("outages"), stack, **texts)
         project.node["SETTINGS"] |= LEASE
         driver = crashing_project.Driver(project)
-        arguments = ("-m", "celery", "-A", "jobs", "worker", "-c", str(len(RUNS) + 2), "-f", "worker.log")
+        arguments = ("-m", "celery", "-A", "jobs", "worker", "-c", str(len(RUNS) + 3), "-f", "worker.log")
         worker = project.popen(*arguments, environ={"PROXY": str(proxy.port)})
         yield driver
         for gate in ("during", "after", "never"):
@@ -93,14 +94,18 @@ def test_tasks_that_cannot_run_again_outlive_their_leases(driver, proxy):
     for name, run in RUNS.items():
         driver.send(name, run=[run])
     driver.send("repeats", "late.s()", run=[FOREVER])
-    eventually(lambda: all(driver.visits(name, "held") for name in (*RUNS, "repeats")), SECONDS)
-    repeating = driver("deliveries_of('repeats').get().pid")
+    driver("setattr(plain, 'acks_late', True)")  # only for the sender, as before a deploy that removes it
+    driver.send("was-late", run=[FOREVER])
+    driver("setattr(plain, 'acks_late', False)")
+    eventually(lambda: all(driver.visits(name, "held") for name in (*RUNS, *REPEATED)), SECONDS)
+    repeating = [driver(f"deliveries_of({name!r}).get().pid") for name in REPEATED]
     driver.send("limited", "plain.s().set(time_limit=10)", run=[FOREVER])
     eventually(lambda: driver.visits("limited", "held"), SECONDS)
 
     proxy.refuse()
     proxy.cut()
-    eventually(lambda: log().count("lost its lease") > len(RUNS) and not command_of(repeating), SECONDS, describe=log)
+    eventually(lambda: log().count("lost its lease") >= len(RUNS) + len(REPEATED), SECONDS, describe=log)
+    eventually(lambda: not any(map(command_of, repeating)), SECONDS, describe=log)
     [(last_lease_us,)] = driver.project.rows("SELECT MAX(lease_until) FROM orbit_task")
     eventually(lambda: time.time() > last_lease_us / 1e6, SECONDS)  # A worker's estimate is earlier.
     (folder / "during").touch()
@@ -118,7 +123,8 @@ def test_tasks_that_cannot_run_again_outlive_their_leases(driver, proxy):
     for name in RUNS.keys() - {*failures, "terminated"}:
         expected = ("again", 2, 1) if "retries" in name else ("value", 1, 1)
         assert (driver.result(f"{name}-next"), driver.visits(name), driver.times_sent(f"{name}-next")) == expected
-    assert (driver.result("repeats-next"), driver.visits("repeats")) == ("value", 2)
+    for name in REPEATED:
+        assert (driver.result(f"{name}-next"), driver.visits(name)) == ("value", 2)
     query = "SELECT state, COUNT(*) FROM orbit_task WHERE state <> 'SUCCEEDED' GROUP BY state"
     others = {"FAILED": len(failures), "CANCELED": 1, "SCHEDULED": 1}
     eventually(lambda: dict(driver.project.rows(query)) == others, SECONDS, describe=lambda: driver.project.rows(query))

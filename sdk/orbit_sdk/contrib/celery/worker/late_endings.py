@@ -27,15 +27,20 @@ OUTAGE_SECONDS_MAX = 900.0  # for which an ending waits for the database
 PROBE_SECONDS = 1.0
 
 
-def outlives_lease(task: Task) -> bool:
+def is_plain(task: Task) -> bool:
     """Whether nothing would repeat or reconcile the task, so that stopping it would only destroy its work."""
     options = submission_options(task)
     is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
     return not (is_safe or options.atomic or options.reconcile)
 
 
+def outlives_lease(task: Task, ctx: Context) -> bool:
+    """Orbit repeats a call by the options that it was sent with, which a deploy may have changed since."""
+    return is_plain(task) and not ctx.task.repeatable
+
+
 def should_stop(task: Task, ctx: Context) -> bool:
-    return ctx.cancelled and not (ctx.cancel_reason == "LEASE_LOST" and outlives_lease(task))
+    return ctx.cancelled and not (ctx.cancel_reason == "LEASE_LOST" and outlives_lease(task, ctx))
 
 
 def wait_out_outage(ended_at: float) -> bool:

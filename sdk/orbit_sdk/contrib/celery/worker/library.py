@@ -75,7 +75,7 @@ class CeleryTasks:
                 load=partial(load_in_child, name),
                 reconcile=reconciler_for(task, options),
             )
-            if late_endings.outlives_lease(task):
+            if late_endings.is_plain(task):
                 handlers.let_outlive_lease(name, VERSION, partial(late_endings.record_kill, task))
 
     def set_up_supervisor(self) -> None:

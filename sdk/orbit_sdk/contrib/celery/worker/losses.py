@@ -8,7 +8,7 @@ from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import submission_options
-from orbit_sdk.contrib.celery.worker.late_endings import outlives_lease
+from orbit_sdk.contrib.celery.worker.late_endings import is_plain
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.states import RetryMode
@@ -32,8 +32,8 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
         if was_running:
             _requeue(ctx)
         return report_of_exception(postponed(ctx, message), asked_to_stop=False, with_traceback=False)
-    is_plain = outlives_lease(app.tasks[ctx.task.handler])
-    if loss is Loss.DIED and is_plain and fails_plain_tasks and ctx.cancel_reason != "LEASE_LOST":
+    fails = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
+    if loss is Loss.DIED and fails and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)
 

@@ -125,7 +125,7 @@ class Run(Trace):
         for pause in COMMIT_PAUSES:
             if pause:
                 time.sleep(pause)
-                if late_endings.outlives_lease(self._request.task):
+                if late_endings.outlives_lease(self._request.task, self._ctx):
                     late_endings.wait_out_outage(ended_at)
             try:
                 if commit.write():

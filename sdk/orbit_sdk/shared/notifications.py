@@ -1,0 +1,102 @@
+"""Sends and receives PostgreSQL's notifications on a session, which is a connection of psycopg 2 or 3.
+
+A notification is only a hint to poll early. Everything here raises the driver's errors, and sets no time limit.
+Channels and payloads are Orbit's own text, without quotes or backslashes.
+"""
+
+import math
+import time
+from collections import deque
+from typing import Any
+
+LONE_SECONDS = 0.015  # the sender's silence after a notification
+STREAM_SECONDS = 0.2  # likewise, while its commits follow each other more closely than that
+PAYLOADS_MAX = 1024  # Of more unread notifications, the newest are kept.
+_IDLE = 0  # libpq's status outside a transaction
+# PostgreSQL keeps notifications until every listener has taken them, so it must drop one that has stopped reading.
+_DROP_IF_FROZEN = "SELECT set_config('tcp_user_timeout', '60s', false) WHERE current_setting('tcp_user_timeout') = '0'"
+
+
+def is_idle(session: Any) -> bool:
+    """Whether the session is open, and a statement would be a transaction of its own."""
+    return bool(session and not session.closed and session.autocommit and session.info.transaction_status == _IDLE)
+
+
+def notify(session: Any, channel: str, payload: str = "") -> None:
+    """The session must be idle: in a transaction that writes, NOTIFY makes commits wait for each other's flush."""
+    with session.cursor() as cursor:
+        cursor.execute(f"NOTIFY \"{channel}\", '{payload}'")
+
+
+def subscribe(session: Any, channel: str) -> "Subscription | None":
+    """Listen until the idle session is closed. Return None behind a pooler, whose other clients would inherit that."""
+    with session.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        if cursor.fetchone()[0] != session.info.backend_pid:  # A pooler announces a process ID that it has made up.
+            return None
+        cursor.execute(_DROP_IF_FROZEN)
+        cursor.execute(f'LISTEN "{channel}"')
+    return Subscription(session)
+
+
+class Subscription:
+    """The notifications of a session, which its thread can still use for statements.
+
+    Call `receive` before waiting for `fileno` to become readable, because statements also read from the socket.
+    """
+
+    def __init__(self, session: Any) -> None:
+        self.received_at = -math.inf  # the monotonic time at which the newest notification was read
+        self._session = session
+        self._payloads: deque[str] = deque(maxlen=PAYLOADS_MAX)
+        self._is_psycopg3 = hasattr(session, "add_notify_handler")
+        if self._is_psycopg3:
+            session.add_notify_handler(self.append)
+        else:
+            session.notifies = self
+
+    def fileno(self) -> int:
+        return int(self._session.fileno())
+
+    def receive(self) -> list[str]:
+        """Return the payloads since the last call, without waiting."""
+        if self._is_psycopg3:
+            self._session.pgconn.consume_input()
+            while notification := self._session.pgconn.notifies():
+                self._add(notification.extra.decode(errors="replace"))
+        else:
+            self._session.poll()
+        payloads = list(self._payloads)
+        self._payloads.clear()
+        return payloads
+
+    def append(self, notification: Any) -> None:
+        """The driver calls this."""
+        self._add(notification.payload)
+
+    def _add(self, payload: str) -> None:
+        self._payloads.append(payload)
+        self.received_at = time.monotonic()
+
+
+class Throttle:
+    """Bounds a sender's rate without a timer: the receiver polls during each silence, and once after it.
+
+    It has no lock, which a fork could inherit. A race between threads costs one more notification.
+    """
+
+    def __init__(self) -> None:
+        self._silent_until = self._skipped_at = -math.inf
+
+    def admit(self) -> float | None:
+        """Call this after a commit. Return None to skip its notification, or else the seconds of silence after it."""
+        now = time.monotonic()
+        if now < self._silent_until:
+            self._skipped_at = now
+            return None
+        seconds = STREAM_SECONDS if now - self._skipped_at < LONE_SECONDS else LONE_SECONDS
+        self._silent_until = now + seconds
+        return seconds
+
+    def pause(self, seconds: float) -> None:
+        self._silent_until = time.monotonic() + seconds

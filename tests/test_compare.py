@@ -2,11 +2,14 @@
 
 import socket
 import sys
+from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from bench.compare import project_measurement, publishing, report, rounds, servers, snapshot_measurement
+from bench.compare import network, project_measurement, publishing, report, rounds, servers, snapshot_measurement
+from bench.compare.deployment import Deployment
 from bench.compare.processes import cpu_seconds, find_child, own_cpu_seconds, running
 from bench.compare.programs.work import ACCOUNTS, RECORD
 from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances, verify_no_repeats
@@ -136,8 +139,9 @@ def test_celery_on_orbit_and_on_redis_run_the_same_workloads_except_for_the_flee
     assert on_redis > {"sustained-mariadb", "sustained-postgres"}
 
 
-def test_the_celery_worker_runs_in_one_environment_on_both_brokers():
-    turns = rounds.turns(list(SYSTEMS.values()), [WORKLOADS["celery-worker"]])
+@pytest.mark.parametrize("name", ["celery-worker", "celery-idle"])
+def test_the_celery_worker_runs_in_one_environment_on_both_brokers(name):
+    turns = rounds.turns(list(SYSTEMS.values()), [WORKLOADS[name]])
 
     needs = {system.name: (workload.environment_of(system), workload.servers_of(system)) for system, workload in turns}
 
@@ -155,6 +159,21 @@ def test_the_celery_worker_is_compared_with_redis_and_its_cpu_time_is_split_by_p
     assert "| Statements for a task without a query, in a burst | 14.0 | 0.0 |" in text
     assert "| The first ten tasks together |  |  |  | 70.0 |  |  |" in text
     assert "| The first ten tasks together |  |  |  |  |  | 10.0 |" in text
+
+
+def test_idle_costs_are_published_with_ratios_to_their_peers():
+    page = "".join(f"<!-- make compare: {name} -->\n<!-- end -->\n" for name in ("light", "celery-idle"))
+    measured = [
+        Result(1, "orbit-django", "light-postgres", {"idle_total_cpu_ms": [30]}),
+        Result(1, "dj_queue", "light-postgres", {"idle_total_cpu_ms": [50]}),
+        Result(1, "orbit-celery", "celery-idle", {"total_cpu_ms": [100], "connections": [20]}),
+        Result(1, "celery", "celery-idle", {"total_cpu_ms": [25], "connections": [0]}),
+    ]
+
+    updated = publishing.published(page, Results("abc1234", "2 cores", 1, measured=measured))
+
+    assert "| Orbit Django | 30 (0.60×) |" in updated
+    assert "| Celery on Orbit | 100 (4.00×) | 20 |" in updated
 
 
 def test_a_round_runs_each_system_on_the_engines_that_it_supports():
@@ -296,6 +315,23 @@ def test_the_proxy_holds_a_commit_without_holding_other_requests(tmp_path):
         assert from_reader.recv(100) == b"\x03SELECT 1"
         with pytest.raises(BlockingIOError):
             from_writer.recv(100, socket.MSG_DONTWAIT)
+
+
+def test_producers_and_workers_have_their_own_ports_only_while_on_separate_machines(tmp_path, monkeypatch):
+    def running_on_port(command, log, environ, **options):
+        return nullcontext(Mock(port=int(environ["COMPARE_PORT"])))
+
+    monkeypatch.setattr("bench.compare.deployment.running", running_on_port)
+    (tmp_path / "empty").touch()
+    environ = dict.fromkeys(["COMPARE_RECORDS", "COMPARE_DUE_TIMES"], str(tmp_path / "empty"))
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        database = SimpleNamespace(port=server.getsockname()[1])
+        project = Deployment(SYSTEMS["orbit-django"].setup, database, sys.executable, environ, tmp_path / "log")
+
+        with network.on_separate_machines(project), project.worker("work") as worker:
+            assert len({worker.port, project.producers[0].port, database.port}) == 3
+        with project.worker("work") as worker:
+            assert worker.port == project.producers[0].port == database.port
 
 
 class SimulatedBacklogs:

@@ -17,6 +17,7 @@ from bench.compare import publishing, report, rounds
 from bench.compare.celery_measurement import CeleryMeasurement
 from bench.compare.copies_measurement import CopiesMeasurement
 from bench.compare.fleet_measurement import FleetMeasurement
+from bench.compare.idle_celery_measurement import IdleCeleryMeasurement
 from bench.compare.measurement import Measurement
 from bench.compare.project_measurement import ProjectMeasurement
 from bench.compare.results import Results
@@ -172,6 +173,8 @@ def _measurement(testbed: Testbed, system: System, workload: Workload, options: 
         return CopiesMeasurement(*common)
     if workload.kind == "celery":
         return CeleryMeasurement(*common)
+    if workload.kind == "celery-idle":
+        return IdleCeleryMeasurement(*common)
     return ProjectMeasurement(*common) if workload.engine else Measurement(*common)
 
 

@@ -33,13 +33,20 @@ class Deployment:
         self.starts, self.due_times = Path(self.environ["COMPARE_RECORDS"]), Path(self.environ["COMPARE_DUE_TIMES"])
         self._producers: list[Program] = []
         self._producer_stack = ExitStack()
+        self._producer_environ = self._worker_environ = self.environ
+
+    def use_ports(self, producer_port: int, worker_port: int) -> None:
+        """Set the ports on which the producers and later workers reach the database."""
+        self.stop_producers()
+        self._producer_environ = {**self.environ, "COMPARE_PORT": str(producer_port)}
+        self._worker_environ = {**self.environ, "COMPARE_PORT": str(worker_port)}
 
     @property
     def producers(self) -> list[Program]:
         """The producers outlive a measurement, unless it fails."""
         command = [str(self.python), "-m", f"{PROGRAMS}.client", f"{PROGRAMS}.producer"]
         while len(self._producers) < PRODUCERS:
-            producer = running(command, self.log, self.environ, piped=True)
+            producer = running(command, self.log, self._producer_environ, piped=True)
             self._producers.append(self._producer_stack.enter_context(producer))
         return self._producers
 
@@ -70,7 +77,7 @@ class Deployment:
         """Run a worker that has finished a few tasks, so that its imports are done and its connections open."""
         command = [str(self.python), *self.setup.worker.format(slots=SLOTS).split()]
         stop_signal = signal.SIGTERM if self.setup.is_orbit else signal.SIGKILL
-        with running(command, self.log, self.environ, stop_signal=stop_signal, stop_seconds=60) as worker:
+        with running(command, self.log, self._worker_environ, stop_signal=stop_signal, stop_seconds=60) as worker:
             try:
                 if self.setup.app == CELERY_APP:
                     start_children(worker, self.producers[0], SLOTS)

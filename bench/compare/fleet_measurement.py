@@ -17,11 +17,12 @@ from bench.compare.processes import Program, cpu_seconds, machine_idle_seconds, 
 from bench.compare.records import MeasurementFailed
 from bench.compare.systems import CELERY_APP, PROGRAMS
 from bench.compare.warming import start_children
+from bench.compare.workloads import COMMIT_MS, ROUND_TRIP_MS
 from tests.support.ports import free_port
 from tools.node import bootstrap_command
 from tools.steps import run_program
 
-ROUND_TRIP_MS, COMMIT_MS, TASK_MS = 1, 2, 100  # at real speed
+TASK_MS = 100  # at real speed
 RAMP_SECONDS, WINDOW_SECONDS = 2.5, 12.0
 SPARE_SECONDS = 3.0  # The backlog must outlast the window, even after the workers have prefetched from it.
 RELAY_RATE_MAX = 300  # entries per second; it only sizes the outbox's backlog

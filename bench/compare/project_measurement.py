@@ -11,6 +11,7 @@ from bench.compare import records
 from bench.compare.databases import ServerDatabase
 from bench.compare.deployment import PRODUCERS, Deployment
 from bench.compare.measurement import Figures, Measurement
+from bench.compare.network import on_separate_machines
 from bench.compare.processes import Program, cpu_seconds, find_child, memory_mib
 from bench.compare.usage import Usage, timed
 from bench.compare.workloads import LIGHT_RATES
@@ -24,6 +25,7 @@ LIGHT_SECONDS = 15.0
 AFTERMATH_SECONDS = 1.0  # Work that follows a result, such as updating an outbox, is part of the cost.
 BACK_OFF_SECONDS = 15.0
 IDLE_SECONDS = 10.0
+WINDOW_SECONDS = 15.0  # Orbit observes its queues once in this time.
 CPU_SAMPLES = 3
 
 
@@ -75,8 +77,8 @@ class ProjectMeasurement(Measurement):
     def _light(self) -> Figures:
         """Each load runs twice, because counting statements costs CPU time."""
         project, figures = self._project, Figures()
-        rest = partial(time.sleep, IDLE_SECONDS * self.scale)
-        with project.worker(self._task) as worker:
+        rest = partial(time.sleep, WINDOW_SECONDS * self.scale)
+        with on_separate_machines(project), project.worker(self._task) as worker:
             time.sleep(BACK_OFF_SECONDS)
             idle_cpu, idle_database = self._cpu_usage(worker, rest), self._database.usage_during(rest)
             for rate in LIGHT_RATES:

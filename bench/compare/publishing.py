@@ -39,8 +39,15 @@ class Part:
 
 PARTS = {
     "sustained": Part(("sustained-postgres", "sustained-mariadb"), report.sustained_tables),
-    "light": Part(("light-postgres",), lambda results: [report.light_table(results, "postgres", LIGHT_RATES[0])]),
+    "light": Part(
+        ("light-postgres",),
+        lambda results: [
+            report.light_table(results, "postgres", LIGHT_RATES[0]),
+            report.table(results, report.idle_columns("postgres"), "One copy on PostgreSQL"),
+        ],
+    ),
     "celery-worker": Part(("celery-worker",), lambda results: [report.celery_table(results)]),
+    "celery-idle": Part(("celery-idle",), lambda results: [report.idle_celery_table(results)]),
     "cost": Part(("cost-postgres", "cost-mariadb"), lambda results: [report.cost_table(results)]),
     "copies": Part(("copies",), lambda results: [report.copies_table(results, ORBIT)], [ORBIT]),
     "fleet": Part(FLEET_ROWS, lambda results: [report.fleet_table(results, FLEET_ROWS)]),

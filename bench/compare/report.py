@@ -7,11 +7,15 @@ from typing import Any
 from bench.compare.results import Results
 from bench.compare.systems import ENGINES, SYSTEMS
 from bench.compare.workloads import (
+    CELERY_KINDS,
+    COMMIT_MS,
     COPIES,
     COPIES_RATE,
     FLEETS,
+    IDLE_QUEUES,
     LIGHT_RATES,
     PACED_RATE,
+    ROUND_TRIP_MS,
     SLOWDOWN,
     SNAPSHOT_RATE,
     WORKLOADS,
@@ -54,6 +58,11 @@ ENQUEUEING = (
 SCENARIOS = (
     Column("100 ms tasks/s, 100 slots", "100slots"),
     Column("20 ms tasks/s, distant database", "delay"),
+)
+IDLE_CELERY = (
+    Column("CPU per second, ms", "celery-idle", "total_cpu_ms"),
+    Column("Connections to PostgreSQL", "celery-idle", "connections"),
+    Column("Memory (PSS), MiB", "celery-idle", "memory_mib"),
 )
 COSTS = (  # title, figure, decimals
     ("CPU per empty task, ms", "total_cpu_ms", 1),
@@ -145,11 +154,18 @@ def light_columns(engine: str, rate: int) -> list[Column]:
     ]
 
 
-def idle_and_backlog_columns(engine: str) -> list[Column]:
+def idle_columns(engine: str) -> list[Column]:
     workload = f"light-{engine}"
     return [
         Column("Statements per second when idle", workload, "idle_statements"),
         Column("CPU per second when idle, ms", workload, "idle_total_cpu_ms"),
+    ]
+
+
+def idle_and_backlog_columns(engine: str) -> list[Column]:
+    workload = f"light-{engine}"
+    return [
+        *idle_columns(engine),
         Column("Statements per task in a backlog", workload, "drain_statements", decimals=1),
         Column("Writing commits per task in a backlog", workload, "drain_writing_commits", decimals=2),
     ]
@@ -166,6 +182,12 @@ def markdown(results: Results) -> str:
         [celery_table(results), *(celery_cpu_table(results, system) for system in _celery_systems(results))],
     )
     parts += _section(
+        "Idle Celery workers",
+        "Each worker serves one queue of the large project. CPU time includes PostgreSQL and Redis. "
+        "Ratios are to Celery on Redis.",
+        [idle_celery_table(results)],
+    )
+    parts += _section(
         "Sustained load",
         f"Rates count stored results. Ratios are to the best of the other queues in each column. {CELERY_TUNING}",
         sustained_tables(results),
@@ -174,6 +196,7 @@ def markdown(results: Results) -> str:
         parts.append("pgqueuer stores no results. Its rate counts the successes in its log table.")
     parts += _section(
         "Light load",
+        f"Tasks come from another machine. A round trip takes {ROUND_TRIP_MS} ms, and a commit {COMMIT_MS} ms. "
         "These figures are from one round. Costs per task are above idle, and include the task's own two statements "
         f"and one commit. Ratios are to {BASELINE}.",
         [light_table(results, engine, rate) for engine in ENGINES for rate in LIGHT_RATES]
@@ -247,6 +270,10 @@ def sustained_tables(results: Results) -> list[str]:
 
 def light_table(results: Results, engine: str, rate: int) -> str:
     return table(results, light_columns(engine, rate), f"{rate} tasks/s on {ENGINES[engine]}")
+
+
+def idle_celery_table(results: Results) -> str:
+    return table(results, IDLE_CELERY, f"{len(IDLE_QUEUES)} idle workers")
 
 
 def copies_table(results: Results, system: str) -> str:
@@ -409,7 +436,7 @@ def _figure(value: float | None, decimals: int, baseline: float | None = None) -
 
 
 def _baseline(column: Column, medians: dict[str, float]) -> str:
-    if WORKLOADS[column.workload].kind == "celery":
+    if WORKLOADS[column.workload].kind in CELERY_KINDS:
         return "celery"
     peers = sorted((system for system in medians if not SYSTEMS[system].is_orbit), key=lambda system: medians[system])
     if WORKLOADS[column.workload].kind != "sustained" or not peers:

@@ -7,10 +7,9 @@ from functools import partial
 from bench.compare.databases import PostgreSQL
 from bench.compare.measurement import Figures
 from bench.compare.processes import Program, cpu_seconds
-from bench.compare.project_measurement import AFTERMATH_SECONDS, BACK_OFF_SECONDS, ProjectMeasurement
+from bench.compare.project_measurement import AFTERMATH_SECONDS, BACK_OFF_SECONDS, WINDOW_SECONDS, ProjectMeasurement
 from bench.compare.usage import Usage, timed
 
-WINDOW_SECONDS = 15.0  # Orbit observes its queues once in this time.
 WARMING_TASKS = 200
 
 

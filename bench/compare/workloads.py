@@ -11,6 +11,9 @@ PACED_RATE = 30  # tasks per second, in `celery-worker`
 COPIES = 4
 COPIES_RATE, SNAPSHOT_RATE = 10, 5  # tasks per second
 COST_KINDS = ("light", "cost", "copies", "snapshot")
+CELERY_KINDS = ("celery", "celery-idle")
+IDLE_QUEUES = ("celery", "mail", "search", "reports", "backups")
+ROUND_TRIP_MS, COMMIT_MS = 1, 2  # of a database across a network
 SLOWDOWN = 10
 WITH_PEER = ("orbit-django", "dj_queue")
 
@@ -32,7 +35,18 @@ class Fleet:
 class Workload:
     name: str
     kind: Literal[
-        "backlog", "latency", "bulk", "single", "sustained", "light", "cost", "celery", "copies", "snapshot", "fleet"
+        "backlog",
+        "latency",
+        "bulk",
+        "single",
+        "sustained",
+        "light",
+        "cost",
+        "celery",
+        "celery-idle",
+        "copies",
+        "snapshot",
+        "fleet",
     ]
     tasks: int  # for "latency", the smallest number of samples; for "light", its backlog; "sustained" ignores it
     task_ms: int = 0
@@ -59,14 +73,14 @@ class Workload:
         return [self.server_of(system), *broker]
 
     def environment_of(self, system: System) -> str:
-        if self.kind == "celery":
+        if self.kind in CELERY_KINDS:
             return "large"
         return "project" if self.engine else system.environment
 
     def applies_to(self, system: System) -> bool:
         if self.kind == "fleet":
             return system.name in self.fleet.systems
-        if self.kind == "celery":
+        if self.kind in CELERY_KINDS:
             return system.name in ("orbit-celery", "celery")
         if self.kind in COST_KINDS:
             return system.name in WITH_PEER
@@ -125,6 +139,7 @@ _ALL = (
     Workload("copies", "copies", 2000, engine="postgres"),
     Workload("snapshot", "snapshot", 2000, engine="postgres"),
     Workload("celery-worker", "celery", 300, task_ms=20, engine="postgres"),
+    Workload("celery-idle", "celery-idle", 10, task_ms=20, slots=2, engine="postgres"),
     *FLEETS,
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

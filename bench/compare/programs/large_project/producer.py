@@ -1,10 +1,11 @@
-"""Enqueues the large project's tasks, one `delay()` at a time."""
+"""Enqueues the large project's tasks, one at a time."""
 
 import time
 from importlib import import_module
 
 import django
 from django.core.management import call_command
+from django.db import connections
 
 django.setup()
 tasks = import_module("bench.compare.programs.large_project.tasks")
@@ -14,8 +15,13 @@ def migrate() -> None:
     call_command("migrate", verbosity=0)
 
 
-def enqueue(task: str, first: int, count: int, interval_seconds: float) -> None:
+def enqueue(task: str, first: int, count: int, interval_seconds: float, queue: str | None) -> None:
+    options = {"queue": queue} if queue else {}
     began = time.monotonic()
     for index in range(count):
         time.sleep(max(0.0, began + index * interval_seconds - time.monotonic()))
-        getattr(tasks, task).delay(first + index)
+        getattr(tasks, task).apply_async((first + index,), **options)
+
+
+def disconnect() -> None:
+    connections.close_all()

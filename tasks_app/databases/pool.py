@@ -17,6 +17,10 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from tasks_app.shares import may_take
 
 POOL_SETTING: Final = "ORBIT_POOL"  # the pool's key in an entry of DATABASES
+LISTENER_KEY: Final = "listener"  # Its loan lasts, so other threads must not wait for it.
+SHRINK_SECONDS: Final = 5.0  # between two calls of `shrink`
+OVERLAPS_MAX: Final = 25  # in that time; the periodic jobs of an idle server cause fewer
+TURN_SECONDS_MAX: Final = 0.1  # A shrunken pool grows rather than make a thread wait longer.
 
 
 class PoolTimeout(OperationalError):
@@ -62,6 +66,8 @@ class ConnectionPool:
         self._waiting: list[Loan] = []  # the oldest first
         self._held: Counter[Hashable] = Counter()  # without the reserve
         self._reserve: Loan | None = None
+        self._is_shrunken = False
+        self._overlaps = 0  # requests since the last `shrink` that found a connection in use
 
     @property
     def waiting(self) -> int:
@@ -72,7 +78,11 @@ class ConnectionPool:
         loan = Loan(borrower.key, may_use_reserve or borrower.may_use_reserve)
         with self._lock:
             self._waiting.append(loan)
-            self._lend()
+            self._count_overlaps(1 if self._is_in_use() else 0)
+            waits_for_turn = self._is_shrunken
+        if waits_for_turn and not loan.granted.wait(min(seconds, TURN_SECONDS_MAX)):
+            with self._lock:
+                self._count_overlaps(OVERLAPS_MAX + 1)
         if not loan.granted.wait(seconds):
             with self._lock:
                 if not loan.granted.is_set():
@@ -96,17 +106,43 @@ class ConnectionPool:
                     del self._held[loan.key]
             self._lend()
 
+    def shrink(self) -> None:
+        """Keeps only one connection if threads have seldom needed two at once since the last call.
+
+        Threads then take turns on it, so that periodic jobs that happen to coincide do not reopen the others.
+        """
+        with self._lock:
+            if not self._waiting:  # A thread that already waits would not make the pool grow again.
+                self._is_shrunken = self._overlaps <= OVERLAPS_MAX
+            self._overlaps = 0
+            kept = 0 if self._is_in_use() else 1
+            while self._is_shrunken and len(self._idle) > kept:
+                self._idle.pop(0).close()
+
     def close_idle(self) -> None:
         with self._lock:
             while self._idle:
                 self._idle.pop().close()
 
+    def _is_in_use(self) -> bool:
+        return bool(self._held.keys() - {LISTENER_KEY}) or self._reserve is not None
+
+    def _may_lend(self) -> bool:
+        return not (self._is_shrunken and self._is_in_use())
+
+    def _count_overlaps(self, count: int) -> None:
+        """Also lends what has become available."""
+        self._overlaps += count
+        if self._overlaps > OVERLAPS_MAX:
+            self._is_shrunken = False
+        self._lend()
+
     def _lend(self) -> None:
-        if self._reserve is None:
+        if self._reserve is None and self._may_lend():
             self._reserve = next((loan for loan in self._waiting if loan.may_use_reserve), None)
             if self._reserve is not None:
                 self._grant(self._reserve)
-        while self._waiting:
+        while self._waiting and self._may_lend():
             loan = min(self._waiting, key=lambda loan: self._held[loan.key])
             if not may_take(self._held[loan.key], self.size - 1 - self._held.total()):
                 return

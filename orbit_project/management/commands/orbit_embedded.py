@@ -60,7 +60,7 @@ from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.maintenance import catch_up
 from orbit_project.serving.roles import ROLES, compose
 from tasks_app.databases.login_watch import lasting_refusal, watch_login
-from tasks_app.databases.pool import pooling
+from tasks_app.databases.pool import SHRINK_SECONDS, pooling
 from tasks_app.domain import audit
 from tasks_app.domain.recovery.detection import has_lost
 from tasks_app.domain.tenants.project_credentials import objections_to_project, renewal, set_up_project
@@ -71,9 +71,11 @@ from tasks_app.management.arguments import as_command_errors
 from tasks_app.management.credential_files import refresh_policy
 from tasks_app.models import Application
 from tasks_app.observability.database_messages import safe_message
+from tasks_app.runtime.periodic import Loop
 from tasks_app.shared.driver_errors import refuses_login
 
 POLL_SECONDS = 0.2
+EXIT_POLL_SECONDS = 5.0  # where the system reports the parent's exit
 HEARTBEAT_SECONDS = 1.0
 DRAIN_SECONDS = 5.0  # The parent's worker has already drained, so this is only for the requests of other processes.
 EXIT_SECONDS = 10.0
@@ -115,7 +117,9 @@ class Command(BaseCommand):
             self.stderr.write(f"the node does not export traces: {error}")
         listener = socket.socket(fileno=setup["listener"])
         node = compose(ROLES, is_multiprocess=False)
-        with pooling(settings.ORBIT.database_connections or EMBEDDED_DATABASE_CONNECTIONS):
+        with pooling(settings.ORBIT.database_connections or EMBEDDED_DATABASE_CONNECTIONS) as pool:
+            assert pool is not None
+            Loop("connections", SHRINK_SECONDS, pool.shrink).start()
             node.run(listener, drain_seconds=DRAIN_SECONDS, on_ready=parent.report_ready)
 
 
@@ -252,9 +256,11 @@ class Parent:
 
     def watch(self) -> None:
         # The socket alone is not enough: a process that the parent has forked may keep it open.
+        exits = _exit_descriptors(self._pid)
+        seconds = EXIT_POLL_SECONDS if exits else POLL_SECONDS
         with suppress(ConnectionError):  # The parent died before it had read every line.
             while os.getppid() == self._pid:
-                if select.select([self._channel], [], [], POLL_SECONDS)[0]:
+                if self._channel.fileno() in select.select([self._channel.fileno(), *exits], [], [], seconds)[0]:
                     if not self._channel.recv(1):
                         break
                     self._admitted.set()
@@ -266,6 +272,14 @@ class Parent:
             time.sleep(DRAIN_SECONDS + EXIT_SECONDS)
         with self.uninterrupted:
             os._exit(0)
+
+
+def _exit_descriptors(pid: int) -> list[int]:
+    """A descriptor that becomes readable when the process exits. Only Linux has one, and a sandbox may refuse it."""
+    try:
+        return [os.pidfd_open(pid)]
+    except (AttributeError, OSError):
+        return []
 
 
 class UninterruptedMigrate(Migrate):

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from django.db import DatabaseError, Error, OperationalError, connection, connections, transaction
 
-from tasks_app.databases.pool import PoolTimeout, borrow_for, pooling, using_reserve
+from tasks_app.databases.pool import LISTENER_KEY, OVERLAPS_MAX, PoolTimeout, borrow_for, pooling, using_reserve
 from tasks_app.databases.transactions import (
     CommitOutcomeUnknown,
     is_database_unavailable,
@@ -267,3 +267,50 @@ def test_closing_in_run_transaction_frees_its_place(pool):
         run_transaction(run)
 
     assert len(names()) == 1
+
+
+def two_connections():
+    with connection.borrowed():
+        return {connection.connection, in_thread(driver_connection)}
+
+
+def turn_after_this_thread(pool):
+    """The connections of this thread and of another one that has had to wait for it."""
+    with ThreadPoolExecutor(1) as other:
+        with connection.borrowed():
+            own, next_one = connection.connection, other.submit(driver_connection)
+            eventually(lambda: pool.waiting)
+        return {own, next_one.result()}
+
+
+def test_a_quiet_pool_keeps_one_connection_but_opens_another_beside_a_slow_statement(pool):
+    before = two_connections()
+
+    pool.shrink()
+    grown = two_connections()
+    pool.shrink()
+
+    assert (len(grown), len(grown & before)) == (2, 1)
+    assert two_connections() == grown
+
+
+def test_threads_take_turns_in_a_shrunken_pool_until_they_often_coincide(pool, monkeypatch):
+    monkeypatch.setattr("tasks_app.databases.pool.TURN_SECONDS_MAX", 3600)
+    first = driver_connection()
+    pool.shrink()
+
+    for _ in range(OVERLAPS_MAX):
+        assert turn_after_this_thread(pool) == {first}
+
+    grown = two_connections()
+    pool.shrink()
+    assert len(grown) == 2
+    assert two_connections() == grown
+
+
+def test_the_listener_does_not_count_as_the_one_connection_of_a_shrunken_pool(pool):
+    with taken(pool, LISTENER_KEY):
+        first = driver_connection()
+        pool.shrink()
+
+        assert driver_connection() is first

@@ -17,7 +17,7 @@ from lifecycle_app.limits import OWNER_SILENCE_SECONDS_MAX
 from lifecycle_app.models import OperationIntent, RecoveryRun
 from lifecycle_app.states import IntentState
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Node
@@ -29,6 +29,8 @@ _PAGE = 200
 def sweep(owner: Owner) -> Counter[str]:
     """Recovers every orphan, and counts them as "released" and "unknown"."""
     recovered: Counter[str] = Counter()
+    if not _has_open_intents():
+        return recovered
     rows, last = OperationIntent.objects.filter(state__in=_OPEN).order_by("pk"), ""
     while page := list(rows.filter(pk__gt=last)[:_PAGE]):
         for intent in page:
@@ -37,6 +39,13 @@ def sweep(owner: Owner) -> Counter[str]:
         last = page[-1].pk
     telemetry.intents_recovered(unknown=recovered["unknown"], released=recovered["released"])
     return recovered
+
+
+def _has_open_intents() -> bool:
+    """Most installations never have one, and building the sweep's query costs more than running it."""
+    with reading() as tx:
+        sql = "SELECT 1 FROM orbit_operation_intent WHERE state IN (%s, %s) LIMIT 1"
+        return bool(tx.rows(sql, [state.value for state in _OPEN]))
 
 
 def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:

@@ -1,7 +1,7 @@
 """Tracks the storage nodes that are connected to this process, and delivers commands to them.
 
-There is one gateway per process, for both TCP and WebSocket. A thread polls twice a second for commands that any
-process committed, and immediately after a commit in this process.
+There is one gateway per process, for both TCP and WebSocket. From the first connection on, a thread polls twice a
+second for commands that any process committed, and immediately after a commit in this process.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class NodeGateway:
         self._identified: dict[str, tuple[Connected, NodeConnection]] = {}  # by storage node
         self._buffered: dict[NodeConnection, int] = {}  # bytes of incomplete frames
         self._held_bytes = 0
-        self._has_admitted = False  # Until then, the database lists no connection for this process.
+        self._delivery_needed = threading.Event()  # Until then, the database lists no connection for this process.
         self._stopping = threading.Event()
 
     def open(self) -> None:
@@ -65,6 +65,7 @@ class NodeGateway:
         """Ends delivery and every connection."""
         NodeGateway.current = None
         self._stopping.set()
+        self._delivery_needed.set()
         wakeups.DELIVER.set()
         for connection in self.identified().values():
             connection.close(CloseReason.RESTART, "the node is restarting")
@@ -91,7 +92,7 @@ class NodeGateway:
                 if anonymous is not None:
                     anonymous.close(CloseReason.TRY_LATER, "closed to make room for a newer connection")
             self._open[connection] = None
-            self._has_admitted = True
+            self._delivery_needed.set()
             return True
 
     def _by_namespace(self) -> dict[str, list[NodeConnection]]:
@@ -152,6 +153,7 @@ class NodeGateway:
     # -- Delivery
 
     def _deliver_until_stopped(self) -> None:
+        self._delivery_needed.wait()
         checked_at = 0.0
         while not self._stopping.is_set():
             # Each scan covers all connections, and each new connection triggers one. Under overload, only poll.
@@ -162,7 +164,7 @@ class NodeGateway:
             try:
                 with watchdog.watched():
                     close_old_connections()
-                    if self._has_admitted and time.monotonic() - checked_at >= CHECK_SECONDS:
+                    if time.monotonic() - checked_at >= CHECK_SECONDS:
                         checked_at = time.monotonic()
                         self._close_invalid()
                     self.deliver_once()

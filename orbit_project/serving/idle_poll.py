@@ -3,30 +3,49 @@
 A loop still finds and checks its own rows. The queries here may therefore report too much, but never too little.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from itertools import count
+from math import ceil
 from typing import Final
 
 from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.alerts.sending import next_alert_sql
 from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.runtime.periodic import Loop
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
+_ALWAYS_POLLED: Final = ("resource keys",)  # Tasks wait for the permits that it frees.
+
+
+class IdlePoll:
+    """Asks about each loop once in the loop's own interval, because the database must plan every subquery."""
+
+    def __init__(self, loops: Sequence[Loop]) -> None:
+        self._periods = {
+            loop: 1 if loop.name in _ALWAYS_POLLED else ceil(loop.seconds / POLL_SECONDS) for loop in loops
+        }
+        self._steps = count()
+
+    def step(self) -> None:
+        number = next(self._steps)
+        poll([loop for loop, period in self._periods.items() if number % period == 0])
 
 
 def poll(loops: Sequence[Loop]) -> None:
     """Tells each loop whether it is idle. After an error none is, so that one locked table does not stop them all."""
     idle: set[str] = set()
     try:
-        idle = idle_loops()
+        idle = idle_loops({loop.name for loop in loops})
     finally:
         for loop in loops:
             loop.set_idle(loop.name in idle)
 
 
-def idle_loops() -> set[str]:
+def idle_loops(among: Collection[str] | None = None) -> set[str]:
     """Returns the names of the loops that have nothing to do."""
     with reading() as tx:
-        names, selects = zip(*_due_times(tx), strict=True)
+        asked = [(name, select) for name, select in _due_times(tx) if among is None or name in among]
+        names, selects = zip(*asked, strict=True)
         ((now_us, *times),) = tx.rows(f"SELECT {tx.now_sql}, " + ", ".join(f"({select})" for select in selects))
     due = {name for name, due_at in zip(names, times, strict=True) if due_at is not None and due_at <= now_us}
     return set(names) - due
@@ -45,6 +64,7 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
         ("erasure", _earliest("orbit_erasure", "due_at")),
         ("bulk operations", _earliest("orbit_bulk_operation", "run_at")),
         ("observation", "SELECT COALESCE(MIN(due_at), 0) FROM orbit_observation"),
+        ("alerts", next_alert_sql(tx)),
     ]
 
 

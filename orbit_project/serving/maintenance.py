@@ -55,7 +55,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),
         Loop("retention", 120.0, Retention().step, load=load),
     ]
-    return [*jobs, Loop("idle poll", idle_poll.POLL_SECONDS, lambda: idle_poll.poll(jobs), load=load)]
+    return [*jobs, Loop("idle poll", idle_poll.POLL_SECONDS, idle_poll.IdlePoll(jobs).step, load=load)]
 
 
 def counting(load: Load = UNLOADED) -> Loop:

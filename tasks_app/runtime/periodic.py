@@ -22,7 +22,8 @@ _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1
 # Under heavy overload, a loop with a backlog pauses after each batch, but briefly enough not to delay work that becomes
 # due for other tenants.
 OVERLOAD_PAUSE_RATIO, OVERLOAD_PAUSE_SECONDS_MAX = 5, 0.3
-IDLE_SECONDS_MAX = 1.5  # `set_idle` must be repeated, so that a caller that hangs does not stop the loop.
+# `set_idle` must be repeated within the longer of these, so that a caller that hangs does not stop the loop.
+IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX = 1.5, 3
 
 
 class Loop:
@@ -59,8 +60,9 @@ class Loop:
         self._thread.start()
 
     def set_idle(self, is_idle: bool) -> None:
-        """An idle loop skips its runs unless it is woken. When it has work again, it catches up at once."""
-        self._idle_until = time.monotonic() + IDLE_SECONDS_MAX if is_idle else 0.0
+        """An idle loop sleeps unless it is woken. When it has work again, it catches up at once."""
+        seconds = max(IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX * self.seconds)
+        self._idle_until = time.monotonic() + seconds if is_idle else 0.0
         if self._has_skipped and not is_idle:
             self._wake.set()
 
@@ -82,7 +84,10 @@ class Loop:
         failures = 0
         may_skip = False  # The first run may set something up, and the run after a failure logs the recovery.
         while True:
-            is_woken = self._wake.wait(min(_pause(self.seconds, failures), threading.TIMEOUT_MAX))
+            pause = _pause(self.seconds, failures)
+            if self._has_skipped:
+                pause = max(pause, self._idle_until - time.monotonic())
+            is_woken = self._wake.wait(min(pause, threading.TIMEOUT_MAX))
             if is_woken:
                 self._wake.clear()
             if self._stopping.is_set():

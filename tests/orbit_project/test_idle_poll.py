@@ -1,5 +1,7 @@
 """One statement tells which maintenance loops have work."""
 
+from collections import Counter
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -14,6 +16,7 @@ from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.domain.tasks.sweeps.selection import BatchSelector
 from tasks_app.domain.upkeep.observation import observe_if_due
 from tasks_app.models import BulkOperation, FairnessKey, Observation, Plan, ResourceKey
+from tasks_app.states import TaskState
 from tests.support.domain.plans import definition
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, statements, work_of
 from tests.support.domain.table_statistics import analyze_tables
@@ -69,6 +72,7 @@ def bulk_operation(tenant):
         ("webhooks", lambda tenant: make_webhook(tenant, "https://shop.example/hook")),  # nothing is sent to it
         ("erasure", lambda tenant: f.cancel(tenant, f.submit(tenant, sensitive=True))),
         ("bulk operations", bulk_operation),
+        ("alerts", lambda tenant: f.in_state(tenant, TaskState.UNKNOWN)),
         ("observation", lambda tenant: Observation.objects.update(due_at=f.now())),
         ("observation", lambda tenant: Observation.objects.all().delete()),
     ],
@@ -84,7 +88,7 @@ def test_one_statement_covers_all_frequent_loops(tenant):
     with statements() as sent:
         idle = idle_loops()
     assert len(sent) <= 1
-    assert idle >= {loop.name for loop in loops() if loop.seconds < 5} - {"idle poll"}
+    assert idle >= {loop.name for loop in loops() if loop.seconds <= 5} - {"idle poll", "observation"}
 
 
 def test_a_sweep_still_wakes_the_workers_after_another_node_took_the_task(tenant):
@@ -110,3 +114,19 @@ def test_no_loop_is_idle_while_the_poll_fails(monkeypatch):
     with pytest.raises(OperationalError):
         idle_poll.poll([loop])
     loop.set_idle.assert_called_once_with(False)
+
+
+def test_alerts_are_never_idle_with_a_destination(tenant, settings):
+    settings.ORBIT = replace(settings.ORBIT, alert_emails=("operators@shop.example",))
+    assert "alerts" not in idle_loops()
+
+
+def test_ten_seconds_of_polls_ask_about_each_loop_at_its_own_pace(tenant):
+    poll = idle_poll.IdlePoll(loops())
+    with statements() as sent:
+        for _ in range(20):
+            poll.step()
+    reads = Counter(word for sql, _ in sent for word in sql.replace(")", " ").split() if word.startswith("orbit_"))
+    assert min(reads["orbit_task"], reads["orbit_plan"], reads["orbit_resource_key"]) >= len(sent) == 20
+    assert (reads["orbit_webhook"], reads["orbit_bulk_operation"], reads["orbit_observation"]) == (10, 5, 2)
+    assert reads.total() <= 135

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError
@@ -189,4 +190,16 @@ def test_an_idle_loop_runs_again_if_its_poll_hangs(run, work: Work, monkeypatch)
     loop = Loop("l", 0.001, work)
     loop.set_idle(True)
     run(loop)
+    eventually(lambda: work.calls > 2)
+
+
+def test_an_idle_loop_sleeps_through_its_intervals_until_it_has_work(run, work: Work, monkeypatch) -> None:
+    monkeypatch.setattr(periodic, "IDLE_SECONDS_MAX", 3600)
+    wake, busy = Mock(wraps=threading.Event()), Work()
+    loop = Loop("idle", 0.001, work, wake=wake)
+    loop.set_idle(True)
+    run(loop, Loop("busy", 0.001, busy))
+    eventually(lambda: work.calls and busy.calls > 20)
+    assert wake.wait.call_count <= 3
+    loop.set_idle(False)
     eventually(lambda: work.calls > 2)

@@ -20,6 +20,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
@@ -33,6 +34,7 @@ LATE_SECONDS: Final = 0.01
 VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
 LATE_WINDOW_CHECKS: Final = 5  # an occasional stall is not an overload
 AVERAGE_SECONDS: Final = 2.5
+REST_SECONDS_MAX: Final = 2.5  # between two checks while no work arrives
 RETENTION_CHECKS: Final = 200  # counted in checks, not seconds, so that a node remembers its callers after a freeze
 
 # Shares are processor time in pool threads. The event loop spends about as much again on the same work.
@@ -104,6 +106,7 @@ class Throttle:
         self.share = math.inf
         self._accounts: dict[tuple[Hashable, Use], _Account] = {}
         self._checks_on_time = LATE_WINDOW_CHECKS
+        self._work_arrived = asyncio.Event()
 
     def admit(
         self, caller: str, kind: Kind, work: Work, *, is_tenant: bool, body_bytes: int = 0
@@ -112,6 +115,7 @@ class Throttle:
 
         Raises PoolSaturated if the caller already has too many requests or handshakes waiting.
         """
+        self._work_arrived.set()
         name = caller, Use.RUNNING_TASKS if kind is Kind.CLAIM else Use.REQUESTS
         account = self._accounts.get(name) or self._accounts.setdefault(name, _Account(caller, is_tenant))
         now = time.monotonic()
@@ -153,12 +157,25 @@ class Throttle:
         """Measures the event loop's delay periodically. Throttling stops when this is cancelled."""
         try:
             while True:
+                self._work_arrived.clear()
                 began = time.monotonic()
                 await asyncio.sleep(CHECK_SECONDS)
                 self.adjust_share(time.monotonic() - began, queued=api_pool.stats().waiting)
+                is_calm = self.share == math.inf and self._checks_on_time >= LATE_WINDOW_CHECKS
+                if is_calm and not self._work_arrived.is_set():
+                    await self._rest()
         finally:
             self.share = math.inf
             self._publish()
+
+    async def _rest(self) -> None:
+        """Waits for new work, without which there is nothing to throttle. Usage keeps decaying."""
+        began = time.monotonic()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REST_SECONDS_MAX):
+                await self._work_arrived.wait()
+        seconds = min(time.monotonic() - began, REST_SECONDS_MAX)
+        self._update_usage(decay=math.exp(-seconds / AVERAGE_SECONDS), checks=int(seconds / CHECK_SECONDS))
 
     def adjust_share(self, seconds: float, *, queued: int = 0) -> None:
         """Accounts for the `seconds` since the last check and sets the share. `queued` requests wait for a thread."""
@@ -186,13 +203,13 @@ class Throttle:
         self.load.throttled = frozenset(account.caller for account in accounts if not account.is_within(self.share))
         self.load.flooding = frozenset(account.caller for account in accounts if account.flooding_checks)
 
-    def _update_usage(self, *, decay: float) -> None:
+    def _update_usage(self, *, decay: float, checks: int = 1) -> None:
         for name, account in list(self._accounts.items()):
             account.seconds *= decay
             account.admitted *= decay
             account.done *= decay
-            account.idle_checks += 1
-            account.flooding_checks = max(0, account.flooding_checks - 1)
+            account.idle_checks += checks
+            account.flooding_checks = max(0, account.flooding_checks - checks)
             account.is_reported &= self.share < math.inf
             if account.idle_checks > RETENTION_CHECKS and account.timer is None:
                 del self._accounts[name]

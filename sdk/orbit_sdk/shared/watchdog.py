@@ -27,7 +27,7 @@ class Request:
 
 
 class Watchdog:
-    """Checks its requests every `seconds`. `report` receives the number of those that a check has cut."""
+    """Checks its requests every `seconds` and when one is due. `report` receives the number that a check has cut."""
 
     def __init__(self, thread_name: str, seconds: float, report: Callable[[int], None] | None = None) -> None:
         self._thread_name, self._seconds, self._report = thread_name, seconds, report
@@ -55,10 +55,13 @@ class Watchdog:
             self._requests.discard(request)
 
     def _run(self) -> None:
+        pause = self._seconds
         while True:
-            time.sleep(self._seconds)
+            time.sleep(pause)
             with self._lock:
-                due = [one for one in self._requests.copy() if one.due_at <= time.monotonic() and not one.was_cut]
+                now, requests = time.monotonic(), self._requests.copy()
+                due = [one for one in requests if one.due_at <= now and not one.was_cut]
+                pause = min([self._seconds, *(one.due_at - now for one in requests if one.due_at > now)])
                 for request in due:
                     _cut_if_silent(request)
             if self._report is not None and (count := sum(request.was_cut for request in due)):

@@ -34,4 +34,4 @@ def _warn(count: int) -> None:
     logger.warning("the database did not respond in time", extra={"connections": count})
 
 
-_watchdog: Final = Watchdog("orbit-database-watchdog", seconds=0.25, report=_warn)
+_watchdog: Final = Watchdog("orbit-database-watchdog", seconds=2.0, report=_warn)

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from django.db.models import OuterRef, Subquery
 
 from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.alerts import channels, destinations, problems
 from tasks_app.domain.alerts.channels import Channel
 from tasks_app.domain.alerts.destinations import NotSent, Send
@@ -47,6 +48,17 @@ class Alerts:
             except NotSent as error:
                 extra = {"destination": destination, "reason": str(error)}
                 logger.error("alert could not be sent and will be retried", extra=extra)
+
+
+def next_alert_sql(tx: Tx) -> str:
+    """A query that gives 0 if a step may have something to log or send, and otherwise NULL."""
+    if destinations.configured():
+        return "SELECT 0"
+    incident = (
+        f"SELECT 0 FROM orbit_task t{tx.dialect.force_index('task_needing_attention')}"
+        " WHERE t.namespace_id = n.namespace_id AND t.attention = 'UNKNOWN' ORDER BY t.task_id LIMIT 1"
+    )
+    return f"SELECT MIN(({incident})) FROM orbit_namespace n"
 
 
 def _log_incidents(namespace_id: str) -> None:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from websockets.sync.client import connect
@@ -151,6 +152,22 @@ async def test_work_that_was_taken_back_is_never_done(throttle: Throttle) -> Non
     flood(throttle, last.set, 1)
     await last.wait()
     assert done == []
+
+
+@pytest.mark.parametrize(("late_seconds", "rests"), [(math.inf, True), (-1, False)])
+async def test_checks_wait_for_new_work_unless_the_loop_is_late(throttle: Throttle, monkeypatch, late_seconds, rests):
+    for name, value in {"CHECK_SECONDS": 1e-9, "REST_SECONDS_MAX": 3600, "LATE_SECONDS": late_seconds}.items():
+        monkeypatch.setattr(f"{Throttle.__module__}.{name}", value)
+    pool = Mock(**{"stats.return_value.waiting": 0})  # Each check reads it once.
+    running = asyncio.create_task(throttle.run(pool))
+    checks = []
+    for _ in range(2):
+        for _ in range(20):
+            await asyncio.sleep(0.001)
+        checks.append(pool.stats.call_count)
+        throttle.admit_claim("quiet", lambda: None)
+    running.cancel()
+    assert checks == [1, 2] if rests else checks[0] > 2
 
 
 def test_every_tenant_is_served_during_a_flood_that_delays_the_event_loop(start_node: StartNode) -> None:

@@ -20,7 +20,7 @@ def task_row(**columns: Any) -> Any:
         "task_id": "2" * 32, "queue_id": QUEUE, "attempt_id": "3" * 32, "fencing_token": 1, "handler_ref": 1,
         "state": TaskState.RESERVED, "priority": 0, "attempts": 0, "available_at": NOW_US, "lease_until": NOW_US,
         "deadline_at": None, "attempt_timeout_ms": None, "attempt_timeout_at": None, "parent_task_id": None,
-        "fairness_key": None, "started_at": None, "origin": None, "is_sensitive": None,
+        "fairness_key": None, "started_at": None, "origin": None, "is_sensitive": None, "retry_mode": None,
     }  # fmt: skip
     return SimpleNamespace(**usual | columns)
 

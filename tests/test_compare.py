@@ -379,15 +379,22 @@ def test_a_run_knows_which_rounds_it_lacks():
     assert results.missing_rounds("dj_queue", WORKLOADS["cost-mariadb"]) == {1}
 
 
-def test_the_table_has_medians_and_ratios_of_what_was_measured():
+def test_the_table_has_medians_of_the_figures_and_of_each_rounds_ratio():
     results = results_with({"orbit-worker": [100, 450, 440], "dj_queue": [400, 390, 900]})
 
     assert report.table(results, report.EXECUTION).splitlines() == [
         "| System | 20 ms tasks/s |",
         "| --- | ---: |",
-        "| Orbit Worker | 440 (1.10×) |",
+        "| Orbit Worker | 440 (0.49×) |",
         "| dj_queue | 400 |",
     ]
+
+
+def test_a_ratio_leaves_out_a_round_that_the_peer_lacks():
+    results = results_with({"orbit-worker": [900, 100], "dj_queue": [1000, 200]})
+    results.measured.pop(2)
+
+    assert "| Orbit Worker | 500 (0.50×) |" in report.table(results, report.EXECUTION)
 
 
 def test_stored_results_report_what_was_skipped_and_what_failed(tmp_path):

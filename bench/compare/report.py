@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from bench.compare.results import Results
+from bench.compare.results import Results, Series
 from bench.compare.systems import ENGINES, SYSTEMS
 from bench.compare.workloads import (
     CELERY_KINDS,
@@ -319,10 +319,11 @@ def stage_table(
     """Return a table with a row for each figure, a column for each stage, and ratios to the first stage."""
     rows = []
     for title, figure, decimals in costs:
-        first, *later = (results.median(system, workload, f"{stage}_{figure}") for stage in stages)
-        if first is not None:
+        first, *later = ((system, workload, f"{stage}_{figure}") for stage in stages)
+        if results.samples(*first):
             baseline = None if figure.endswith("_percent") else first
-            rows.append([title, _figure(first, decimals), *(_figure(value, decimals, baseline) for value in later)])
+            cells = [_figure(results, series, decimals, baseline) for series in later]
+            rows.append([title, _figure(results, first, decimals), *cells])
     heading = [[SYSTEMS[system].title, *stages.values()], ["---"] + ["---:"] * len(stages)]
     return _joined(heading + rows) if rows else ""
 
@@ -388,8 +389,8 @@ def _fleet_row(results: Results, system: str, workload: str, copies: int) -> lis
     is_comparable = system != BASELINE and not (fleet.is_relayed or fleet.is_separate)
     row = [fleet.title, SYSTEMS["orbit-worker" if fleet.is_separate else system].title, str(copies)]
     for _, figure, decimals, has_ratio in FLEET_FIGURES:
-        baseline = results.median(BASELINE, compared, f"{figure}_{copies}") if has_ratio and is_comparable else None
-        row.append(_figure(results.median(system, workload, f"{figure}_{copies}"), decimals, baseline))
+        baseline = (BASELINE, compared, f"{figure}_{copies}") if has_ratio and is_comparable else None
+        row.append(_figure(results, (system, workload, f"{figure}_{copies}"), decimals, baseline))
     return row
 
 
@@ -423,16 +424,18 @@ def _joined(rows: Sequence[Sequence[str]]) -> str:
 
 
 def _cell(results: Results, column: Column, system: str) -> str:
-    medians = _medians(results, column)
-    baseline = _baseline(column, medians)
-    return _figure(medians.get(system), column.decimals, None if system == baseline else medians.get(baseline))
+    peer = _baseline(column, _medians(results, column))
+    baseline = None if system == peer else (peer, column.workload, column.figure)
+    return _figure(results, (system, column.workload, column.figure), column.decimals, baseline)
 
 
-def _figure(value: float | None, decimals: int, baseline: float | None = None) -> str:
+def _figure(results: Results, series: Series, decimals: int, baseline: Series | None = None) -> str:
+    value = results.median(*series)
     if value is None:
         return ""
     text = f"{value:,.{decimals}f}"
-    return f"{text} ({value / baseline:.2f}×)" if baseline else text
+    ratio = results.ratio(series, baseline) if baseline else None
+    return text if ratio is None else f"{text} ({ratio:.2f}×)"
 
 
 def _baseline(column: Column, medians: dict[str, float]) -> str:

@@ -8,6 +8,8 @@ from typing import Self
 
 from bench.compare.workloads import Workload
 
+Series = tuple[str, str, str]  # a system, a workload and a figure
+
 
 @dataclass(frozen=True)
 class Result:
@@ -37,6 +39,16 @@ class Results:
     def median(self, system: str, workload: str, figure: str) -> float | None:
         samples = self.samples(system, workload, figure)
         return statistics.median(samples) if samples else None
+
+    def ratio(self, series: Series, baseline: Series) -> float | None:
+        """Return the median of the ratios within each round, because the machine's speed differs between rounds."""
+        values, baselines = self._by_round(*series), self._by_round(*baseline)
+        ratios = [value / baselines[number] for number, value in values.items() if baselines.get(number)]
+        return statistics.median(ratios) if ratios else None
+
+    def _by_round(self, system: str, workload: str, figure: str) -> dict[int, float]:
+        matching = (result for result in self.measured if (result.system, result.workload) == (system, workload))
+        return {row.round: statistics.median(row.figures[figure]) for row in matching if row.figures.get(figure)}
 
     def missing_rounds(self, system: str, workload: Workload) -> set[int]:
         taken = {row.round for row in self.measured if (row.system, row.workload) == (system, workload.name)}

@@ -34,6 +34,11 @@ CLOCK_SKEW_SECONDS = 1.0  # A renewal that is further in the future came from an
 NO_TABLE_SECONDS = 30.0  # between attempts, because the database logs each of them
 RECREATE_SECONDS = 600.0  # If a row vanishes, a dump may be loading, and a new row would collide with the dump's.
 FORGET_AFTER = timedelta(days=30)
+_NOW = {  # the same clocks as `Now()`
+    "postgresql": "STATEMENT_TIMESTAMP()",
+    "mysql": "CURRENT_TIMESTAMP(6)",
+    "sqlite": "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')",
+}
 
 
 class _Row(NamedTuple):
@@ -134,20 +139,32 @@ class Lease:
     def _read(self) -> None:
         if (job := self._name_job()) != self._job:
             self._job, self._create_at = job, -math.inf
-        found = self._rows.filter(job=job).values_list("holder", "renewed_at", "wanted_at", Now())
-        row = found.first()
+        row = self._select()
         if row is None and time.monotonic() >= self._create_at:
             if unused := list(self._rows.filter(renewed_at__lt=Now() - FORGET_AFTER).values_list("job", flat=True)):
                 self._rows.filter(job__in=unused).delete()
             with suppress(IntegrityError):  # Another process was first. `get_or_create` would open a transaction.
                 self._rows.create(job=job, renewed_at=Now())
-            row = found.first()
+            row = self._select()
         if row is None:
             self._row = _Row()
             return
         self._create_at = time.monotonic() + RECREATE_SECONDS
-        holder, renewed_at, wanted_at, now = row
-        self._row = _Row(holder, _age(renewed_at, now), _age(wanted_at, now))
+        self._row = row
+
+    def _select(self) -> _Row | None:
+        """Plain SQL, because standbys keep reading, and the ORM takes longer to build this than to run it."""
+        connection = connections[self._rows.db]
+        clock = _NOW.get(connection.vendor, "CURRENT_TIMESTAMP")
+        statement = f"SELECT holder, renewed_at, wanted_at, {clock} FROM {JobLease._meta.db_table} WHERE job = %s"
+        with connection.cursor() as cursor:
+            cursor.execute(statement, [self._job])
+            if not (rows := cursor.fetchall()):
+                return None
+        holder, renewed_at, wanted_at, now = rows[0]
+        if isinstance(now, str):
+            now = datetime.fromisoformat(now)
+        return _Row(holder or "", _age(renewed_at, now), _age(wanted_at, now))
 
     def _write(self) -> bool:
         """Return False if another process has changed the lease first."""

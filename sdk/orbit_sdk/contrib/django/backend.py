@@ -104,6 +104,7 @@ _OPTIONS = (
     "MIDDLEWARE",
     "LATE_RESULTS",
     "NODE",
+    "NOTIFY",
     "LOGIN_KEY",
     "SCHEDULE_SOURCE",
     "CELERY_APP",
@@ -180,8 +181,9 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             yield checks.Warning(f"TASKS[{self.alias!r}]: {name} has no effect outside OPTIONS.", id="orbit_sdk.W019")
         if self._policy_name() not in list(Policy):
             yield self._error(f"POLICY must be AGED or STRICT, not {self.options['POLICY']!r}")
-        if type(self.options.get("LATE_RESULTS", True)) is not bool:
-            yield self._error(f"LATE_RESULTS must be True or False, not {self.options['LATE_RESULTS']!r}")
+        for name in ("LATE_RESULTS", "NOTIFY"):
+            if type(self.options.get(name, True)) is not bool:
+                yield self._error(f"{name} must be True or False, not {self.options[name]!r}")
         try:
             self.submit_seconds()
         except ConfigError as error:

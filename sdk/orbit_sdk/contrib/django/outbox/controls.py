@@ -124,4 +124,5 @@ class OutboxControl:
                 self._commands.filter(pk=command.pk).delete()
                 raise
             _log.info("A relay will deliver %s, because this process cannot: %s", command, error)
+            wake_relay_on_commit(self._alias, command.destination)
             return None

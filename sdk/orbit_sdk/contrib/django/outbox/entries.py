@@ -12,7 +12,7 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.defining.priorities import possible_levels
-from orbit_sdk.contrib.django.destinations import alias_in, destination_of, main_policy
+from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of, main_policy
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.comparison import different_members
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
@@ -325,14 +325,16 @@ def retry(entry: OutboxEntry) -> bool:
     Use this after you fix the cause, for example by creating a queue or granting a permission.
     """
     # The entry's own database: another one may have an entry with the same number.
-    return retry_all(OutboxEntry.objects.using(entry._state.db).filter(pk=entry.pk)) == 1
+    return retry_all(OutboxEntry.objects.using(entry._state.db).filter(pk=entry.pk), entry.destination) == 1
 
 
-def retry_all(entries: QuerySet[OutboxEntry]) -> int:
+def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
     refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
-    return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
+    if count := refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now):
+        wake_relay_on_commit(refused.db, destination)
+    return count
 
 
 def encode_request(task: SubmitTask) -> str:

@@ -1,23 +1,80 @@
-"""Wakes a relay on the same machine when a transaction that wrote to the outbox has committed."""
+"""Wakes a relay when a transaction that wrote to the outbox has committed.
 
+A datagram reaches a relay on the same machine. On PostgreSQL, a notification also reaches one on another machine.
+"""
+
+import hashlib
+import logging
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from django.conf import settings
+from django.db import Error as DatabaseError
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.client import in_memory
 from orbit_sdk.internals.django import runs_commit_hooks
+from orbit_sdk.shared import notifications
 from orbit_sdk.shared.outbox.wakeups import IS_SUPPORTED, Listener, socket_address, wake_relay
+
+_log = logging.getLogger("orbit_sdk.outbox")
+STREAM = "stream"  # the payload that announces the longer silence
+REFUSED_SECONDS = 60.0  # between attempts if the database refuses NOTIFY, because it logs each of them
+
+_throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
+_to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()  # destinations
 
 
 def wake_relay_on_commit(using: str, destination: str) -> None:
-    """Wake the relay once the current transaction has committed, or now if there is none. Never waits or raises."""
+    """Wake the relay once the current transaction has committed, or now if there is none. Never raises."""
     in_memory.note_outbox_entry()
     connection = connections[using]
-    if not IS_SUPPORTED or not runs_commit_hooks(connection):
+    notifies = uses_notifications(connection)
+    if not (IS_SUPPORTED or notifies) or not runs_commit_hooks(connection):
         return
-    address = address_of(connection.settings_dict, destination)
-    connection.on_commit(lambda: wake_relay(address), robust=True)
+    if notifies:
+        _to_notify.setdefault(connection, set()).add(destination)
+    connection.on_commit(lambda: _wake(connection, destination), robust=True)
+
+
+def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
+    """Every write registers this, because a savepoint's rollback drops callbacks. Only the first one notifies."""
+    if IS_SUPPORTED:
+        wake_relay(address_of(connection.settings_dict, destination))
+    if destination in _to_notify.get(connection, ()) and notifications.is_idle(connection.connection):
+        _to_notify[connection].discard(destination)
+        _notify(connection, destination)
+
+
+def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
+    """Uses the driver directly, so that Django neither counts the statement nor connects for it."""
+    session, throttle = connection.connection, _throttles[connection.alias, destination]
+    if (silence := throttle.admit()) is None:
+        return
+    payload = STREAM if silence > notifications.LONE_SECONDS else ""
+    try:
+        with connection.wrap_database_errors:
+            notifications.notify(session, channel_of(destination), payload)
+    except DatabaseError as error:
+        _log.info("The relay cannot be notified, so it finds the entry at its next poll: %s", error)
+        if not session.closed:
+            throttle.pause(REFUSED_SECONDS)
+
+
+def uses_notifications(connection: BaseDatabaseWrapper) -> bool:
+    """Without TASKS, no relay listens. The backends share the outbox, so any of them can turn notifications off."""
+    backends = getattr(settings, "TASKS", None) if connection.vendor == "postgresql" else None
+    if not isinstance(backends, dict):
+        return False
+    options = [one.get("OPTIONS") or {} for one in backends.values() if isinstance(one, dict) and "BACKEND" in one]
+    return bool(options) and all(one.get("NOTIFY", True) for one in options)
+
+
+def channel_of(destination: str) -> str:
+    return f"orbit_outbox_{hashlib.sha256(destination.encode()).hexdigest()[:8]}"
 
 
 def address_of(database: Mapping[str, Any], destination: str) -> bytes:

@@ -41,6 +41,10 @@ _ENTRY_IS_DECIDED_OR_DUE = (
     f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND CASE e.state WHEN 'PENDING' THEN e.next_attempt_at > %s"
     " WHEN 'REFUSED' THEN e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED') END) IS NULL"
 )
+_ANY_DUE = " UNION ALL ".join(
+    f"(SELECT 1 {source} ORDER BY next_attempt_at LIMIT 1)"
+    for source in (f"FROM {_ENTRIES} WHERE {_PENDING_AND_DUE}", _COMMANDS, DUE_ERASURES)
+)
 
 BY_PRIORITY = ("-priority", "next_attempt_at", "id")
 BY_AGE = ("next_attempt_at", "id")
@@ -92,6 +96,12 @@ class OutboxTable(Table[DueEntry]):
         except ProgrammingError as error:  # An administrator can revoke access to the list of sessions.
             _log.warning("Old snapshots will slow the outbox, because they cannot be detected: %s", error)
             self._refresh_at = math.inf
+
+    def may_have_work_within(self, seconds: float) -> bool:
+        """Whether anything becomes due so soon. PostgreSQL plans this much faster than `find_work`."""
+        if self.bookmarks.has_old_snapshot:  # This would read the dead rows.
+            return True
+        return bool(self._rows(_ANY_DUE, [self._destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
         """The oldest due entries, in any order. This one statement is all that polling an idle outbox costs."""

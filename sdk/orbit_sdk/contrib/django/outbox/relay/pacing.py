@@ -14,7 +14,7 @@ SHARED_POLL_SECONDS = 0.05  # as prompt as the polls of seven copies together
 
 
 class Pacer:
-    """The pauses of one relay. None is longer than `interval`, the seconds between polls."""
+    """The pauses of one relay. `interval` is the usual time between polls, in seconds."""
 
     def __init__(
         self,
@@ -23,13 +23,16 @@ class Pacer:
         interval: float,
         is_saturated: Callable[[], bool],
         is_shared: Callable[[], bool] = lambda: False,
+        is_announced: Callable[[], bool] = lambda: False,
     ) -> None:
         self._wake_ups = wake_ups
         self._stopping = stopping
         self._interval = interval
         self._is_saturated = is_saturated
         self._is_shared = is_shared
+        self._is_announced = is_announced
         self._began_at = 0.0
+        self._follows_work = False  # Then an empty round is expected, and must not delay the next entry.
         self._was_woken = True  # whether a wake-up announced the current round
         self._was_idle = False  # whether the previous round achieved nothing
         self._has_unannounced_work = False  # whether an idle poll has ever found some, as from another machine
@@ -38,18 +41,19 @@ class Pacer:
         self._began_at = time.monotonic()
         self._was_woken |= self._wake_ups.clear()
 
-    def wait_for_work(self) -> None:
-        """Pause after a round that achieved nothing."""
-        was_woken_in_vain = self._was_woken
-        self._was_idle = True
-        self._was_woken = self._wake_ups.wait(self._poll_seconds(), self._stopping)
+    def wait_for_work(self, quiet_seconds: float = 0.0) -> None:
+        """Pause after a round that achieved nothing. For `quiet_seconds`, only new rows can become due."""
+        was_woken_in_vain = self._was_woken and not self._follows_work
+        self._was_idle, self._follows_work = True, False
+        seconds = max(self._interval, quiet_seconds) if self._is_announced() else self._poll_seconds()
+        self._was_woken = self._wake_ups.wait(seconds, self._stopping)
         if was_woken_in_vain:
             self._stopping.wait(self._left_of(GATHER_SECONDS))
 
     def wait_after_work(self, *, may_have_more: bool) -> None:
         """Pause after a round that sent something. If no wake-up announced that, none will announce what follows."""
         self._has_unannounced_work |= self._was_idle and not self._was_woken
-        self._was_idle = False
+        self._was_idle, self._follows_work = False, True
         expects_wake_up = self._was_woken and not may_have_more
         self._was_woken = expects_wake_up and self._wake_ups.wait(self._poll_seconds(), self._stopping)
         self._stopping.wait(self._left_of(GATHER_SECONDS))

@@ -16,7 +16,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
@@ -33,11 +33,11 @@ from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, retry_all
 from orbit_sdk.contrib.django.outbox.relay.command_relay import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, CommandRelay
+from orbit_sdk.contrib.django.outbox.relay.listening import Announcements
 from orbit_sdk.contrib.django.outbox.relay.outages import ATTEMPTS_BEFORE_PROBE, Outage
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import BY_AGE, BY_PRIORITY, DueEntry, OutboxTable, Work
 from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
 from orbit_sdk.contrib.django.outbox.relay.turns import Turns
-from orbit_sdk.contrib.django.outbox.wakeups import WakeUps
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.encoding.wire import Answer, post
 from orbit_sdk.errors import (
@@ -62,6 +62,7 @@ from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
+QUIET_SECONDS = 1.0  # likewise by the holder of the lease, while notifications are reliable
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
@@ -130,6 +131,8 @@ class Relay:
         self._before_round = before_round
         self._orders = itertools.cycle(ORDERS)
         self._has_backlog = False
+        self._is_retrying = False
+        self._look_ahead_at = 0.0
         self._prune_at = 0.0
         self._warn_at = 0.0
         self._check_at = 0.0
@@ -153,9 +156,12 @@ class Relay:
         While `is_saturated()` says that no slot is free, a stream of entries is gathered into larger batches.
         """
         guard_connections()
-        wake_ups = WakeUps(self._entries.db, self._destination)
-        with closing(Turns(_lease, wake_ups)) as turns:
-            pacer = Pacer(wake_ups, stopping, interval, is_saturated, turns.is_shared)
+        wake_ups = Announcements(self._entries.db, self._destination)
+        with ExitStack() as cleanup, closing(Turns(_lease, wake_ups)) as turns:
+            cleanup.callback(wake_ups.finish)
+            if _lease is not None:
+                wake_ups.watch(stopping)
+            pacer = Pacer(wake_ups, stopping, interval, is_saturated, turns.is_shared, wake_ups.are_reliable)
             while not stopping.is_set():
                 try:
                     with own_statements():
@@ -164,11 +170,13 @@ class Relay:
                             continue
                         pacer.begin_round()
                         self._table.refresh_bookmark()
-                        done = self.run_once()
+                        is_quiet = wake_ups.is_poll and self._is_quiet()
+                        done = self._skip_round() if is_quiet else self.run_once()
                         is_cut_off = self._outage.is_detected and not done.sent
                         if not is_cut_off:
                             report(done)
                             turns.end_round(has_sent=done.sent > 0)
+                        self._update_listening(wake_ups, turns, done)
                         has_more_to_prune = not turns.is_standby and self._prune_if_due(kept)
                 except (OrbitError, DatabaseError) as error:
                     # The entries stay PENDING, and are sent once that is fixed.
@@ -192,7 +200,28 @@ class Relay:
                 if made_progress:
                     pacer.wait_after_work(may_have_more=done.may_have_more)
                 else:
-                    pacer.wait_for_work()
+                    pacer.wait_for_work(min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0)
+
+    def _is_quiet(self) -> bool:
+        """Nothing announces the end of a postponement, a hold or an erasure's delay, so this looks ahead."""
+        if time.monotonic() < self._look_ahead_at:
+            return False
+        if has_work := self._table.may_have_work_within(QUIET_SECONDS):
+            self._look_ahead_at = time.monotonic() + QUIET_SECONDS
+        return not has_work
+
+    def _skip_round(self) -> RoundResult:
+        self._before_round()
+        self._outage.begin_round()
+        return RoundResult()
+
+    def _update_listening(self, wake_ups: Announcements, turns: Turns, done: RoundResult) -> None:
+        if done.seen and not self._is_retrying:
+            wake_ups.record_new_work()
+        if turns.is_holder:
+            wake_ups.subscribe()
+        else:
+            wake_ups.unsubscribe()
 
     def _stand_by(self, report: Callable[[RoundResult], None]) -> None:
         if time.monotonic() >= self._check_at:
@@ -239,7 +268,7 @@ class Relay:
 
     def retry_refused(self) -> int:
         """Make every refused entry pending again, and return how many there were."""
-        return retry_all(self._own_entries)
+        return retry_all(self._own_entries, self._destination)
 
     def run_once(self) -> RoundResult:
         """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
@@ -247,6 +276,7 @@ class Relay:
         self._outage.begin_round()
         work = self._find_work()
         entries = self._batch_of(work)
+        self._is_retrying = bool(entries) and all(entry.attempts for entry in entries)
         done = RoundResult(seen=len(entries))
         choice = self._bursts.choose(not_behind_cancels(self._table, entries))
         self._send(choice.entries, done)

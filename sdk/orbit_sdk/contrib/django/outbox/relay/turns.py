@@ -1,6 +1,6 @@
 """Decides whether this relay or that of another copy sends the outbox.
 
-Only the holder of the lease polls. Wake-ups reach only their own machine, so a standby elsewhere answers a lone one
+Only the holder of the lease polls. Datagrams reach only their own machine, so a standby elsewhere answers a lone one
 itself. It leaves a stream of them to the holder.
 """
 
@@ -28,6 +28,14 @@ class Turns:
     @property
     def is_standby(self) -> bool:
         return self._lease is not None and self._lease.is_standby
+
+    @property
+    def is_holder(self) -> bool:
+        return self._lease is not None and self._lease.is_held
+
+    @property
+    def seconds_until_renewal(self) -> float:
+        return math.inf if self._lease is None else self._lease.seconds_until_due
 
     def is_shared(self) -> bool:
         return self._lease is not None and self._lease.is_shared

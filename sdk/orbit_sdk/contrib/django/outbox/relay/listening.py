@@ -1,0 +1,132 @@
+"""Waits for wake-ups from this machine and for PostgreSQL's notifications, and judges whether they can be relied on."""
+
+import logging
+import math
+import selectors
+import socket
+import threading
+import time
+from contextlib import suppress
+from typing import Any
+
+from django.db import Error as DatabaseError
+from django.db import connections
+
+from orbit_sdk.contrib.django.outbox.wakeups import STREAM, WakeUps, channel_of, uses_notifications
+from orbit_sdk.shared import notifications
+from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
+
+_log = logging.getLogger("orbit_sdk.outbox")
+DISTRUST_SECONDS = 25 * 3600.0  # after an unannounced entry, whose sender may be a daily job
+OVERTAKEN_SECONDS = 0.05  # A poll can find an entry between its commit and its notification.
+
+
+class Announcements(WakeUps):
+    """The wake-ups of a relay. While it holds the lease, they include notifications on its thread's connection."""
+
+    def __init__(self, using: str, destination: str) -> None:
+        super().__init__(using, destination)
+        self._connection = connections[using]
+        self._channel = channel_of(destination)
+        # A session of Django's pool serves tasks between two polls.
+        is_pooled = self._connection.settings_dict["OPTIONS"].get("pool")
+        self._may_subscribe = uses_notifications(self._connection) and not is_pooled
+        self._session: Any = None  # on which a subscription was last tried
+        self._subscription: notifications.Subscription | None = None
+        self._stop_socket: socket.socket | None = None
+        self._round_began_at = self._silence_ends_at = -math.inf
+        self._missed_at = self._missed_before_at = -math.inf
+        self._has_timed_out = False
+        self._has_found_work = False
+        self.is_poll = False  # whether the current round follows a whole wait of a subscriber, without a wake-up
+
+    def are_reliable(self) -> bool:
+        """Whether notifications arrive, and the entries that were found had been announced."""
+        has_heard = self._subscription is not None and self._subscription.received_at > -math.inf
+        return has_heard and self._has_found_work and time.monotonic() >= self._missed_at + DISTRUST_SECONDS
+
+    def record_new_work(self) -> None:
+        if self.is_poll:
+            self._missed_before_at, self._missed_at = self._missed_at, self._round_began_at
+        self._has_found_work = True
+
+    def subscribe(self) -> None:
+        """Try once for each session. Call it after a round."""
+        session = self._connection.connection
+        if not self._may_subscribe or session is self._session or not notifications.is_idle(session):
+            return
+        self._session, self._subscription, self._has_found_work = session, None, False
+        try:
+            with self._connection.wrap_database_errors:
+                self._subscription = notifications.subscribe(session, self._channel)
+        except DatabaseError as error:
+            _log.info("The outbox is only polled, because the relay cannot listen: %s", error)
+        if self._subscription is not None:
+            self._silence_ends_at = time.monotonic()  # Nothing has announced the commits since the round.
+
+    def unsubscribe(self) -> None:
+        if self._subscription is not None:
+            self._session = self._subscription = None
+            self._connection.close()  # Unlike UNLISTEN, this cannot hang.
+
+    def watch(self, stopping: threading.Event) -> None:
+        """Have `stopping` interrupt the waits, until `finish`. Only then do they include notifications."""
+        self._stop_socket, sender = socket.socketpair()
+        threading.Thread(target=_send_at_stop, args=(stopping, sender), name="orbit-relay-stop", daemon=True).start()
+
+    def finish(self) -> None:
+        if self._stop_socket is not None:
+            self._stop_socket.close()
+        self.unsubscribe()
+
+    def wait(self, seconds: float, stopping: threading.Event) -> bool:
+        if self._stop_socket is None:
+            return super().wait(seconds, stopping)
+        self.listen()
+        self._has_timed_out = False
+        ends_at = time.monotonic() + seconds
+        is_follow_up = self._round_began_at < self._silence_ends_at  # A sender may have skipped a notification.
+        if is_follow_up:
+            ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + GATHER_SECONDS)
+        while not self._receive():
+            if stopping.is_set() or (remaining := ends_at - time.monotonic()) <= 0:
+                self._has_timed_out = not is_follow_up
+                return is_follow_up
+            with selectors.DefaultSelector() as selector:
+                for source in (self._stop_socket, self._socket, self._subscription):
+                    if source is not None:
+                        selector.register(source, selectors.EVENT_READ)
+                if any(key.fileobj is self._socket for key, _ in selector.select(remaining)):
+                    break
+        return True
+
+    def clear(self) -> bool:
+        """A round begins with this."""
+        was_woken = super().clear() | self._receive()
+        self.is_poll = self._has_timed_out and not was_woken and self._subscription is not None
+        self._round_began_at, self._has_timed_out = time.monotonic(), False
+        return was_woken
+
+    def _receive(self) -> bool:
+        """Return whether there were notifications. A lost connection counts as one, so that a round replaces it."""
+        if self._subscription is None:
+            return False
+        try:
+            payloads = self._subscription.receive()
+        except self._connection.Database.Error as error:
+            _log.info("The relay has stopped listening: %s", error)
+            self._subscription = None
+            return True
+        if payloads:
+            received_at = self._subscription.received_at
+            silence = notifications.STREAM_SECONDS if STREAM in payloads else notifications.LONE_SECONDS
+            self._silence_ends_at = max(self._silence_ends_at, received_at + silence)
+            if received_at < self._missed_at + OVERTAKEN_SECONDS:
+                self._missed_at = self._missed_before_at
+        return bool(payloads)
+
+
+def _send_at_stop(stopping: threading.Event, sender: socket.socket) -> None:
+    threading.Event.wait(stopping)  # A job's own `wait` would count as a sign that the job does not hang.
+    with sender, suppress(OSError):  # The relay may have ended already.
+        sender.send(b"\0", getattr(socket, "MSG_NOSIGNAL", 0))

@@ -25,7 +25,7 @@ pytestmark = [
 Counts = dict[str, float]
 
 BOUNDS: Counts = {
-    "idle statements per second": 35,
+    "idle statements per second": 25,
     "statements of a lone task": 40,
     "writing commits of a lone task": 5,
     "writing commits per task of a backlog": 0.7,  # It rises with the speed of the machine, because batches shrink.

@@ -30,3 +30,10 @@ def test_a_hang_before_the_first_heartbeat_is_noticed(slow_node):
 def test_slow_loading_and_the_migration_of_an_old_server_are_no_hang(slow_node, version, limit):
     with slow_node(version=version, seconds=0.3, limit=limit) as node:
         assert node.is_ready
+
+
+def test_a_quiet_node_is_stopped_without_a_poll(slow_node, monkeypatch):
+    monkeypatch.setattr(process, "READY_POLL_SECONDS", 3600)
+    with slow_node(version="1.1.0", seconds=0.01, limit=7200) as node:
+        assert node.is_ready
+    assert not node.is_ready

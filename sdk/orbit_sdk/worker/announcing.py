@@ -41,6 +41,10 @@ class ExtensibleWorker(Worker):
         """Take no task until the children are ready and `callback` has returned."""
         self._settings = replace(self._settings, before_connecting=callback)
 
+    def while_draining(self, callback: Callable[[], None]) -> None:
+        """The event loop calls `callback` several times a second during a drain."""
+        self._settings = replace(self._settings, while_draining=callback)
+
     def drain_within(self, seconds: float) -> None:
         """Drain for at most this long. Safe to call from any thread or a signal handler."""
         self._call_soon(lambda runtime: runtime.shutdown.drain_within(seconds))

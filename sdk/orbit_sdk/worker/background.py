@@ -19,7 +19,8 @@ RESTART_SECONDS = 1.0  # It doubles with each crash in a row.
 CRASHES_MAX = 5
 STABLE_SECONDS = 60.0  # A job that has run for this long has recovered from its crashes.
 HANG_SECONDS = 600.0  # Far more than a request takes to time out, so that an outage is not mistaken for a hang.
-WATCH_SECONDS = 1.0
+WATCH_SECONDS = 10.0  # between two searches for hanging jobs
+REMIND_SECONDS = 1.0
 
 
 class JobFailed(Exception):
@@ -32,19 +33,21 @@ def in_background(
 ) -> Iterator[None]:
     """Run `jobs` in threads for the duration of the block. Afterwards, wait up to `join_seconds` for each.
 
-    A job that crashes is restarted. If one keeps crashing or hangs, another thread calls `on_failure`, which should
-    end the block. The block then raises OrbitError.
+    A job that crashes is restarted. If one keeps crashing or hangs, another thread calls `on_failure` until the
+    block ends. The block then raises OrbitError.
     """
-    runners = [_Runner(job) for job in jobs]
-    ended = threading.Event()
+    ended, changed = threading.Event(), threading.Event()
+    runners = [_Runner(job, changed.set) for job in jobs]
     for runner in runners:
         runner.start()
     if runners:
-        threading.Thread(target=_watch, args=(runners, ended, on_failure), name="orbit-jobs", daemon=True).start()
+        watch = partial(_watch, runners, changed, ended, on_failure)
+        threading.Thread(target=watch, name="orbit-jobs", daemon=True).start()
     try:
         yield
     finally:
         ended.set()
+        changed.set()
         for runner in runners:
             runner.stopping.set()
         for runner in runners:
@@ -74,14 +77,20 @@ class _WatchedEvent(threading.Event):
 class _Runner(threading.Thread):
     """The thread of one job."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, on_failure: Callable[[], None]) -> None:
         function = job.func if isinstance(job, partial) else job
         super().__init__(name=getattr(function, "__qualname__", type(function).__name__), daemon=True)
         self._job = job
+        self._on_failure = on_failure
         self.stopping = _WatchedEvent()
         self.failure: str | None = None
 
     def run(self) -> None:
+        self._run_job()
+        if self.failure is not None:
+            self._on_failure()
+
+    def _run_job(self) -> None:
         crashes = 0
         while True:
             began = time.monotonic()
@@ -101,8 +110,11 @@ class _Runner(threading.Thread):
                 return
 
 
-def _watch(runners: Sequence[_Runner], ended: threading.Event, on_failure: Callable[[], None]) -> None:
-    while not ended.wait(WATCH_SECONDS):
+def _watch(
+    runners: Sequence[_Runner], changed: threading.Event, ended: threading.Event, on_failure: Callable[[], None]
+) -> None:
+    """`changed` is set when a job has failed or the block has ended."""
+    while not (changed.wait(WATCH_SECONDS) and ended.is_set()):
         for runner in runners:
             runner.stopping.unchecked_seconds += WATCH_SECONDS
             if runner.is_alive() and runner.stopping.unchecked_seconds > HANG_SECONDS:
@@ -110,4 +122,6 @@ def _watch(runners: Sequence[_Runner], ended: threading.Event, on_failure: Calla
             if runner.failure is not None:
                 on_failure()
                 _log.error("Stopping, because %s.", runner.failure)
+                while not ended.wait(REMIND_SECONDS):  # A worker that has yet to start ignores the call.
+                    on_failure()
                 return

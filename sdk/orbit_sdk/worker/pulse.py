@@ -27,9 +27,13 @@ class Pulse:
         self._reported_deadline = self._reported_at = -math.inf
         self._state = (False, 0, 0.0)
 
+    @property
+    def seconds_until_due(self) -> float:
+        return self._reported_at + BEAT_SECONDS - time.monotonic()
+
     def tick(self, *, is_connected: bool, running: int, lease_seconds: float) -> None:
         self._state = (is_connected, running, lease_seconds)
-        if time.monotonic() >= self._reported_at + BEAT_SECONDS:
+        if self.seconds_until_due <= 0:
             self._report()
 
     def begin(self, attempt_id: str, timeout_seconds: float) -> None:

@@ -54,6 +54,7 @@ class RuntimeSettings:
     decimals: bool
     pools: Mapping[str, PoolOptions] = field(default_factory=dict)  # for the handlers of a version
     before_connecting: Callable[[], None] | None = None  # runs in a thread, once the pools are ready
+    while_draining: Callable[[], None] = lambda: None  # called at each tick of a drain
 
 
 class Runtime:
@@ -74,6 +75,7 @@ class Runtime:
         self._handlers = handlers
         self._settings = settings
         self._was_connected = False
+        self._rest: asyncio.Event | None = None  # Setting it ends the long pause between two ticks of an idle worker.
         self._events = EventQueue(log)
         self.log_event = self._events.emit
         self._pulse = Pulse(on_beat)
@@ -201,6 +203,11 @@ class Runtime:
         """Reconnect with other queues or handlers."""
         self.intake.announce(profile)
 
+    def wake(self) -> None:
+        """Run the timers soon, even if the worker is idle."""
+        if self._rest is not None:
+            self._rest.set()
+
     # -- Tasks and callbacks in the event loop
 
     async def _tick(self) -> None:
@@ -223,7 +230,31 @@ class Runtime:
             self._link.wake_writer()
             self._link.abort_if_dead(now)
             self._link.exit_if_nothing_to_drain()
-            await asyncio.sleep(tick)
+            if self.protocol.draining:
+                self._settings.while_draining()
+            if self._is_idle():
+                await self._rest_for(
+                    max(tick, min(self._pulse.seconds_until_due, self.protocol.leases.lease_seconds / 15))
+                )
+            else:
+                await asyncio.sleep(tick)
+
+    def _is_idle(self) -> bool:
+        """Whether only the pulse, the heartbeats and the idle children need timers."""
+        protocol, connection = self.protocol, self.protocol.connection
+        if self._attempts or any(protocol.slots) or not protocol.idle or connection.announced_reserve:
+            return False
+        is_recovering = not connection.is_established or elapsed() < connection.retry_at or self.intake.is_loop_blocked
+        return not (is_recovering or protocol.draining)
+
+    async def _rest_for(self, seconds: float) -> None:
+        self._rest = asyncio.Event()
+        timer = self.loop.call_later(seconds, self.wake)
+        try:
+            await self._rest.wait()
+        finally:
+            timer.cancel()
+            self._rest = None
 
     def _collect(self) -> None:
         self._blockages.report_stall()  # While the handler that caused it still counts as running.
@@ -248,6 +279,8 @@ class Runtime:
 
     def _on_frame(self) -> None:
         self._inquiry_threads.start_taken()
+        if self._rest is not None and not self._is_idle():
+            self.loop.call_soon(self.wake)  # The writer goes first.
 
     def _on_welcome(self) -> None:
         if self._was_connected:

@@ -49,3 +49,12 @@ def test_a_job_that_hangs_ends_the_block_unlike_one_that_waits_or_is_done(monkey
     with pytest.raises(OrbitError, match="blocked has hung"), in_background(*jobs, on_failure=failed.set):
         eventually(failed.is_set)
     released.set()
+
+
+def test_a_failure_needs_no_poll_and_is_reported_until_the_block_ends(monkeypatch):
+    monkeypatch.setattr(background, "WATCH_SECONDS", 3600)
+    monkeypatch.setattr(background, "REMIND_SECONDS", 0.01)
+    calls = []
+
+    with pytest.raises(OrbitError), in_background(lambda _: 1 / 0, on_failure=lambda: calls.append(1)):
+        eventually(lambda: len(calls) > 1)

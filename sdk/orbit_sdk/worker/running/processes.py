@@ -213,6 +213,9 @@ class _JobRunner:
             while True:
                 time.sleep(PROGRESS_SECONDS)
                 with self._lock:
+                    if self._running is None:
+                        self._next_progress_at = 0.0  # The next report starts another thread.
+                        return
                     self._flush_progress()
 
     def _flush_progress(self) -> None:

@@ -45,7 +45,7 @@ class Child:
                 return own_ends.enter_context(own_end)
 
             self.socket = connect(SOCKET_VARIABLE, socket.SOCK_STREAM)
-            self._pulse = connect(PULSE_VARIABLE, socket.SOCK_DGRAM)
+            self.pulse = connect(PULSE_VARIABLE, socket.SOCK_DGRAM)
             environ = os.environ | {variable: str(number) for variable, number in descriptors.items()}
             self.process = subprocess.Popen(command, env=environ, pass_fds=list(descriptors.values()))  # noqa: S603
             self._sockets = own_ends.pop_all()
@@ -73,13 +73,19 @@ class Child:
         self.silent_seconds += min(now - self._polled_at, BEAT_SECONDS)
         self._polled_at = now
         with suppress(BlockingIOError, ConnectionError):  # macOS reports the exit of the child as a reset.
-            while datagram := self._pulse.recv(BEAT_FORMAT.size):
+            while datagram := self.pulse.recv(BEAT_FORMAT.size):
                 self._beat, self.silent_seconds = Beat(*BEAT_FORMAT.unpack(datagram)), 0.0
                 self._on_beat(self._beat)
 
     @property
     def running(self) -> int:
         return 0 if self._beat is None else self._beat.running
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether its worker is connected to a node, and neither exits nor waits to be replaced."""
+        is_working = self._beat is not None and self._beat.is_connected and not self.is_silent
+        return is_working and self.is_connected and Notice.REPLACE not in self.notices
 
     @property
     def is_silent(self) -> bool:

@@ -19,7 +19,7 @@ from orbit_sdk.worker.memory import resident_kib
 from orbit_sdk.worker.pulse import Beat
 from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.forks import detach_on_fork
-from orbit_sdk.worker.runtime import WorkerRefused
+from orbit_sdk.worker.runtime import Runtime, WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.stuck import WorkerStuck
 from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
@@ -37,7 +37,7 @@ class SupervisedProcess:
         self._link = link
         self._pulse = pulse
         self._recycling = Recycling(options.max_tasks, options.max_memory_mib, lambda: self._send(Notice.REPLACE))
-        self._is_working = False
+        self._worker: Worker | None = None
         self._sent: set[Notice] = set()
 
     @classmethod
@@ -54,7 +54,7 @@ class SupervisedProcess:
 
     def run(self, worker: Worker, *, json: bool) -> int:
         """Run `worker` until it reaches a limit or is stopped. Return the number of attempts left unfinished."""
-        self._is_working = True
+        self._worker = worker
         # A service manager signals every process, so a repeated signal must not cut the drain short.
         handle_stop_signals(lambda *_: self._request_stop())
         self._send(Notice.CONFIGURED)
@@ -80,12 +80,14 @@ class SupervisedProcess:
 
     def _request_stop(self) -> None:
         self._recycling.stop_requested = True
+        if self._worker is not None:
+            self._worker._call_soon(Runtime.wake)
 
     def _watch_supervisor(self) -> None:
         with suppress(ConnectionError):  # A killed supervisor may have left notices unread.
             self._link.recv(1)
         self._request_stop()
-        while not self._is_working:  # It may be waiting for Orbit to become reachable.
+        while self._worker is None:  # It may be waiting for Orbit to become reachable.
             os.kill(os.getpid(), signal.SIGTERM)
             time.sleep(SIGNAL_AGAIN_SECONDS)
 

@@ -2,9 +2,11 @@
 
 import os
 import select
+import socket
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from orbit_sdk.errors import ConfigError, OrbitError
@@ -17,6 +19,7 @@ from orbit_sdk.worker.zombies import collecting_zombies
 
 PROCESSES_MAX = 256
 POLL_SECONDS = 0.1
+STEADY_SECONDS = 1.0  # between two polls while no process starts or ends
 RESTART_SECONDS_MIN, RESTART_SECONDS_MAX = 0.5, 30.0
 STABLE_SECONDS = 30.0  # The restart delay is reset when a process has run for this long.
 CONFIG_ERROR_STATUS = 2
@@ -53,6 +56,10 @@ class _Position:
     start_at: float = 0.0
     restart_seconds: float = RESTART_SECONDS_MIN
 
+    @property
+    def is_steady(self) -> bool:
+        return self.current is not None and self.current.is_steady and not self.predecessors
+
 
 @dataclass
 class Supervisor:
@@ -66,6 +73,7 @@ class Supervisor:
     _is_draining: bool = False
     _positions: list[_Position] = field(default_factory=list)
     _failure: OrbitError | None = None
+    _waker: socket.socket | None = None
 
     def run(self) -> None:
         """Run until SIGTERM, SIGINT or `drain`, then drain every process. A second request kills them.
@@ -74,12 +82,17 @@ class Supervisor:
         """
         self._positions = [_Position() for _ in range(self.processes)]
         self.log.emit("supervising", processes=self.processes, pid=os.getpid())
-        with stop_signals() as signals, collecting_zombies():
+        woken, self._waker = socket.socketpair()
+        with woken, self._waker, stop_signals(self.drain) as signals, collecting_zombies():
             try:
-                while not signals and not self._is_draining and self._failure is None:
+                while not self._is_draining and self._failure is None:
                     for position in self._positions:
                         self._maintain(position)
-                    self._wait()
+                    if all(position.is_steady for position in self._positions):
+                        # The beats of one child are enough to keep the health checks current.
+                        self._wait(STEADY_SECONDS, woken, self._children[0].pulse)
+                    else:
+                        self._wait(POLL_SECONDS, woken)
             finally:
                 unclean = self._stop_all(signals)
         if self._failure is not None:
@@ -88,20 +101,25 @@ class Supervisor:
             raise OrbitError(f"{unclean} worker processes did not finish draining; their leases will expire")
 
     def drain(self) -> None:
-        """Make `run` drain every process and return. Safe to call from any thread."""
+        """Make `run` drain every process and return. Safe to call from any thread or a signal handler."""
         self._is_draining = True
+        if self._waker is not None:
+            with suppress(OSError):  # `run` has returned.
+                self._waker.shutdown(socket.SHUT_WR)
 
     @property
     def _children(self) -> list[Child]:
         return [child for one in self._positions for child in (one.current, *one.predecessors) if child is not None]
 
-    def _wait(self) -> None:
-        """Sleep until the next poll, or until a child sends a notice or closes its socket."""
+    def _wait(self, seconds: float, *others: socket.socket) -> None:
+        """Sleep until the next poll, until a child sends a notice or closes its socket, or `others` can be read."""
         poller = select.poll()
+        for other in others:
+            poller.register(other, select.POLLIN)
         for child in self._children:
             if child.is_connected:
                 poller.register(child.socket, select.POLLIN)
-        poller.poll(POLL_SECONDS * 1000)
+        poller.poll(seconds * 1000)
 
     def _maintain(self, position: _Position) -> None:
         for predecessor in list(position.predecessors):
@@ -177,7 +195,7 @@ class Supervisor:
                     child.kill()
                 elif child.is_overdue or (child.is_silent and time.monotonic() >= deadline):
                     self._kill_silent(child)
-            self._wait()
+            self._wait(POLL_SECONDS)
         for child in children:
             child.close()
         return sum(Notice.CONFIGURED in child.notices and child.process.returncode != 0 for child in children)

@@ -40,6 +40,8 @@ from orbit_sdk.worker.running.template import Template
 
 _log = logging.getLogger("orbit_sdk.celery")
 WATCH_SECONDS = 0.2
+TEMPLATE_SECONDS = 1.0
+PAUSE_SECONDS_MAX = 60.0  # A long heartbeat interval must not look like a hang.
 
 
 class Shutdown(NamedTuple):
@@ -123,11 +125,14 @@ class Controller(CeleryWorker):
         if self.has_children:
             worker.use_pool(VERSION, self._pool_options(self._children_kept_ready(worker)))
         self.presence = Presence(self.app, worker, client)
-        jobs = (self.presence.run, partial(self._send_signals, worker), self._watch_template)
+        ending = threading.Event()
+        worker.while_draining(ending.set)
+        jobs = (self.presence.run, partial(self._send_signals, worker, ending), self._watch_template)
         try:
             self._consumer_steps.start(self.consumer)
             release_connections()
-            with in_background(*jobs, on_failure=worker.drain):
+            with in_background(*jobs, on_failure=worker.drain), ExitStack() as stack:
+                stack.callback(ending.set)
                 yield
         finally:
             self._announce_shutdown()
@@ -157,13 +162,19 @@ class Controller(CeleryWorker):
         )
 
     def _watch_template(self, stopping: threading.Event) -> None:
-        while self._template is not None and not stopping.wait(WATCH_SECONDS):
+        while self._template is not None and not stopping.wait(TEMPLATE_SECONDS):
             if not self._template.is_alive:
                 raise JobFailed(f"the template process {self._template.pid}, which forks the children, has died")
 
-    def _send_signals(self, worker: ExtensibleWorker, stopping: threading.Event) -> None:
+    def _send_signals(self, worker: ExtensibleWorker, ending: threading.Event, stopping: threading.Event) -> None:
         beat_at = 0.0
-        while not stopping.wait(WATCH_SECONDS):
+        while True:
+            if not ending.is_set():
+                ending.wait(min(max(WATCH_SECONDS, beat_at - time.monotonic()), PAUSE_SECONDS_MAX))
+            else:
+                stopping.wait(WATCH_SECONDS)
+            if stopping.is_set():
+                return
             if worker.is_draining:
                 self._announce_shutdown()
             if worker.connected and self.presence.is_listed and time.monotonic() >= beat_at:

@@ -28,6 +28,7 @@ from orbit_sdk.worker.observers import errors_printed
 
 _log = logging.getLogger("orbit_sdk.node")
 POLL_SECONDS = 0.2
+READY_POLL_SECONDS = 1.5  # A node that is ready reports more often.
 RESTART_SECONDS_MIN = 0.5
 RESTART_SECONDS_MAX = 30.0
 STABLE_SECONDS = 60.0  # A node that has run this long is restarted after the shortest delay.
@@ -81,6 +82,8 @@ class NodeProcess:
         self._early_output: list[str] = []  # from before the first node was ready
         self._ready = threading.Event()
         self._stopping = threading.Event()
+        self._ready_channel: socket.socket | None = None
+        self._channel_lock = threading.Lock()
         self._has_been_ready = False
         self._is_login_refused = False
         self._outcome = ""  # how the last child ended
@@ -104,6 +107,9 @@ class NodeProcess:
 
     def __exit__(self, *error: object) -> None:
         self._stopping.set()
+        with self._channel_lock:
+            if self._ready_channel is not None:  # The thread may sleep until the node's next report.
+                _ask_to_stop(self._ready_channel)
         if self._thread.is_alive():
             self._thread.join()
 
@@ -184,7 +190,8 @@ class NodeProcess:
                         self._admit(database_id, "copy" in kind, "restored" in kind, obstacles)
                         channel.sendall(b"\n")
                     case ["ready"]:
-                        self._has_been_ready = True
+                        self._has_been_ready, self._ready_channel = True, channel
+                        channel.settimeout(READY_POLL_SECONDS)
                         self._ready.set()
                     case ["login_refused", *_]:
                         self._is_login_refused = True
@@ -195,20 +202,20 @@ class NodeProcess:
         channel.settimeout(POLL_SECONDS)
         unfinished = ""
         seconds_max = math.inf if predates_heartbeats() else LOAD_SECONDS_MAX
-        silent_polls = 0  # Not a clock, which would also count the time for which the whole container was suspended.
+        silent_seconds = 0.0  # Not by a clock, which would also count while the whole container was suspended.
         while not self._stopping.is_set() and child.poll() is None:
             try:
                 received = channel.recv(4096)
             except TimeoutError:
-                silent_polls += 1
-                if silent_polls * POLL_SECONDS >= seconds_max:
+                silent_seconds += READY_POLL_SECONDS if self.is_ready else POLL_SECONDS
+                if silent_seconds >= seconds_max:
                     child.kill()
                     raise _NodeHangs(f"did not respond for {seconds_max:g} seconds") from None
                 continue
             if not received:
                 return
             *lines, unfinished = (unfinished + received.decode()).split("\n")
-            silent_polls = 0
+            silent_seconds = 0.0
             if "alive" in lines:
                 seconds_max = SILENT_SECONDS_MAX
             yield from lines
@@ -217,13 +224,19 @@ class NodeProcess:
         # A child that is still starting may be in a long migration, which it finishes first.
         seconds_max = STOP_SECONDS_MAX if self.is_ready else None
         self._ready.clear()
-        with suppress(OSError):  # macOS raises it if the child has closed its end.
-            channel.shutdown(socket.SHUT_WR)
+        with self._channel_lock:
+            self._ready_channel = None
+        _ask_to_stop(channel)
         try:
             return child.wait(seconds_max)
         except subprocess.TimeoutExpired:
             child.kill()
             return child.wait()
+
+
+def _ask_to_stop(channel: socket.socket) -> None:
+    with suppress(OSError):  # macOS raises it if the child has closed its end.
+        channel.shutdown(socket.SHUT_WR)
 
 
 def listen(host: str, ports: Iterable[int]) -> socket.socket:

@@ -21,6 +21,7 @@ from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import tasks as rows
 from orbit_sdk.tasks.execution import load_middleware
+from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
 
@@ -45,6 +46,7 @@ class ProjectTasks:
         defined = [value for name in modules if name in sys.modules for value in vars(sys.modules[name]).values()]
         self._apps = {id(value): value for value in defined if isinstance(value, App)}
         self.libraries = libraries_of(alias) if libraries is None else libraries
+        self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}
 
     @property
     def apps(self) -> list[App]:
@@ -65,9 +67,15 @@ class ProjectTasks:
     def names_with_on_settled(self) -> set[str]:
         """The tasks that have `on_settled`, including those that were imported after the start."""
         known, own = OrbitBackend.known_tasks.copy().items(), self.backend.alias
-        options = [(name, options_of(task, self.backend)) for (alias, name), task in known if alias == own]
+        options = [(name, self._options_of(name, task)) for (alias, name), task in known if alias == own]
         options += [(task.name, task.options) for app in self.apps for task in app.tasks.values()]
         return {name for name, one in options if one.on_settled is not None}
+
+    def _options_of(self, name: str, task: DjangoTask) -> TaskOptions:
+        """An idle worker asks for those of every task each second."""
+        if name not in self._options or self._options[name][0] is not task:
+            self._options[name] = (task, options_of(task, self.backend))
+        return self._options[name][1]
 
     def register(self, handlers: Handlers) -> None:
         """Add every task to `handlers`. Raises ConfigError."""

@@ -1,8 +1,14 @@
 """Frees the database connections of Orbit's own threads, so that the project's tasks can use them."""
 
+from django.apps import apps
 from django.core.cache import close_caches
-from django.db import connections
+from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
+
+from orbit_sdk.worker.databases.sharing import SharedConnection
+
+# For every frequent job but the relay.
+job_connection = SharedConnection(lambda: router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry")))
 
 
 def release_connections() -> None:

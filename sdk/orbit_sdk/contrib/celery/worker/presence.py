@@ -5,6 +5,7 @@ import logging
 import math
 import threading
 import time
+from contextlib import closing
 
 from celery import Celery
 from django.db import Error as DatabaseError
@@ -14,7 +15,7 @@ from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.inspection import SILENCE_SECONDS_MAX
 from orbit_sdk.contrib.celery.models import Worker
 from orbit_sdk.contrib.celery.worker import slow_hooks
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.databases.guard import own_statements
@@ -42,14 +43,16 @@ class Presence:
         return time.monotonic() - self._recorded_at < SILENCE_SECONDS_MAX
 
     def run(self, stopping: threading.Event) -> None:
-        poll(stopping, self._check, "answer pings")
+        with closing(job_connection):
+            poll(stopping, self._check, "answer pings")
 
     def _check(self) -> float:
         earlier, self._in_hooks = self._in_hooks, slow_hooks.review()
         if not self._worker.connected:
             return CONNECT_SECONDS
         if self._in_hooks != earlier or time.monotonic() >= self._recorded_at + RECORD_SECONDS:
-            self._record()
+            with job_connection.borrowed():
+                self._record()
         return REVIEW_SECONDS
 
     def begin(self) -> None:

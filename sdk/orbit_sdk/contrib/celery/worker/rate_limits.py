@@ -58,7 +58,7 @@ def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: th
         advanced = [_advance(tasks[limit.pk], limit, worker, client) for limit in in_use if limit.next_turn > since]
         return CATCH_UP_SECONDS if sum(advanced) >= ADVANCED_MANY else CHECK_SECONDS
 
-    poll(stopping, check, "shorten the waits for rate limits")
+    poll(stopping, check, "shorten the waits for rate limits", shares_connection=True)
 
 
 def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) -> int:

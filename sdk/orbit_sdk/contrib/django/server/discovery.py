@@ -28,7 +28,7 @@ from django.db.models.functions import Now
 
 from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport, HttpTransport, Transport
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.options import NodeOptions, is_loopback, node_options
 from orbit_sdk.credentials import Credentials
@@ -283,10 +283,12 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
         guard_connections()
         while True:
             is_last = stopping.is_set()
-            with own_statements():
+            with job_connection.borrowed(), own_statements():
                 _write(identity, is_listed=not is_last and is_ready())
+            release_connections()
             was_written.set()
             if is_last:
+                job_connection.close()
                 connections.close_all()
                 return
             stopping.wait(HEARTBEAT_SECONDS)
@@ -312,8 +314,6 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
     except DatabaseError as error:
         _log.error("the node's address cannot be written to the project's database: %s", error)
         connections.close_all()  # The next heartbeat reconnects.
-    finally:
-        release_connections()
 
 
 def _addresses() -> Any:

@@ -3,12 +3,13 @@
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
 
 from orbit_sdk.contrib.django.leases import Lease
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.errors import OrbitError, PermissionDenied
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
@@ -24,17 +25,21 @@ def poll(
     purpose: str,
     *,
     release: Callable[[], None] = release_connections,
+    shares_connection: bool = False,
 ) -> None:
     """Call `check` until `stopping` is set. It returns the seconds to wait before the next call.
 
     `purpose` completes the log message "This worker cannot …". `release` frees connections after each check.
+    `shares_connection` runs the checks on `job_connection`.
     """
     guard_connections()
     pause = 0.0
     last_failure: type[Exception] | None = None
     while not stopping.wait(pause):
+        # A retry may need a longer time limit, which the other jobs would reset on their connection.
+        borrows = shares_connection and last_failure is None
         try:
-            with own_statements():
+            with job_connection.borrowed() if borrows else nullcontext(), own_statements():
                 pause = check()
             if last_failure is not None:
                 _log.warning("This worker can %s again.", purpose)
@@ -50,6 +55,8 @@ def poll(
             pause, last_failure = FAILURE_SECONDS, type(error)
         finally:
             release()
+    if shares_connection:
+        job_connection.close()
 
 
 def in_turn(lease: Lease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:

@@ -29,7 +29,7 @@ from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.pooling import job_connection, release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, project_task
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
@@ -64,24 +64,26 @@ class SettledTasks:
     def run(self, stopping: threading.Event, followed: Callable[[], Collection[str]] | None = None) -> None:
         """Read events until `stopping` is set. After an error, the read is retried.
 
-        `followed` names the tasks that have `on_settled`. While there are none, nothing is read.
+        `followed` names the tasks that have `on_settled`. Until there is one, nothing is read.
         """
+        while followed is not None and not followed():
+            if stopping.wait(IDLE_SECONDS):
+                return
         kind = f"on_settled:{self._destination}"
         lease = Lease(lambda: job_name(kind, self._client.credentials, followed() if followed else ()))
 
         def read() -> float:
-            if followed is not None and not followed():
-                return IDLE_SECONDS
             return in_turn(lease, lambda: pause_after(self.run_once(wait_ms=WAIT_MS)))
 
         with closing(lease):
-            poll(stopping, read, "enqueue on_settled tasks", release=release_pooled_connections)
+            poll(stopping, read, "enqueue on_settled tasks", release=release_pooled_connections, shares_connection=True)
 
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""
         position = _position_of(self._destination)
         release_pooled_connections()
-        page, restarted = read_feed(self._client, position.cursor or None, wait_ms=wait_ms)
+        with job_connection.returned():
+            page, restarted = read_feed(self._client, position.cursor or None, wait_ms=wait_ms)
         if page.items or restarted:
             self._follow_app_tasks([event for event in page.items if event.type is EventType.RECONCILED])
             followers = [follower for event in page.items if (follower := self._follower(event)) is not None]

@@ -24,11 +24,14 @@ from django.core.management import CommandError, call_command
 from django.db import Error, connection, connections, transaction
 
 from orbit_sdk import SubmitTask
+from orbit_sdk.contrib.django.pooling import job_connection
 from orbit_sdk.tasks.database_waits import run_or_wait
 from orbit_sdk.tasks.execution import attempt
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.testing import orbit_in_memory
 from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.databases import drivers, sockets
+from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.outcomes import Suspended
@@ -63,6 +66,19 @@ def write() -> None:
 
 def read() -> None:
     execute("SELECT 1")
+
+
+def session_of_a_job(*, calls_project: bool = False) -> Any:
+    def job() -> Any:
+        with job_connection.borrowed():
+            with own_statements():
+                read()
+            if calls_project:
+                read()
+            return connection.connection
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(job).result()
 
 
 def new_context() -> Context:
@@ -175,6 +191,36 @@ class FailoverChecks(unittest.TestCase):
         self.proxy.silence()
         writes.clear()
         eventually(lambda: len(writes) > 1, SECONDS)
+
+    def share_a_connection(self) -> None:
+        if self.is_pooled:
+            self.skipTest("a pool shares its connections itself")
+        guard_connections()
+        self.enterContext(patch(f"{GUARD}.RESPONSE_SECONDS", SECONDS))
+        self.enterContext(patch("orbit_sdk.worker.databases.sharing.AGE_SECONDS_MAX", 3600))
+        job_connection.close()
+        self.addCleanup(job_connection.close)
+
+    def test_jobs_share_one_connection_but_do_not_depend_on_each_other(self) -> None:
+        self.share_a_connection()
+        shared = session_of_a_job()
+        with job_connection.borrowed():
+            assert drivers.is_closed(session_of_a_job())
+            with job_connection.returned():
+                assert session_of_a_job() is shared
+        assert session_of_a_job() is shared
+        job_connection.close()
+        assert drivers.is_closed(shared)
+
+    def test_jobs_share_no_connection_that_is_closed_old_or_used_by_the_project(self) -> None:
+        self.share_a_connection()
+        closed = session_of_a_job()
+        self.proxy.cut()
+        eventually(lambda: sockets.may_be_closed(drivers.descriptor_of(closed)), SECONDS)
+        assert session_of_a_job() is not closed
+        assert drivers.is_closed(session_of_a_job(calls_project=True))
+        with patch("orbit_sdk.worker.databases.sharing.AGE_SECONDS_MAX", 0):
+            assert session_of_a_job() is not session_of_a_job()
 
     def test_a_nodes_address_is_published_after_its_connection_fell_silent(self) -> None:
         from orbit_sdk.contrib.django.server.discovery import published

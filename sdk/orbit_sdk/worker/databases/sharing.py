@@ -1,0 +1,108 @@
+"""Lets the background jobs of a process take turns on one of Django's connections, which stays open.
+
+A job that finds it in use for long opens its own, so no job depends on another. A pool needs none of this, nor does
+SQLite.
+"""
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from typing import Any
+
+from orbit_sdk.worker.databases import drivers, sockets
+from orbit_sdk.worker.databases.guard import guard_of
+
+WAIT_SECONDS_MAX = 0.25
+AGE_SECONDS_MAX = 30.0  # Only a new connection shows that the database refuses the login of tasks.
+
+
+class SharedConnection:
+    """A connection to the database that `alias()` names. Each job calls `close` when it ends."""
+
+    def __init__(self, alias: Callable[[], str]) -> None:
+        self._alias = alias
+        self._connections = import_module("django.db").connections
+        self._lock = threading.Lock()
+        self._shared: Any = None
+        self._expires_at = 0.0
+        self._displaced: Any = None  # the borrower's own connection
+        self._borrower: int | None = None
+
+    @contextmanager
+    def borrowed(self) -> Iterator[None]:
+        """Make it this thread's connection during the block."""
+        own = self._connections[self._alias()]
+        if not _is_replaceable(own):
+            yield
+            return
+        try:
+            self._take(own)
+            yield
+        finally:
+            self._give_back()
+            own.close()
+
+    @contextmanager
+    def returned(self) -> Iterator[None]:
+        """Leave it to other jobs while this one waits. The caller is in no transaction."""
+        own = self._give_back()
+        yield
+        if own is not None:
+            self._take(own)
+
+    def close(self) -> None:
+        """If another job is using the connection, that job closes it later."""
+        if self._lock.acquire(blocking=False):
+            try:
+                self._discard()
+            finally:
+                self._lock.release()
+
+    def _take(self, own: Any) -> None:
+        if not self._lock.acquire(timeout=WAIT_SECONDS_MAX):
+            return
+        self._borrower, self._displaced = threading.get_ident(), own
+        if self._shared is not None and (time.monotonic() >= self._expires_at or _was_closed_by_server(self._shared)):
+            self._discard()
+        if self._shared is None:
+            self._shared = self._connections.create_connection(own.alias)
+            self._shared.inc_thread_sharing()
+            self._expires_at = time.monotonic() + AGE_SECONDS_MAX
+        self._connections[own.alias] = self._shared
+
+    def _give_back(self) -> Any:
+        """Return this thread's own connection, or None if it has not borrowed the shared one."""
+        if self._borrower != threading.get_ident():
+            return None
+        own, self._borrower = self._displaced, None
+        try:
+            self._connections[own.alias] = own
+            if self._shared is not None and (guard := guard_of(self._shared)) is not None:
+                guard.end_work()
+                # A hook of the project may have changed the session's settings.
+                if guard.is_in_transaction or guard.is_used_by_project or self._shared.errors_occurred:
+                    self._discard()
+        finally:
+            self._lock.release()
+        return own
+
+    def _discard(self) -> None:
+        shared, self._shared = self._shared, None
+        if shared is not None:
+            shared.close()
+
+
+def _is_replaceable(connection: Any) -> bool:
+    guard, settings = guard_of(connection), connection.settings_dict
+    if guard is None or guard.is_in_transaction:
+        return False
+    return bool(settings["AUTOCOMMIT"]) and not settings["OPTIONS"].get("pool")
+
+
+def _was_closed_by_server(connection: Any) -> bool:
+    """Where the socket cannot tell, the next statement fails, and its job tries again."""
+    descriptor = drivers.descriptor_of(connection.connection)
+    return sys.platform != "win32" and descriptor is not None and sockets.may_be_closed(descriptor)

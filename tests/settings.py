@@ -18,6 +18,8 @@ from tests.schema_settings import *  # noqa: E402, F403
 # Leases outlast pytest's timeout, so that a slow machine cannot expire one: tests do that with `expire_lease()`. Nodes
 # in other processes keep the defaults.
 ORBIT = replace(ORBIT, reservation_ms=400_000, lease_ms=600_000)  # noqa: F405
+# Whether a commit notifies depends on the clock, which would make counts of round trips vary.
+ORBIT = replace(ORBIT, database_notify=False)
 # The strength of a password hash is Django's to test; a login per test would cost a fifth of a second.
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 # Static files are looked for when one is asked for: every client of a test would list them all, in 20 ms.

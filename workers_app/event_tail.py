@@ -1,4 +1,4 @@
-"""Polls the events that other nodes committed, every 100 ms, and publishes them as hints.
+"""Polls the events that other nodes committed, and publishes them as hints.
 
 A hint never authorises anything, so the poll can be cheap and incomplete. It may miss an event that commits after newer
 events were read, which delays work by at most one scan cycle.
@@ -51,6 +51,9 @@ class EventTail:
             self._own.move_to_end((hint.task_id, state))
             while now - next(iter(self._own.values())) >= OWN_SECONDS:
                 self._own.popitem(last=False)
+
+    def has_read(self, event_id: str) -> bool:
+        return self._after is not None and event_id <= self._after
 
     def read(self, now_us: int, interest: Interest | None = None) -> list[TailEvent]:
         """Returns the events since the last read (none on the first read). `now_us` estimates the database's clock.

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 
 from tasks_app.runtime import hints
 from tasks_app.runtime.hints import Hint
+from workers_app.poll_pace import PollPace
 
 PENDING_MAX = 100_000  # beyond this the oldest are dropped; a lost hint delays work by at most one scan cycle
 
@@ -16,6 +17,7 @@ class HintRelay:
     def __init__(self) -> None:
         # The ids that long polls of a kind ("task" or "events") wait for. The node sets it.
         self.polled_ids: Callable[[str], Collection[str]] = lambda kind: ()
+        self.pace = PollPace()  # of the polls for other processes' events
         self._pending: deque[Hint] = deque(maxlen=PENDING_MAX)
         self._subscribers: list[Callable[[Hint], None]] = []
         self._loop: asyncio.AbstractEventLoop | None = None

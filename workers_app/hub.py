@@ -1,6 +1,6 @@
 """Manages the workers that are connected to one node, and the timers of their connections.
 
-- every 100 ms: leases, deadlines and time-outs that have passed, and the events of other nodes;
+- every 100 ms, unless the node is quiet: leases, deadlines and time-outs that have passed, and other nodes' events;
 - every second: sessions that were taken over, credentials that are no longer valid, paused queues, due inquiries;
 - every scan cycle: room for urgent tasks, and queues that were skipped;
 - on a drain: notify every worker, wait, then close with 1012.
@@ -41,6 +41,7 @@ from workers_app.protocol.server_messages import CancelReason, RevokeReason
 from workers_app.yields import Yields
 
 TICK_SECONDS = 0.1
+QUIET_TICK_SECONDS = 5.0
 WATCH_SECONDS = 1.0
 SHUTDOWN_WAIT_SECONDS = 2.0
 CLAIM_WAITING_MAX = 16
@@ -89,6 +90,8 @@ class WorkersHub:
         )
         self._yields = Yields(dispatcher=self.dispatcher, pool=self.claim_pool, load=load)
         self._relay = relay
+        self.pace = relay.pace
+        self._tick_timer = self.pace.timer()
         self._tail = EventTail(load)
         self._connections: dict[str, WorkerConnection] = {}
         self._by_namespace: defaultdict[str, dict[str, WorkerConnection]] = defaultdict(dict)
@@ -107,7 +110,7 @@ class WorkersHub:
         self._relay.subscribe(self._on_local_hint)
         self._stop_lending_turns = immediate_claim.subscribe(TurnsForNewWork(self.dispatcher))
         self._timers = [
-            asyncio.create_task(_every(TICK_SECONDS, self._tick, "tick")),
+            asyncio.create_task(self._keep_ticking()),
             asyncio.create_task(_every(WATCH_SECONDS, self._watch, "watch")),
             asyncio.create_task(_every(settings.ORBIT.scan_cycle_ms / 1000, self._scan, "scan")),
         ]
@@ -182,6 +185,7 @@ class WorkersHub:
         self._connections[connection.connection_id] = connection
         self._by_namespace[principal.namespace_id][connection.connection_id] = connection
         telemetry.CONNECTIONS.set(len(self._connections))
+        self.pace.expect_events()
         return connection
 
     def take_over(self, session_id: str, connection: WorkerConnection) -> None:
@@ -198,6 +202,7 @@ class WorkersHub:
         if connection.session is not None and self._by_session.get(connection.session.session_id) is connection:
             del self._by_session[connection.session.session_id]
         telemetry.CONNECTIONS.set(len(self._connections))
+        self.pace.note_activity()
 
     def _sessions(self) -> list[Session]:
         return _sessions_of(self._connections.values())
@@ -252,6 +257,18 @@ class WorkersHub:
 
     # -- Timers
 
+    async def _keep_ticking(self) -> None:
+        while True:
+            if self._tail.is_busy and self._connections:
+                await asyncio.sleep(TICK_SECONDS)  # Notifications must not add reads to a busy fleet.
+            else:
+                quiet_seconds = QUIET_TICK_SECONDS if self._may_pause() else None
+                await self._tick_timer.wait(TICK_SECONDS, quiet_seconds=quiet_seconds)
+            await logging_errors(self._tick(), "tick")
+
+    def _may_pause(self) -> bool:
+        return self.pace.is_quiet and not any(len(session.held) for session in self._sessions())
+
     async def _tick(self) -> None:
         self.dispatcher.measure()
         now_us = self.clock.now_us()
@@ -262,14 +279,19 @@ class WorkersHub:
             reserved += len(session.held) - session.held.running
         telemetry.RUNNING.labels(state="running").set(running)
         telemetry.RUNNING.labels(state="reserved").set(reserved)
-        if self._connections:
+        if running or reserved:
+            self.pace.note_activity()  # A later tick must reset the gauges.
+        if self._connections and (self.pace.take_read() or self._tail.is_busy):
             await self._follow_events(now_us)
 
     async def _follow_events(self, now_us: int) -> None:
         skipped = self._queues_to_skip() if self._tail.is_busy else set()
         interest = self._interest(skipped) if self._tail.is_busy else None
         events = await self.watch_pool.run(lambda: self._tail.read(now_us, interest))
-        for hint in self._tail.to_hints(events):
+        hints = self._tail.to_hints(events)
+        if hints:
+            self.pace.note_events()
+        for hint in hints:
             self._relay.dispatch(hint, exclude=self._on_local_hint)
             self._handle_hint(hint)
         if skipped:
@@ -312,6 +334,11 @@ class WorkersHub:
             lambda: sessions.watch(connected, held_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
         )
         self.clock.sync(report.now_us)
+        if self.pace.must_poll:
+            self._tick_timer.resume()  # A frozen listener cannot report that its probes have stopped.
+        elif not self._tail.has_read(report.newest_event_id):
+            self.pace.request_read()
+            self._tick_timer.hurry()
         for connection in list(connections):
             if connection.session is None:
                 continue

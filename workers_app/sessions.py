@@ -124,6 +124,7 @@ class WatchReport:
     drain_requested: frozenset[str | None]  # connections that an operator asked to drain
     paused_queues: frozenset[str]
     due_inquiries: frozenset[Subject]
+    newest_event_id: str  # empty if there is none
 
 
 def watch(
@@ -160,8 +161,9 @@ def watch(
     if mark_seen:
         _mark_seen(session_ids, now_us)
     drain_requested = frozenset(row.connection_id for row in rows if row.drain_requested_at is not None)
-    paused = Queue.objects.filter(pk__in=held_queues, paused=True).values_list("pk", flat=True)
-    return WatchReport(now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused), due)
+    paused = Queue.objects.filter(pk__in=held_queues, paused=True).values_list("pk", flat=True) if held_queues else ()
+    newest = max((row.newest_event_id or "" for row in rows), default="")
+    return WatchReport(now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused), due, newest)
 
 
 class _WatchedRow(NamedTuple):
@@ -169,6 +171,7 @@ class _WatchedRow(NamedTuple):
     connection_id: str | None
     drain_requested_at: int | None
     next_inquiry_at: int | None  # of any queue; reading it here saves an idle node a statement
+    newest_event_id: str | None  # likewise
 
 
 def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tuple[Principal | None, list[_WatchedRow]]:
@@ -176,7 +179,8 @@ def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tup
     credential, params = principal_query(tx, credential_id)
     rows = tx.rows(
         "SELECT s.session_id, s.connection_id, s.drain_requested_at,"
-        " (SELECT MIN(due_at) FROM orbit_inquiry WHERE due_at IS NOT NULL), p.*"
+        " (SELECT MIN(due_at) FROM orbit_inquiry WHERE due_at IS NOT NULL),"
+        " (SELECT MAX(event_id) FROM orbit_event), p.*"
         f" FROM orbit_worker_session s LEFT JOIN ({credential}) p ON TRUE"
         f" WHERE s.session_id IN ({placeholders(session_ids)})",
         [*params, *session_ids],

@@ -119,6 +119,9 @@ class Configuration:
         "Maximum number of database connections per server process. One is reserved for lease renewals",
         default_note=f"{EMBEDDED_DATABASE_CONNECTIONS} under `manage.py orbit`; otherwise one for each thread",
     )
+    database_notify: bool = _setting(
+        values.BOOLEAN, "1", "Lets idle servers wait for PostgreSQL's NOTIFY. With 0, they poll every 100 ms"
+    )
     accept_relaxed_durability: bool = _setting(
         values.BOOLEAN,
         "0",

@@ -84,7 +84,7 @@ class Node:
         SOCKETS.load = load
         self._api_pool = _pool("orbit-api", self.configuration.api_pool, billed_as=Use.REQUESTS, load=load)
         self._pages_pool = _pool("orbit-pages", PAGE_THREADS, billed_as=None, load=load)
-        self._long_polls = LongPolls(self._api_pool, self.changed)
+        self._long_polls = LongPolls(self._api_pool, self.changed, self.relay.pace)
         self._front = HttpFront(
             api_pool=self._api_pool,
             pages_pool=self._pages_pool,

@@ -14,6 +14,7 @@ from lifecycle_app.node_part import LifecyclePart
 from orbit_project.serving import server_limits
 from orbit_project.serving.admission.throttle import Throttle
 from orbit_project.serving.front.long_poll_changes import changed
+from orbit_project.serving.listener import Listener, should_listen
 from orbit_project.serving.maintenance import (
     COUNTING_STOP_SECONDS,
     FOLDING_STOP_SECONDS,
@@ -100,6 +101,8 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     metrics_loops = [counting(load), *([metrics.storing(load)] if settings.METRICS_ARE_SHARED else [])]
     # Parts stop in reverse order, so the last stored counts include the work of all other parts.
     parts: list[Part] = [LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
+    if should_listen(configuration):
+        parts.append(Listener(lifecycle.owner.incarnation, relay.pace))
     dialect = backend_of(connections[DATABASE]).dialect
     if not dialect.has_single_writer:
         loop = folding(lifecycle.owner.incarnation, load)

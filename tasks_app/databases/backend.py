@@ -12,6 +12,7 @@ from typing import cast
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from tasks_app.databases.dialect import Dialect, Rows
+from tasks_app.shared.notifications import Subscription
 
 ErrorCode = int | str  # an error number or an SQLSTATE
 
@@ -26,6 +27,11 @@ class Backend(ABC):
     @property
     @abstractmethod
     def upkeep(self) -> "Upkeep": ...
+
+    @property
+    @abstractmethod
+    def channel(self) -> "Channel | None":
+        """None if the engine has no notifications."""
 
     @property
     @abstractmethod
@@ -99,6 +105,22 @@ class Upkeep(ABC):
     @abstractmethod
     def size(self) -> Size:
         """Returns how much space Orbit uses in this database, without reading its tables."""
+
+
+class Channel(ABC):
+    """Carries notifications between the processes that use one database."""
+
+    @abstractmethod
+    def notify(self, payload: str) -> None:
+        """Does nothing unless this thread has an open connection outside a transaction."""
+
+    @abstractmethod
+    def listening(self, incarnation: str) -> AbstractContextManager[Subscription | None]:
+        """Makes a connection that node's listener, and closes it afterwards. Gives None behind a pooler."""
+
+    @abstractmethod
+    def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
+        """Notifies only this listener and counts all listeners. Returns 0 instead if a live node has none."""
 
 
 class Errors(ABC):

@@ -9,8 +9,8 @@ from tests.deploy.guide import DEPLOY, GUIDE
 from tests.support.server import manage
 
 [ADVISED] = map(int, re.findall(r"(\d+) database connections per process", GUIDE))
-# Outside pools and loops: the main thread, delivery to storage nodes, and asyncio's threads for start and stop.
-OTHER_THREADS = 4
+# Outside pools and loops: the main thread, the listener, delivery to storage nodes, and asyncio's for start and stop.
+OTHER_THREADS = 5
 COUNT_THREADS = """
 import gc
 from orbit_project.serving.roles import ROLES, compose

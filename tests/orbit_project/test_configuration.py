@@ -40,6 +40,7 @@ DEFAULTS = {
     "ORBIT_SMTP_URL": None,
     "ORBIT_ALERT_WEBHOOK_URL": None,
     "ORBIT_ACCEPT_RELAXED_DURABILITY": "0",
+    "ORBIT_DATABASE_NOTIFY": "1",
 }
 # The same of numbers, with the lowest and the highest that is accepted beside the other defaults.
 NUMBERS = {

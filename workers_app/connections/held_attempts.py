@@ -5,7 +5,7 @@ run a task.
 """
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import count
 from typing import Self
@@ -63,7 +63,8 @@ class HeldAttempt:
 
 
 class HeldAttempts:
-    def __init__(self) -> None:
+    def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
+        self._on_first = on_first
         self.running = 0
         self.urgent = 0  # those with a priority above 0
         self._attempts: dict[str, HeldAttempt] = {}  # in the order of their claims
@@ -90,6 +91,8 @@ class HeldAttempts:
 
     def add(self, attempt: HeldAttempt) -> None:
         """Replaces an attempt with the same id."""
+        if not self._attempts:
+            self._on_first()
         self.drop(attempt.attempt_id)
         self._attempts[attempt.attempt_id] = attempt
         if attempt.task_id:

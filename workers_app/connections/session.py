@@ -30,6 +30,7 @@ from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.connections.inquiry_messages import InquiryMessages
 from workers_app.connections.offers import Offers
 from workers_app.database_clock import DatabaseClock
+from workers_app.poll_pace import PollPace
 from workers_app.protocol import client_messages, server_messages
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
@@ -48,6 +49,7 @@ class Services(Protocol):
     dispatcher: Dispatcher
     clock: DatabaseClock
     load: Load
+    pace: PollPace
 
 
 class Session:
@@ -58,7 +60,7 @@ class Session:
         self._connection = connection
         self._node = node
         self._background = Background()
-        self.held = HeldAttempts()
+        self.held = HeldAttempts(on_first=node.pace.note_activity)
         for task in opened.held:
             self.held.add(HeldAttempt.of(task, is_delivered=True))
         principal = connection.principal

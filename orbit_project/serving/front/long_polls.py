@@ -28,8 +28,10 @@ from tasks_app import limits
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.shares import may_take
+from workers_app.poll_pace import PollPace
 
 POLL_SECONDS = 0.25
+QUIET_POLL_SECONDS = 1.0
 
 Key = tuple[str, str]  # kind and the id it is about
 
@@ -56,9 +58,14 @@ class LongPolls:
     """The long polls waiting on this node, limited per caller. Use it only from the event loop.
 
     While any are waiting, `changed(waits)` runs in `pool` every 250 ms to detect changes made on other nodes.
+    On a quiet node, feeds are polled less often. Tasks are not, because a revision can grow without an event.
     """
 
-    def __init__(self, pool: BoundedPool, changed: Callable[[Sequence[Wait]], set[Key]]) -> None:
+    def __init__(
+        self, pool: BoundedPool, changed: Callable[[Sequence[Wait]], set[Key]], pace: PollPace | None = None
+    ) -> None:
+        self._pace = pace or PollPace()
+        self._timer = self._pace.timer()
         self._pool = pool
         self._changed = changed
         self._waiters: dict[Key, dict[asyncio.Event, Wait]] = {}
@@ -80,6 +87,7 @@ class LongPolls:
         woken = asyncio.Event()
         self._waiters.setdefault(wait.key, {})[woken] = wait
         self._held[caller] += 1
+        self._timer.hurry()
         if self._poller is None or self._poller.done():
             self._poller = asyncio.create_task(self._poll())
         try:
@@ -126,3 +134,5 @@ class LongPolls:
                 self._is_failing = error is not None
                 telemetry.change_detection_status(error)
             await asyncio.sleep(POLL_SECONDS * (5 if self._is_failing else 1))
+            if self._pace.is_quiet and not self.polled_ids("task"):
+                await self._timer.wait(POLL_SECONDS, quiet_seconds=QUIET_POLL_SECONDS - POLL_SECONDS)

@@ -137,6 +137,10 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         return nullcontext()
 
+    @property
+    def channel(self) -> None:
+        return None
+
     def transaction_end_sql(self) -> None:
         return None
 

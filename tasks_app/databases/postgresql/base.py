@@ -23,6 +23,7 @@ from tasks_app.databases import time_limits
 from tasks_app.databases.backend import Backend
 from tasks_app.databases.pinging_wrapper import PingingWrapper
 from tasks_app.databases.postgresql import drivers, errors, session, watchdog
+from tasks_app.databases.postgresql.channel import PostgreSQLChannel
 from tasks_app.databases.postgresql.cursors import CursorWrapper
 from tasks_app.databases.postgresql.dialect import PostgreSQLDialect
 from tasks_app.databases.postgresql.schema import DatabaseSchemaEditor
@@ -66,6 +67,10 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     @property
     def upkeep(self) -> PostgreSQLUpkeep:
         return PostgreSQLUpkeep(self)
+
+    @property
+    def channel(self) -> PostgreSQLChannel:
+        return PostgreSQLChannel(self)
 
     def get_connection_params(self) -> dict[str, Any]:
         params = super().get_connection_params()

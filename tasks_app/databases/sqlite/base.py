@@ -48,6 +48,10 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
         finally:
             _writer.release()
 
+    @property
+    def channel(self) -> None:
+        return None
+
     def transaction_end_sql(self) -> None:
         return None
 

@@ -34,6 +34,7 @@ from tasks_app.domain.tasks import inquiry_rows
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.observability import tallies, telemetry
 from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
+from tasks_app.runtime.announcements import announcer
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
 
@@ -253,6 +254,9 @@ class Ledger:
             self._applications.clear()
             self.keys = KeyChanges()
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
+        if self._events:
+            adds_work = any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
+            self.tx.after_commit(partial(announcer.announce, adds_work=adds_work))
         self._reset()
 
     def _history_writes(self) -> list[Query]:

@@ -26,6 +26,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Operation
 from tasks_app.observability import tallies
+from tasks_app.runtime.announcements import announcer
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
 
@@ -164,6 +165,7 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
         if new.task.state is TaskState.READY and new.canceled_by is None and not new.has_expired
     ]
     publish(*hints)
+    announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))
     for _, task, _ in new_tasks:
         # Statistics use the registered handler, even if the submission overrides its reference.
         tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])

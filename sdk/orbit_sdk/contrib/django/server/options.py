@@ -122,7 +122,7 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
         namespace=_name(node, "NAMESPACE", "production"),
         policy=_policy(options),
         secret_keys=_secret_keys(_text(node, "SECRET_KEY")),
-        server_settings=_server_settings(node.get("SETTINGS", {})),
+        server_settings=_implied_settings(options) | _server_settings(node.get("SETTINGS", {})),
         python=_python(node.get("PYTHON")),
     )
     if read.has_weak_key and read.is_on_network:
@@ -219,6 +219,10 @@ def _policy(options: Mapping[str, Any]) -> Policy:
         return Policy(str(options.get("POLICY") or Policy.AGED).strip().upper())
     except ValueError:
         raise ConfigError(f"POLICY must be AGED or STRICT, not {options['POLICY']!r}") from None
+
+
+def _implied_settings(options: Mapping[str, Any]) -> dict[str, str]:
+    return {"ORBIT_DATABASE_NOTIFY": "0"} if options.get("NOTIFY") is False else {}
 
 
 def _server_settings(given: object) -> dict[str, str]:

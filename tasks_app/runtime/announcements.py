@@ -1,0 +1,55 @@
+"""Tells the servers that this process has committed events (docs/internals/decisions/notifications.md)."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from django.conf import settings
+from django.db import Error, connections
+
+from tasks_app.databases.backend import backend_of
+from tasks_app.databases.transactions import DATABASE
+from tasks_app.observability import telemetry
+
+# The silence after a notification. Servers keep polling for longer, so they also find the events that it hides.
+SILENCE_SECONDS: Final = 0.5
+WORK_SILENCE_SECONDS: Final = 0.1  # between two notifications of ready tasks
+
+
+class Announcer:
+    """It has no lock, because a race between threads costs only one more notification."""
+
+    def __init__(self) -> None:
+        self._send: Callable[[], None] = _send_on_own_connection
+        self._silent_until = self._work_silent_until = 0.0
+
+    def announce(self, *, adds_work: bool) -> None:
+        """Call it after the commit."""
+        now = time.monotonic()
+        if now < (self._work_silent_until if adds_work else self._silent_until) or not settings.ORBIT.database_notify:
+            return
+        self._silent_until = now + SILENCE_SECONDS
+        if adds_work:
+            self._work_silent_until = now + WORK_SILENCE_SECONDS
+        self._send()
+
+    @contextmanager
+    def sending_with(self, send: Callable[[], None]) -> Iterator[None]:
+        """A server leaves the statement to its listener, so that no request waits for it."""
+        before, self._send = self._send, send
+        try:
+            yield
+        finally:
+            self._send = before
+
+
+def _send_on_own_connection() -> None:
+    if (channel := backend_of(connections[DATABASE]).channel) is not None:
+        try:
+            channel.notify("")
+        except Error as error:  # The commit has happened, and a poll finds its events.
+            telemetry.database_failed("notification", error)
+
+
+announcer: Final = Announcer()

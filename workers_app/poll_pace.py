@@ -1,0 +1,111 @@
+"""Decides when a server may stop polling for events (docs/internals/decisions/notifications.md).
+
+All code here runs on the event loop.
+"""
+
+import asyncio
+import contextlib
+from math import inf
+from time import monotonic
+from typing import Final
+
+from tasks_app.runtime.announcements import SILENCE_SECONDS
+
+ACTIVE_SECONDS: Final = 2 * SILENCE_SECONDS  # This also covers the event tail's look-back.
+DISTRUST_SECONDS: Final = 300.0
+OWN_SECONDS: Final = 2.5  # Events that are found this soon after its own notification may be this server's.
+LATE_SECONDS: Final = 0.25  # A poll can find an event just before its notification arrives.
+
+
+class PollPace:
+    def __init__(self) -> None:
+        self._timers: list[PollTimer] = []
+        self._trusted_until = self._active_until = self._expected_until = -inf
+        self._announced_at = self._unannounced_at = -inf
+        self._is_read_due = False
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether nothing has happened lately, and the next event will be announced."""
+        return monotonic() >= self._active_until and not self.must_poll
+
+    @property
+    def must_poll(self) -> bool:
+        """Whether another process may commit events without a notification."""
+        polls_until = max(self._expected_until, self._unannounced_at + DISTRUST_SECONDS)
+        return not polls_until <= monotonic() < self._trusted_until
+
+    def request_read(self) -> None:
+        self._is_read_due = True
+
+    def take_read(self) -> bool:
+        """Returns whether to read the event tail now."""
+        is_due, self._is_read_due = self._is_read_due, False
+        return is_due or self.must_poll
+
+    def timer(self) -> "PollTimer":
+        self._timers.append(PollTimer())
+        return self._timers[-1]
+
+    def trust_for(self, seconds: float) -> None:
+        """Relies on notifications for that long. 0 resumes polling."""
+        was_trusted, self._trusted_until = monotonic() < self._trusted_until, monotonic() + seconds
+        if not (seconds and was_trusted):
+            self.expect_events()
+
+    def expect_events(self) -> None:
+        self._expected_until = monotonic() + ACTIVE_SECONDS
+        self.request_read()
+        self.note_activity()
+
+    def note_own_notification(self) -> None:
+        self._announced_at = monotonic()
+        self.note_activity()
+
+    def note_activity(self) -> None:
+        self._active_until = monotonic() + ACTIVE_SECONDS
+        for timer in self._timers:
+            timer.resume()
+
+    def note_notification(self) -> None:
+        """Another process has committed events."""
+        if monotonic() - self._unannounced_at < LATE_SECONDS:
+            self._unannounced_at = -inf
+        self.expect_events()
+        for timer in self._timers:
+            timer.hurry()
+
+    def note_events(self) -> None:
+        """A poll has found events. If nothing announced them, their writer's next ones will not be announced either."""
+        if not self.must_poll and monotonic() - self._announced_at > OWN_SECONDS:
+            self._unannounced_at = monotonic()
+        self.expect_events()
+
+
+class PollTimer:
+    """The pause between the runs of one poll."""
+
+    def __init__(self) -> None:
+        self._resumed, self._hurried = asyncio.Event(), asyncio.Event()
+
+    async def wait(self, seconds: float, *, quiet_seconds: float | None = None) -> None:
+        """Waits for `seconds`, or until `hurry`. With `quiet_seconds`, waits that long unless `resume` is called."""
+        self._resumed.clear()
+        if quiet_seconds is None or self._hurried.is_set() or await _is_set_within(self._resumed, quiet_seconds):
+            await _is_set_within(self._hurried, seconds)
+        self._hurried.clear()
+
+    def resume(self) -> None:
+        self._resumed.set()
+
+    def hurry(self) -> None:
+        """Ends the current wait, or the next one if the poll is running."""
+        self._resumed.set()
+        self._hurried.set()
+
+
+async def _is_set_within(event: asyncio.Event, seconds: float) -> bool:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()

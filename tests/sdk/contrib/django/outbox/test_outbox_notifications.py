@@ -201,8 +201,9 @@ def test_a_frozen_listener_stops_neither_writers_nor_its_successor(start, alias)
         assert frozen.execute("SHOW tcp_user_timeout").fetchone() == ("60000",)
         standby = start(interval=NEVER_SECONDS)
         assert channels_of(standby.session) == []
-        for _ in range(1500):  # more than the sockets hold
-            notifications.notify(connection.connection, wakeups.channel_of(alias), "x" * 7000)
+        with connection.cursor() as cursor:  # This is more than the sockets hold.
+            flood = "SELECT pg_notify(%s, repeat('x', 7000) || n) FROM generate_series(1, 1500) n"
+            cursor.execute(flood, [wakeups.channel_of(alias)])
 
         JobLease.objects.update(renewed_at=Now() - timedelta(seconds=2 * NEVER_SECONDS))
 

@@ -37,6 +37,7 @@ class Announcements(WakeUps):
         self._round_began_at = self._silence_ends_at = -math.inf
         self._missed_at = self._missed_before_at = -math.inf
         self._has_timed_out = False
+        self._is_follow_up = False  # whether a sender may have skipped a notification during the last wait
         self._has_found_work = False
         self.is_poll = False  # whether the current round follows a whole wait of a subscriber, without a wake-up
 
@@ -46,7 +47,7 @@ class Announcements(WakeUps):
         return has_heard and self._has_found_work and time.monotonic() >= self._missed_at + DISTRUST_SECONDS
 
     def record_new_work(self) -> None:
-        if self.is_poll:
+        if self.is_poll and not self._is_follow_up:
             self._missed_before_at, self._missed_at = self._missed_at, self._round_began_at
         self._has_found_work = True
 
@@ -85,13 +86,13 @@ class Announcements(WakeUps):
         self.listen()
         self._has_timed_out = False
         ends_at = time.monotonic() + seconds
-        is_follow_up = self._round_began_at < self._silence_ends_at  # A sender may have skipped a notification.
-        if is_follow_up:
+        self._is_follow_up = self._round_began_at < self._silence_ends_at
+        if self._is_follow_up:
             ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + GATHER_SECONDS)
         while not self._receive():
             if stopping.is_set() or (remaining := ends_at - time.monotonic()) <= 0:
-                self._has_timed_out = not is_follow_up
-                return is_follow_up
+                self._has_timed_out = True
+                return self._is_follow_up
             with selectors.DefaultSelector() as selector:
                 for source in (self._stop_socket, self._socket, self._subscription):
                     if source is not None:

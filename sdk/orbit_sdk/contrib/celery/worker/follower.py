@@ -26,7 +26,6 @@ from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.pooling import job_connection, release_connections, release_pooled_connections
-from orbit_sdk.contrib.django.worker.feed_wait import FeedWait
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound
@@ -64,7 +63,6 @@ class Follower:
         self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
         self._routine_at = 0.0
         self._prune_at = 0.0
-        self._feed_wait: FeedWait | None = None  # only while the feed is quiet
         # The outbox entries of canceled tasks, by reference, and their claim.
         self._batches: deque[tuple[dict[str, int], float]] = deque()
 
@@ -82,8 +80,6 @@ class Follower:
 
         def check_in_turn() -> float:
             pause = in_turn(self._lease, check)
-            if self._lease.is_standby:
-                self._feed_wait = None
             # No other process knows the batches that this one has claimed.
             return 0.0 if self._lease.is_standby and self._settle_batch() else pause
 
@@ -105,22 +101,14 @@ class Follower:
             pass
 
     def _read_events(self, *, wait_ms: int | None) -> int:
-        waiting, self._feed_wait = self._feed_wait, None
-        cursor = _stored_cursor() if waiting is None else waiting.cursor
+        positions = FeedPosition.objects.using(entries.database())
+        cursor = positions.get_or_create(pk=POSITION_ID)[0].cursor
         release_pooled_connections()
         with job_connection.returned():
-            if waiting is None:
-                page, restarted = read_feed(self._client, cursor or None, wait_ms=wait_ms)
-            elif waiting.is_pending_after((wait_ms or 0) / 1000):
-                self._feed_wait = waiting
-                return 0
-            else:
-                page, restarted = waiting.answer()
+            page, restarted = read_feed(self._client, cursor or None, wait_ms=wait_ms)
         if page.items or restarted:
             self._note([event for event in page.items if event.state in ENDS or event.state is TaskState.UNKNOWN])
-            _positions().filter(pk=POSITION_ID, cursor=cursor).update(cursor=page.next_cursor)
-        elif wait_ms is not None:
-            self._feed_wait = FeedWait(self._client, _stored_cursor())
+            positions.filter(pk=POSITION_ID, cursor=cursor).update(cursor=page.next_cursor)
         return len(page.items)
 
     def _note(self, events: Sequence[Event]) -> None:
@@ -218,14 +206,6 @@ class Follower:
         pause = min(max(shortest, abs(time.time() - delivery.starts_at) / 2), longest)
         # An event that was read meanwhile has replaced the claim.
         row.filter(check_at=claim).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
-
-
-def _stored_cursor() -> str:
-    return _positions().get_or_create(pk=POSITION_ID)[0].cursor
-
-
-def _positions() -> QuerySet[FeedPosition]:
-    return FeedPosition.objects.using(entries.database())
 
 
 def _outbox() -> QuerySet[OutboxEntry]:

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.actions import StrOrPromise
 from tasks_app.admin.dashboard.charts import COLUMNS, COUNTS, NO_VALUE, cells, charts, wait_text
 from tasks_app.admin.tenant_scope import application_ids, filter_by_tenant
-from tasks_app.domain.reports import attention, throughput
+from tasks_app.domain.reports import attention, queue_waits, throughput
 from tasks_app.domain.reports.throughput import Figures, ReportLine
 from tasks_app.ids import is_id
 from tasks_app.models import Application, Queue
@@ -90,17 +90,22 @@ def _selection(request: HttpRequest) -> Selection:
 
 
 def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
-    """Sums the queues' counters, so that no task has to be read."""
+    """Sums the queues' counters. Only the retrying tasks have none, and are counted in an index."""
     queues = filter_by_tenant(request, Queue.objects.all(), "application_id")
     if selection.application_id:
         queues = queues.filter(application_id=selection.application_id)
     if selection.queue_id:
         queues = queues.filter(pk=selection.queue_id)
     totals = queues.aggregate(all_running=Sum("running", default=0), all_unfinished=Sum("unfinished", default=0))
-    # The task list has no application filter, and would show more tasks than this figure counts.
-    running_address = "" if selection.application_id else _tasks_address(selection, question="held")
+    retrying = queue_waits.count_retrying(list(queues.filter(unfinished__gt=0).values_list("pk", flat=True)))
+
+    def address(question: str) -> str:
+        """The task list has no application filter, and would show more tasks than an application's figure counts."""
+        return "" if selection.application_id else _tasks_address(selection, question=question)
+
     return [
-        Stat(_("Running"), f"{totals['all_running']:,}", _("Right now"), running_address),
+        Stat(_("Running"), f"{totals['all_running']:,}", _("Right now"), address("held")),
+        Stat(_("Retrying"), queue_waits.count_text(retrying), _("Right now"), address("retrying")),
         Stat(_("Unfinished"), f"{totals['all_unfinished']:,}", _("Including scheduled")),
     ]
 

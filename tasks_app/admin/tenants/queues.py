@@ -5,15 +5,17 @@ from typing import Any, ClassVar, Final
 
 from django import forms
 from django.contrib import admin
+from django.http import HttpRequest
+from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import fields, filters
+from tasks_app.admin import columns, fields, filters
 from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
-from tasks_app.admin.dashboard.charts import charts
+from tasks_app.admin.dashboard.charts import charts, short_duration
 from tasks_app.admin.tasks import reasons
 from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import key_summary, limit_forms
@@ -22,7 +24,7 @@ from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_tex
 from tasks_app.domain import deletion
 from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.reports import attention, statistics, throughput
+from tasks_app.domain.reports import attention, queue_waits, statistics, throughput
 from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import operator_of
@@ -199,7 +201,10 @@ class FullFilter(filters.OnlyFilter):
 
 @admin.register(Queue)
 class QueueAdmin(CreatingAdmin, BacklogPage):
-    list_display = ("name", "namespace", "status", "running_tasks", "unfinished_tasks", "rate")
+    list_display = (
+        *("name", "namespace", "status", "due", "longest_wait", "workers"),
+        *("running_tasks", "retrying", "unfinished_tasks", "rate"),
+    )
     list_filter = ("paused", FullFilter, filters.DeletedFilter)
     search_fields = ("=name", "=queue_id")
     search_help_text = _("Exact name or ID")
@@ -209,12 +214,52 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     object_actions = QUEUE_ACTIONS
     create_actions = CREATE_ACTIONS
 
+    class Media:
+        css = {"all": ("orbit/queues.css",)}
+
+    def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
+        retrying = "retrying_link" if request.user.has_perm("tasks_app.view_task") else "retrying"
+        return tuple(retrying if name == "retrying" else name for name in self.list_display)
+
+    def complete(self, rows: list[Any]) -> None:
+        waits = queue_waits.of_queues(rows)
+        workers = wait_reasons.workers_per_queue(*{queue.namespace_id for queue in rows})
+        for queue in rows:
+            queue.waits, queue.worker_count = waits[queue.pk], workers[queue.pk]
+
     @admin.display(description=_("Status"))
     def status(self, queue: Queue) -> str:
         tone, text = ("warning", _("Paused")) if queue.paused else ("success", _("Active"))
         if queue.deleted_at is not None:
             tone, text = "neutral", _("Deleted")
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, text)
+
+    @admin.display(description=_("Due"))
+    def due(self, queue: Any) -> str:
+        return f"{queue.waits.due:,}{'+' if queue.waits.is_minimum else ''}"
+
+    @admin.display(description=_("Longest wait"))
+    def longest_wait(self, queue: Any) -> str:
+        if queue.waits.longest_wait_us is None:
+            return columns.EMPTY
+        waited = short_duration(queue.waits.longest_wait_us / US_PER_MS)
+        return f"≥ {waited}" if queue.waits.is_minimum else waited
+
+    @admin.display(description=_("Workers"))
+    def workers(self, queue: Any) -> str:
+        is_stranded = queue.waits.due and not queue.worker_count
+        return columns.badge("warning", 0) if is_stranded else f"{queue.worker_count:,}"
+
+    @admin.display(description=_("Retrying"))
+    def retrying(self, queue: Any) -> str:
+        return queue_waits.count_text(queue.waits.retrying)
+
+    @admin.display(description=_("Retrying"))
+    def retrying_link(self, queue: Any) -> str:
+        count = self.retrying(queue)
+        if not queue.waits.retrying:
+            return count
+        return format_html('<a class="orbit-link" href="{}">{}</a>', _retrying_address(queue), count)
 
     @admin.display(description=_("Running / limit"))
     def running_tasks(self, queue: Queue) -> str:
@@ -232,14 +277,19 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         found = statistics.of_queue(operator_of(target.namespace_id), target.queue_id, states=sorted(UNFINISHED))
         why = None if found.head_task_id is None else wait_reasons.explain(found.head_task_id)
         hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
+        waited_ms = max(found.oldest_waiting_ms.values(), default=None)
         return {
             "heading": target.name,
             "statistics": found,
             "figures": [
+                (_("Due"), f"{sum(found.backlog.values()):,}"),
+                (_("Longest wait"), columns.EMPTY if waited_ms is None else short_duration(waited_ms)),
+                (_("Workers"), f"{wait_reasons.workers_per_queue(target.namespace_id)[target.pk]:,}"),
                 (_("Running"), usage_text(target.running, target.max_running)),
-                (_("Waiting to start"), f"{sum(found.backlog.values()):,}"),
+                (_("Retrying"), f"{found.backing_off:,}"),
                 (_("Unfinished"), usage_text(target.unfinished, target.max_unfinished)),
             ],
+            "retrying_address": _retrying_address(target),
             "settings": [(_("Status"), self.status(target)), *_setting_rows(target)],
             "backlog": [
                 (priority, f"{count:,}", duration_text(found.oldest_waiting_ms[priority] * US_PER_MS))
@@ -249,6 +299,10 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
             "fairness_keys": partial(key_summary.of_queue, target),  # The pages of actions do not show them.
             "charts": charts(hour),
         }
+
+
+def _retrying_address(queue: Queue) -> str:
+    return f"{reverse('admin:tasks_app_task_changelist')}?question=retrying&queue__queue_id__exact={queue.pk}"
 
 
 def _setting_rows(queue: Queue) -> list[tuple[StrOrPromise, Any]]:

@@ -4,6 +4,7 @@ The rows are read separately and without locks, so the result may be out of date
 """
 
 import json
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -67,19 +68,25 @@ class Worker:
     steps: bool = False
 
 
-# Returns the connected workers of a namespace; set by `workers_app`. Without it no reason mentions workers.
-_workers_of: Callable[[str], Sequence[Worker]] | None = None
+# Returns the connected workers of the given namespaces; set by `workers_app`. Without it no reason mentions workers.
+_workers_of: Callable[..., Sequence[Worker]] | None = None
 
 
-def register_worker_lookup(lookup: Callable[[str], Sequence[Worker]]) -> None:
-    """Registers the function that returns the workers of a namespace, on all nodes."""
+def register_worker_lookup(lookup: Callable[..., Sequence[Worker]]) -> None:
+    """Registers the function that returns the workers of the given namespaces, on all nodes."""
     global _workers_of
     _workers_of = lookup
 
 
+def workers_per_queue(*namespace_ids: str) -> Counter[str]:
+    """Counts the connected workers that take tasks from each queue of the namespaces."""
+    workers = () if _workers_of is None else _workers_of(*namespace_ids)
+    return Counter(queue_id for worker in workers for queue_id in worker.queue_ids)
+
+
 def has_worker(namespace_id: str, queue_id: str) -> bool:
     """Whether a connected worker takes tasks from the queue."""
-    return _workers_of is not None and any(queue_id in worker.queue_ids for worker in _workers_of(namespace_id))
+    return queue_id in workers_per_queue(namespace_id)
 
 
 def explain(task_id: str) -> Waiting | None:

@@ -1,0 +1,89 @@
+"""Counts the due and the retrying tasks of many queues at once. Each count stops at `COUNTED_MAX`."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.reports import statistics
+from tasks_app.domain.tasks.wake_index import after_bookmark
+from tasks_app.models import Queue, Task
+from tasks_app.states import Lane, TaskState
+
+COUNTED_MAX: Final = statistics.LONG_QUEUE
+
+
+@dataclass(frozen=True, slots=True)
+class QueueWaits:
+    due: int
+    longest_wait_us: int | None
+    is_minimum: bool  # more tasks may be due, and one of them may have waited longer
+    retrying: int  # at most `COUNTED_MAX + 1`
+
+
+class _Counted(NamedTuple):
+    tasks: int = 0
+    oldest_at: int | None = None
+
+
+def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
+    """Only a queue with more than `COUNTED_MAX` ready tasks needs queries of its own."""
+    if not queues:
+        return {}
+    found = {}
+    with reading() as tx:
+        now_us = tx.now_us
+        all_ready = _count(tx, queues, "state = 'READY'")
+        all_retrying = _count(tx, queues, f"state = 'SCHEDULED' AND lane = {Lane.BACK_OFF.value}")
+        all_waking, cut_applications = _due_but_scheduled(tx, {queue.application_id for queue in queues}, now_us)
+        for queue in queues:
+            ready, waking, retrying = (one.get(queue.pk, _Counted()) for one in (all_ready, all_waking, all_retrying))
+            times = [at for at in (ready.oldest_at, waking.oldest_at) if at is not None]
+            if ready.tasks > COUNTED_MAX:  # The count may not have reached the handler with the oldest task.
+                times += statistics.longest_waits(tx, queue.pk, now_us).values()
+            due = ready.tasks + waking.tasks
+            found[queue.pk] = QueueWaits(
+                due=min(due, COUNTED_MAX),
+                longest_wait_us=max(0, now_us - min(times)) if times else None,
+                is_minimum=due > COUNTED_MAX or queue.application_id in cut_applications,
+                retrying=retrying.tasks,
+            )
+    return found
+
+
+def count_retrying(queue_ids: Sequence[str]) -> int:
+    """Returns how many tasks of these queues wait for a retry, up to `COUNTED_MAX + 1`."""
+    tasks = Task.objects.filter(queue_id__in=queue_ids, state=TaskState.SCHEDULED, lane=Lane.BACK_OFF)
+    return using_index(tasks, "task_to_claim").order_by()[: COUNTED_MAX + 1].count()
+
+
+def count_text(count: int) -> str:
+    return f"{COUNTED_MAX:,}+" if count > COUNTED_MAX else f"{count:,}"
+
+
+def _count(tx: Tx, queues: Sequence[Queue], condition: str) -> dict[str, _Counted]:
+    select = (
+        "SELECT queue_id, COUNT(*), MIN(available_at) FROM"
+        f" (SELECT queue_id, available_at FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
+        f" WHERE queue_id = {{queue}} AND {condition} LIMIT {COUNTED_MAX + 1}) counted GROUP BY queue_id"
+    )
+    rows = tx.rows(*tx.dialect.for_each(select, ["queue"], [[queue.pk] for queue in queues]))
+    return {queue_id: _Counted(tasks, oldest_at) for queue_id, tasks, oldest_at in rows}
+
+
+def _due_but_scheduled(tx: Tx, application_ids: Collection[str], now_us: int) -> tuple[dict[str, _Counted], set[str]]:
+    """Counts, by queue, the due tasks that no sweep has made READY yet. Also returns the applications with too many."""
+    due_at = f"CASE WHEN state = 'SCHEDULED' AND available_at <= {now_us} THEN available_at END"
+    select = (
+        "SELECT application_id, queue_id, COUNT(*) AS seen, COUNT(due_at) AS due, MIN(due_at) FROM"
+        f" (SELECT application_id, queue_id, {due_at} AS due_at FROM orbit_task{tx.dialect.force_index('task_to_wake')}"
+        f" WHERE application_id = {{application}} AND wake_at <= {now_us}{after_bookmark()}"
+        f" ORDER BY wake_at LIMIT {COUNTED_MAX + 1}) waking GROUP BY application_id, queue_id"
+    )
+    rows = tx.rows(*tx.dialect.for_each(select, ["application"], [[one] for one in application_ids]))
+    by_queue, rows_read = {}, dict.fromkeys(application_ids, 0)
+    for application_id, queue_id, seen, due, oldest_at in rows:
+        by_queue[queue_id] = _Counted(due, oldest_at)
+        rows_read[application_id] += seen
+    return by_queue, {application_id for application_id, seen in rows_read.items() if seen > COUNTED_MAX}

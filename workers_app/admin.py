@@ -1,4 +1,4 @@
-"""Admin pages of workers: their status, versions and handlers, and the tasks that they hold."""
+"""Admin pages of workers: their status, queues, versions and handlers, and the tasks that they hold."""
 
 import json
 from collections import Counter
@@ -29,13 +29,15 @@ from tasks_app.domain.tasks.incidents import unknown_tasks
 from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Queue, Task
+from tasks_app.shared import celery_calls
 from tasks_app.states import LEASED
-from workers_app.connected_workers import silent_workers, stranded
+from workers_app.connected_workers import running_per_session, silent_workers, stranded
 from workers_app.models import WorkerSession
 from workers_app.operators import ATTEMPTS_SCANNED_MAX, Right, drain_session, lost_leases
 
 HELD_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
+QUEUES_IN_LIST_MAX: Final = 6
 _FLOW_NOTE: Final = _("built in, runs task workflows")
 _APP_VERSION_MARK: Final = " app/"  # in the `sdk` member of `hello`; see the worker protocol
 
@@ -193,9 +195,18 @@ DRAIN = AdminAction(
 
 
 def _handlers(session: WorkerSession) -> list[tuple[str, str]]:
-    """The worker's handlers and their versions, by name. The SDK's built-in handler comes last."""
-    pairs = [(name, version) for name, version in json.loads(session.handlers)]
+    """The worker's handlers and their versions, by name. The SDK's own comes last, and Celery's are left out."""
+    pairs = [(name, version) for name, version in json.loads(session.handlers) if not _is_celerys_own(name, version)]
     return sorted(pairs, key=lambda pair: (pair[0] == FLOW_HANDLER, pair))
+
+
+def _is_celerys_own(name: str, version: str) -> bool:
+    return version == celery_calls.VERSION and name.startswith("celery.")
+
+
+def _slots_text(running: int, slots: int) -> str:
+    """Prefetched tasks can be RUNNING without a slot. A worker that has paused itself announces no slots."""
+    return f"{min(running, slots) if slots else running} / {slots}"
 
 
 def _handler_line(name: str, version: str) -> str:
@@ -208,7 +219,7 @@ def _with_note(content: str, note: str) -> str:
 
 @admin.register(WorkerSession)
 class WorkerSessionAdmin(OrbitModelAdmin):
-    list_display = ("name", "status", "location", "version", "handler_names", "slots", "leases_lost", "last_sign")
+    list_display = ("name", "connection", "queues", "slots", "handler_names", "version", "leases_lost", "last_sign")
     list_filter = (
         *(HandlerFilter, HandlerVersionFilter, AppVersionFilter, SdkVersionFilter),
         *(ConnectedFilter, SilentSessionFilter, "draining"),
@@ -228,14 +239,19 @@ class WorkerSessionAdmin(OrbitModelAdmin):
 
     def complete(self, rows: list[Any]) -> None:
         lost = lost_leases([session.pk for session in rows])
+        served = {session.pk: json.loads(session.queue_ids) for session in rows}
+        queue_ids = {queue_id for of_session in served.values() for queue_id in of_session}
+        names = dict(Queue.objects.filter(pk__in=queue_ids).values_list("pk", "name"))
+        running = running_per_session(queue_ids)
         for session in rows:
+            session.queue_names = sorted(names[queue_id] for queue_id in served[session.pk] if queue_id in names)
+            session.running = running.get(session.pk, 0)
             session.leases_lost = lost.get(session.pk, 0)
 
     @admin.display(description=_("Name"))
     def name(self, session: WorkerSession) -> str:
         return columns.clipped(session.worker_name)
 
-    @admin.display(description=_("Status"))
     def status(self, session: Any) -> str:
         heartbeat_age_us = session.now_us - from_datetime(session.seen_at)
         if session.connection_id is None:
@@ -248,9 +264,17 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             tone, label = "success", _("Connected")
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
 
-    @admin.display(description=_("Namespace and node"))
-    def location(self, session: WorkerSession) -> str:
-        return _with_note(columns.clipped(session.namespace), columns.clipped(session.node_id))
+    @admin.display(description=_("Status and node"))
+    def connection(self, session: WorkerSession) -> str:
+        return _with_note(self.status(session), columns.clipped(session.node_id))
+
+    @admin.display(description=_("Queues"))
+    def queues(self, session: Any) -> str:
+        shown = session.queue_names[:QUEUES_IN_LIST_MAX]
+        names = format_html_join(" ", "{}", ((columns.badge("neutral", columns.clipped(name)),) for name in shown))
+        if rest := len(session.queue_names) - len(shown):
+            names = format_html("{} {}", names, _("+%(number)s more") % {"number": rest})
+        return _with_note(names, columns.clipped(session.namespace))
 
     @admin.display(description=_("Version"))
     def version(self, session: WorkerSession) -> str:
@@ -266,9 +290,9 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         more = ngettext("and %(count)s more handler", "and %(count)s more handlers", rest) % {"count": rest}
         return _with_note(lines, more if rest else "")
 
-    @admin.display(description=_("Slots"))
-    def slots(self, session: WorkerSession) -> int:
-        return int(session.capacity)
+    @admin.display(description=_("Slots in use"))
+    def slots(self, session: Any) -> str:
+        return _slots_text(session.running, session.capacity)
 
     @admin.display(description=_("Recent lost leases"))
     def leases_lost(self, session: Any) -> int:
@@ -291,6 +315,8 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "versions": Versions.parse(target.sdk),
             "queues": list(queues),
             "handlers": [(name, version, self._workers_url(name, version)) for name, version in _handlers(target)],
+            "omits_handlers": any(_is_celerys_own(*pair) for pair in json.loads(target.handlers)),
+            "slots": _slots_text(running_per_session(queue_ids).get(target.pk, 0), target.capacity),
             "flow_handler": FLOW_HANDLER,
             "flow_note": _FLOW_NOTE,
             "held": calls.with_calls(calls.with_payload_start(shown, may_read=operator.may(rights.Right.READ_PAYLOAD))),

@@ -1,19 +1,21 @@
 """Reads which workers are connected to any node and accept tasks, and for which tasks there is none."""
 
 import json
+from collections.abc import Collection
 from datetime import datetime
 from typing import NamedTuple
 
 from django.db.models import Count, Min
 
+from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, AttentionSummary, Tenants, filter_by_tenants
 from tasks_app.domain.reports.ready_groups import ready_groups
 from tasks_app.domain.tasks.wait_reasons import Worker
 from tasks_app.instants import US_PER_SECOND, from_datetime
-from tasks_app.models import Handler, HandlerPause, Queue
-from tasks_app.states import Lane
+from tasks_app.models import Handler, HandlerPause, Queue, Task
+from tasks_app.states import Lane, TaskState
 from workers_app.models import WorkerSession
 
 
@@ -38,6 +40,12 @@ def connected_workers(*namespace_ids: str) -> list[Worker]:
         )
         for session in free.filter(namespace_id__in=namespace_ids)
     ]
+
+
+def running_per_session(queue_ids: Collection[str]) -> dict[str | None, int]:
+    """Counts the running tasks of these queues by session. The index skips queued and finished tasks."""
+    running = using_index(Task.objects.filter(queue_id__in=queue_ids, state=TaskState.RUNNING), "task_to_claim")
+    return dict(running.values_list("session_id").annotate(tasks=Count("*")))
 
 
 class _Silent(NamedTuple):

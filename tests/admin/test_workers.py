@@ -92,3 +92,29 @@ def test_the_status_tells_connected_draining_unresponsive_and_disconnected_apart
 def test_the_page_of_a_crashed_node_says_that_it_is_unresponsive(administrator):
     node = Node.objects.create(node_id="gone", incarnation="a" * 32, state="SERVING", started_at=1, heartbeat_at=1)
     assert ">Unresponsive</span>" in administrator.get(detail(node)).content.decode()
+
+
+@pytest.mark.each_engine
+def test_the_list_shows_each_workers_queues_and_busy_slots(world: World, viewer, monkeypatch):
+    monkeypatch.setattr(workers_admin, "QUEUES_IN_LIST_MAX", 1)
+    world.failed(), world.started(), world.started(), world.ready()
+    world.worker_session(session_id=world.tenant.session_id)
+    world.worker_session(capacity=8, queue_ids=json.dumps([world.tenant.queue_id, world.unused_queue().pk]))
+    page = text(viewer.get(LIST))
+    assert ">2 / 4<" in page and ">0 / 8<" in page
+    assert f">{world.queue().name}<" in page and page.count("+1 more") == 1
+
+
+def test_prefetched_tasks_use_no_slot(world: World, viewer):
+    world.started(), world.started()
+    session = world.worker_session(session_id=world.tenant.session_id, capacity=1)
+    assert ">1 / 1<" in text(viewer.get(LIST)) and ">1 / 1<" in text(viewer.get(detail(session)))
+
+
+def test_celerys_built_in_tasks_are_left_out(world: World, viewer):
+    session = worker(world, "w", SDK, ("celery.chain", "celery"), ("celery.harvest", "v1"), ("shop.mail", "celery"))
+    for address in (LIST, detail(session)):
+        page = text(viewer.get(address))
+        assert "shop.mail" in page and "celery.harvest" in page and "more handler" not in page
+        assert ">celery.chain" not in page
+    assert "built-in tasks are not listed" in page

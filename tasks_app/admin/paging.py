@@ -19,6 +19,7 @@ from django.utils.text import capfirst
 from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
 
+from tasks_app.admin import empty_lists
 from tasks_app.admin.columns import relative_text
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
@@ -157,6 +158,11 @@ class KeysetChangeList(ChangeList):
                 shown = ", ".join(str(labels.get(value, value)) for value in values)
                 active.append((capfirst(title), shown, self.get_query_string({name: None})))
         return active
+
+    @cached_property
+    def empty_explanation(self) -> str:
+        filters = [f"{name}={value}" for name, values in self.get_filters_params().items() for value in values if value]
+        return "" if self.query else empty_lists.explanation(self.model, filters)
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[str]:
         key = self.model_admin.keyset

@@ -18,6 +18,7 @@ from tasks_app.domain.tasks.workflows import step_records
 from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.instants import from_datetime
 from tasks_app.models import Attempt, Event, Task, TaskLog
+from tasks_app.shared import celery_calls
 from tasks_app.states import EventType, TaskState
 
 EVENTS_PER_PAGE: Final = 50
@@ -74,7 +75,8 @@ def logged_attempts(task: Task) -> QuerySet[Attempt]:
 def logs_tab(task: Task, query: Mapping[str, Any]) -> dict[str, Any]:
     page = Paginator(logged_attempts(task), LOGS_PER_PAGE).get_page(query.get("page", 1))
     logs = TaskLog.objects.in_bulk([attempt.attempt_id for attempt in page])
-    return {"page": page, "rows": [(one.number, logs[one.attempt_id]) for one in page if one.attempt_id in logs]}
+    rows = [(one.number, logs[one.attempt_id]) for one in page if one.attempt_id in logs]
+    return {"page": page, "rows": rows, "is_celery": task.handler.handler_version == celery_calls.VERSION}
 
 
 def events(task: Task) -> QuerySet[Event]:

@@ -63,6 +63,7 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
         ("webhooks", "SELECT 0 FROM orbit_webhook WHERE paused_at IS NULL LIMIT 1"),
         ("erasure", _earliest("orbit_erasure", "due_at")),
         ("bulk operations", _earliest("orbit_bulk_operation", "run_at")),
+        ("bulk operations", _earliest("orbit_bulk_operation", "step_at")),
         ("observation", "SELECT COALESCE(MIN(due_at), 0) FROM orbit_observation"),
         ("alerts", next_alert_sql(tx)),
     ]

@@ -45,6 +45,7 @@ from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.operations import Operation, Reconciliation
 from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
 from orbit_sdk.models.queues import Queue, QueueKey, QueueStats, StartRate
+from orbit_sdk.models.run_now import RunNowResult
 from orbit_sdk.models.tasks import (
     Accepted,
     Attempt,
@@ -95,7 +96,7 @@ __all__ += ["AsyncOrbitClient", "BatchItem", "Credentials", "Debounce", "OrbitCl
 __all__ += ["Schedule", "SubmitTask"]
 
 # Responses
-__all__ += ["CancelResult", "ReconcileResult", "SkippedTask", "UnknownTask"]
+__all__ += ["CancelResult", "ReconcileResult", "RunNowResult", "SkippedTask", "UnknownTask"]
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
 __all__ += ["Attempt", "LateReport"]
 __all__ += ["Firing", "Operation", "Plan", "PlanSync", "PlanVersion"]

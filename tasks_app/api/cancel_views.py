@@ -97,13 +97,13 @@ def _filter(fields: Fields) -> TaskFilter:
     task_filter = TaskFilter(
         queue_id=fields.identity("queue_id"),
         states=tuple(map(TaskState, sorted(states))),
-        handler=_name(fields, "handler"),
+        handler=name_filter(fields, "handler"),
         priority=fields.integer("priority"),
-        resource_key=_name(fields, "resource_key"),
+        resource_key=name_filter(fields, "resource_key"),
         created_from=fields.instant("created_from"),
         created_to=fields.instant("created_to"),
         parent_task_id=fields.identity("parent_task_id"),
-        fairness_key=_name(fields, "fairness_key", length_max=limits.NAME_LENGTH_MAX),
+        fairness_key=name_filter(fields, "fairness_key", length_max=limits.NAME_LENGTH_MAX),
     )
     faults = Faults()
     faults.range("priority", task_filter.priority, limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
@@ -114,7 +114,7 @@ def _filter(fields: Fields) -> TaskFilter:
     return task_filter
 
 
-def _name(fields: Fields, member: str, *, length_max: int = _NAME_LENGTH_MAX) -> str | None:
+def name_filter(fields: Fields, member: str, *, length_max: int = _NAME_LENGTH_MAX) -> str | None:
     name = fields.string(member)
     if name is not None and (reason := printable_fault(name, length_max=length_max)):
         raise InvalidArgument.field(member, reason)

@@ -20,6 +20,8 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     "BatchRequest": {"items": [{"idempotency_key": key, "task": _TASK} for key in ("greeting-1", "greeting-2")]},
     "CancelRequest": {"revision": "1", "reason": "The order was withdrawn."},
     "CancelSelection": {"handler": "echo", "dry_run": True},
+    "RunNowRequest": {"revision": "1", "reason": "The mail server is back."},
+    "RunNowSelection": {"handler": "echo", "dry_run": True},
     "SignalRequest": {"name": "approved", "payload": {"by": "ana"}},
     "ReconcileRequest": {"revision": "4", **_DECISION},
     "ReconcileSelection": {"tasks": [{"task_id": YOUR_ID, "revision": "4"}], **_DECISION},

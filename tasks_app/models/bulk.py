@@ -12,10 +12,18 @@ class BulkVerb(models.TextChoices):
     DISMISS = "DISMISS", "Dismiss tasks"
     CANCEL = "CANCEL", "Cancel tasks"
     RESOLVE = "RESOLVE", "Resolve tasks"
+    RUN_NOW = "RUN_NOW", "Run tasks now"
+
+    @property
+    def step_column(self) -> str:
+        """The column with the time of the next step. Nodes before 1.8.0 take any operation that has a `run_at`."""
+        return "step_at" if self is BulkVerb.RUN_NOW else "run_at"
 
 
 class BulkOperation(models.Model):
     """A bulk operation, or one part of a large one. The first part says whether the operation is running."""
+
+    IS_RUNNING = Q(run_at__isnull=False) | Q(step_at__isnull=False)
 
     bulk_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     form_key = AsciiField(max_length=64, db_comment="of the confirmation: sent twice, it is one operation")
@@ -40,6 +48,7 @@ class BulkOperation(models.Model):
     left_out = models.IntegerField(db_default=0, db_comment="matching tasks beyond the size limit of a selection")
     decision = AsciiField(max_length=9, null=True, db_comment="RESOLVE: SUCCEEDED, FAILED or RETRY")
     run_at = InstantField(null=True, db_comment="when a node may take the next step; NULL: stopped or completed")
+    step_at = InstantField(null=True, db_comment="RUN_NOW: replaces run_at")
     run_by = ExactTextField(max_length=150, null=True, db_comment="user who started or resumed it, whose rights apply")
     run_role = AsciiField(max_length=8, null=True, db_comment="role of run_by, if they are a project's user")
     run_application_id = IdField(null=True, db_comment="application of run_by, if they are a project's user")
@@ -49,7 +58,10 @@ class BulkOperation(models.Model):
 
     class Meta:
         db_table = "orbit_bulk_operation"
-        indexes = [models.Index(fields=["run_at"], name="bulk_to_run")]
+        indexes = [
+            models.Index(fields=["run_at"], name="bulk_to_run"),
+            models.Index(fields=["step_at"], name="bulk_to_step"),
+        ]
         constraints = [
             models.UniqueConstraint(fields=["form_key"], name="bulk_form_key_unique"),
             is_member("bulk_verb_known", "verb", BulkVerb.values),

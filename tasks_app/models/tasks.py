@@ -109,6 +109,8 @@ class Task(models.Model):
             ("submit_task", "Can submit tasks"),
             ("cancel_tasks", "Can cancel many tasks at once"),
             ("export_tasks", "Can export tasks"),
+            ("run_task_now", "Can run a delayed or retrying task now"),
+            ("run_tasks_now", "Can run many delayed or retrying tasks now"),
         ]
         constraints = [
             is_member("task_state_known", "state", TaskState.values),

@@ -210,6 +210,7 @@ CASES: dict[str, Case] = {
     "task.retry": Case(World.failed_safely, "task.replayed", OPERATORS, {}),
     "task.undo-retry": Case(World.retried, "task.cancel", OPERATORS, {}),
     "task.cancel": Case(World.ready, "task.cancel", OPERATORS, WHY),
+    "task.run-now": Case(lambda world: world.ready(delay_ms=3_600_000), "task.run_now", OPERATORS, WHY),
     "task.replay": Case(World.failed, "task.replayed", OPERATORS, {"priority": "3", **WHY}),
     "task.edit-and-replay": Case(World.failed, "task.replayed", OPERATORS, {"payload": "[1]", **WHY}),
     "task.correct-signal": Case(

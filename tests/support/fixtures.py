@@ -163,6 +163,7 @@ def _restore_operator_groups() -> None:
         import_module("orbit_project.migrations.0001_operator_groups").make_groups(apps, None)
         import_module("orbit_project.migrations.0003_rights_to_create").grant(apps, None)
         import_module("orbit_project.migrations.0004_rights_to_delete").grant(apps, None)
+        import_module("orbit_project.migrations.0005_rights_to_run_now").grant(apps, None)
 
 
 def _delete_users_and_logins() -> None:

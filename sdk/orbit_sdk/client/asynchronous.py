@@ -113,6 +113,8 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     list_unknown_tasks = _iterable(OrbitClient.list_unknown_tasks)
     reconcile_tasks = _awaitable(OrbitClient.reconcile_tasks)
     cancel_tasks = _awaitable(OrbitClient.cancel_tasks)
+    run_task_now = _awaitable(OrbitClient.run_task_now)
+    run_tasks_now = _awaitable(OrbitClient.run_tasks_now)
     signal_task = _awaitable(OrbitClient.signal_task)
     dismiss_task = _awaitable(OrbitClient.dismiss_task)
     replay_task = _awaitable(OrbitClient.replay_task)

@@ -32,6 +32,7 @@ from orbit_sdk.simulation.dispatch import key_waiting_reason, start_next
 from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
 from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
+from orbit_sdk.simulation.run_now import run_matching_now, run_now
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused, check_name
 from orbit_sdk.simulation.unknown_tasks import UnknownTasks
@@ -277,6 +278,11 @@ class _MemoryTransport:
                 if document.get("children") or task.document["handler"] == FLOW_HANDLER:
                     store.cancel_children(task)
                 return _task(task)
+            case "POST /v1/tasks/{id}:run-now":
+                return _task(run_now(store, task_id, document["revision"]))
+            case "POST /v1/tasks:run-now":
+                found = self._find_tasks(document, [TaskState.SCHEDULED])
+                return run_matching_now(store, [store.tasks[task["task_id"]] for task in found], document)
             case "POST /v1/tasks/{id}:reconcile":
                 return _task(store.reconcile(task_id, document))
             case "POST /v1/tasks:reconcile":

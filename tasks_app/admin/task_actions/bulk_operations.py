@@ -32,6 +32,7 @@ TITLES: Final = {
     BulkVerb.DISMISS: _("Dismiss tasks"),
     BulkVerb.CANCEL: _("Cancel tasks"),
     BulkVerb.RESOLVE: _("Resolve tasks"),
+    BulkVerb.RUN_NOW: _("Run tasks now"),
 }
 DECISION_LABELS: Final = {"SUCCEEDED": _("Succeeded"), "FAILED": _("Failed"), "RETRY": _("Run again")}
 gettext_noop("the task had already finished, or its outcome is unknown")  # bulk.NOT_CANCELABLE, for the catalog
@@ -59,7 +60,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
     hidden_fields = (
         *("form_key", "selection", "results", "selected", "done", "refused"),
         *("cancel_requested", "children_canceled", "children", "left_out", "updated_at"),
-        *("decision", "run_at", "run_by", "run_role", "run_application_id", "is_denied"),
+        *("decision", "run_at", "step_at", "run_by", "run_role", "run_application_id", "is_denied"),
     )
     panel_template = "orbit/bulk_panel.html"
 
@@ -91,7 +92,8 @@ class BulkOperationAdmin(OrbitModelAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[BulkOperation]:
         """Lists each operation once. A restricted operator sees their own, and those of their projects' users."""
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
-        rows = rows.exclude(form_key__contains=bulk.PART_SEPARATOR).defer("selection", "results")
+        is_first_part = ~Q(form_key__contains=bulk.PART_SEPARATOR) | Q(form_key__endswith=bulk.FIRST_PART_SUFFIX)
+        rows = rows.filter(is_first_part).defer("selection", "results")
         own = application_ids(request)
         if own is None:
             return rows
@@ -153,7 +155,7 @@ def _status(progress: bulk.Progress) -> str:
 
 
 def _is_unattended(progress: bulk.Progress) -> bool:
-    run_at = progress.operation.run_at
+    run_at = progress.next_step_at
     if run_at is None or not progress.remaining:
         return False
     return bool(run_at < to_datetime(database_now_us() - UNATTENDED_SECONDS * US_PER_SECOND))

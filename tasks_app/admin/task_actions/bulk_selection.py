@@ -1,4 +1,4 @@
-"""The confirmation page for replaying, dismissing or canceling all tasks that match the task list's filters.
+"""The confirmation page for replaying, dismissing, canceling or running all tasks that match the task list's filters.
 
 Its form carries the selection, signed. A small selection is the list of task IDs. A large one is the filter and the
 time at which the page was rendered. The POST stores a bulk operation, which the nodes then run.
@@ -44,6 +44,12 @@ SALT: Final = "orbit.admin.bulk"
 SAMPLES_SHOWN: Final = 25
 GROUPS_SHOWN_MAX: Final = 20
 _RISK_COLUMNS: Final = ("steps", "retry_mode", "attempts")
+_VERBS: Final = {
+    "replay": BulkVerb.REPLAY,
+    "dismiss": BulkVerb.DISMISS,
+    "cancel": BulkVerb.CANCEL,
+    "run-now": BulkVerb.RUN_NOW,
+}
 _CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
 
 
@@ -84,6 +90,8 @@ class BulkForm(forms.Form):
             del self.fields["priority"]
         if verb is not BulkVerb.CANCEL:
             del self.fields["children"]
+        if verb is BulkVerb.RUN_NOW:
+            self.fields["reason"].widget.attrs["autofocus"] = True
 
 
 class BulkSelectionPages(OrbitModelAdmin):
@@ -100,6 +108,13 @@ class BulkSelectionPages(OrbitModelAdmin):
     @admin.action(description=_("Cancel selected tasks"), permissions=["cancel_many"])
     def cancel_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
         return to_confirmation(request, "cancel", chosen)
+
+    @admin.action(description=_("Run selected tasks now"), permissions=["run_now_many"])
+    def run_now_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
+        return to_confirmation(request, "run-now", chosen)
+
+    def has_run_now_many_permission(self, request: HttpRequest) -> bool:
+        return operator_of_request(request).may(Right.RUN_NOW_MANY)
 
     def has_replay_many_permission(self, request: HttpRequest) -> bool:
         return operator_of_request(request).may(Right.REPLAY_MANY)
@@ -122,9 +137,9 @@ class BulkSelectionPages(OrbitModelAdmin):
 
     def confirm_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """GET shows what the task list's query string selects. POST stores that and redirects to the operation."""
-        if action.upper() not in (BulkVerb.REPLAY, BulkVerb.DISMISS, BulkVerb.CANCEL):
+        if action.lower() not in _VERBS:
             raise Http404
-        verb, operator = BulkVerb(action.upper()), operator_of_request(request)
+        verb, operator = _VERBS[action.lower()], operator_of_request(request)
         self.authorize(request, bulk.RIGHTS[verb])
         listing = self.change_list(request)
         if request.method != "POST":
@@ -174,13 +189,15 @@ class BulkSelectionPages(OrbitModelAdmin):
         queue_ids = _queue_ids(request)
         if verb is BulkVerb.CANCEL:
             return listed.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
+        if verb is BulkVerb.RUN_NOW:
+            return listed.filter(queue_id__in=queue_ids, state=TaskState.SCHEDULED)
         # Replaying superseded tasks would run a whole debounced burst.
         return listed.filter(queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as=None, superseded_by=None)
 
     def _large_selection(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> QuerySet[Task]:
-        """Excludes tasks that were submitted, or that finished or were dismissed, after the page was rendered."""
+        """Excludes tasks that were submitted, or that ran, finished or were dismissed, after the page was rendered."""
         verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
-        column = "created_at" if verb is BulkVerb.CANCEL else "finished_at"
+        column = {BulkVerb.CANCEL: "created_at", BulkVerb.RUN_NOW: "updated_at"}.get(verb, "finished_at")
         tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
         if verb is BulkVerb.REPLAY:
             tasks = tasks.exclude(dismissed_at__gt=rendered_at)
@@ -215,7 +232,8 @@ class BulkSelectionPages(OrbitModelAdmin):
         self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection
     ) -> HttpResponse:
         is_cancel = form.verb is BulkVerb.CANCEL
-        columns = ("queue_id", "handler_id", "state", *(() if is_cancel else ("error_code", *_RISK_COLUMNS)))
+        have_ended = form.verb in (BulkVerb.REPLAY, BulkVerb.DISMISS)
+        columns = ("queue_id", "handler_id", "state", *(("error_code", *_RISK_COLUMNS) if have_ended else ()))
         task_ids = [task_id for task_id, _revision in selection.revisions]
         rows, samples = read_selected(request, task_ids, *columns)
         if selection.query is None:
@@ -224,11 +242,12 @@ class BulkSelectionPages(OrbitModelAdmin):
             # The time limit is left out here, so that an index alone can count a backlog.
             counted = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
             counts = Counter({tuple(group): tasks for *group, tasks in counted})
-        groups, interrupted, unsafe = (counts, 0, 0) if is_cancel else _without_risks(counts)
+        groups, interrupted, unsafe = _without_risks(counts) if have_ended else (counts, 0, 0)
         shown = groups.most_common(GROUPS_SHOWN_MAX)
         context = {
             "form": form,
             "verb": form.verb.value,
+            "have_ended": have_ended,
             "count": groups.total(),
             "selected_max": bulk.SELECTED_MAX,
             "left_out": max(0, groups.total() - bulk.SELECTED_MAX),

@@ -22,11 +22,12 @@ from tasks_app.admin.tasks.task_summary import (
     state_text,
     task_address,
 )
+from tasks_app.domain.tasks import run_now
 from tasks_app.domain.tasks.inquiries.status import is_being_checked
 from tasks_app.domain.tasks.workflows import step_records
 from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.instants import duration_text
-from tasks_app.models import Attempt, Step, Task, Wait
+from tasks_app.models import Attempt, AuditEntry, Step, Task, Wait
 from tasks_app.states import FINAL_STATES, NOT_STARTED, AttemptState, StepState, TaskState
 
 ROWS_PER_PAGE: Final = 50
@@ -109,12 +110,14 @@ class Timeline:
                 rows.append(self._entry_row(entry))
                 rows += [self._child_row(unplaced.pop(one)) for one in entry.child_ids if one in unplaced]
             elif number in self._attempts:
+                rows += self._run_now_rows(number)
                 rows.append(self._attempt_row(self._attempts[number]))
         if not self.page.has_next():
             gathered = {child_id for entry in self._entries for child_id in entry.child_ids}
             rows += self._unrecorded_waits()
             rows += [self._child_row(child) for child in unplaced.values() if child.task_id not in gathered]
             rows += self._current_state()
+            rows += self._run_now_rows(self.task.attempts + 1)
         place(rows)
         return rows
 
@@ -166,6 +169,22 @@ class Timeline:
     @cached_property
     def _suspended_children(self) -> set[str]:
         return suspended_ids(self.shown_children)
+
+    @cached_property
+    def _run_now_entries(self) -> list[AuditEntry]:
+        entries = AuditEntry.objects.filter(object_id=self.task.task_id, action=run_now.AUDIT_ACTION)
+        return list(entries.order_by("audit_id"))
+
+    def _run_now_rows(self, attempt: int) -> Iterator[Row]:
+        """The requests that brought this attempt forward."""
+        for entry in self._run_now_entries:
+            data = json.loads(entry.data or "{}")
+            if data["attempt"] == attempt:
+                planned = _("Was scheduled for %(time)s") % {
+                    "time": utc_text(datetime.fromisoformat(data["was_due_at"]))
+                }
+                author = " · ".join(filter(None, (entry.actor, entry.reason)))
+                yield Row("state", _("Run now"), _("Made due"), "info", entry.created_at, notes=[planned, author])
 
     def _attempt_row(self, attempt: Attempt) -> Row:
         name = _("Attempt %(number)s") % {"number": attempt.number}

@@ -19,7 +19,7 @@ DESCRIPTIONS: Final[dict[str, StrOrPromise]] = {
     Action.TASKS_READ: _("Read tasks, with their payloads and results"),
     Action.TASKS_CANCEL: _("Cancel tasks"),
     Action.TASKS_RECONCILE: _("Resolve unknown outcomes"),
-    Action.TASKS_REPLAY: _("Replay tasks"),
+    Action.TASKS_REPLAY: _("Replay tasks, or run them now"),
     Action.TASKS_SIGNAL: _("Send signals to tasks"),
     Action.QUEUES_READ: _("Read queues"),
     Action.QUEUES_MANAGE: _("Create, pause and limit queues"),

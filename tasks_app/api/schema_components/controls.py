@@ -1,4 +1,4 @@
-"""Schemas for canceling, signaling and reconciling tasks."""
+"""Schemas for canceling, running, signaling and reconciling tasks."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -67,6 +67,24 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         ),
         children_canceled=described(COUNT, "Descendants that were canceled or asked to stop."),
         created_to=ref("Instant"),
+        next_cursor=nullable(STRING),
+    ),
+    "RunNowRequest": request_object(["revision"], revision=ref("Revision"), reason=REASON),
+    "RunNowSelection": request_object(
+        queue_id=ref("Id"),
+        handler=STRING,
+        fairness_key=ref("Name"),
+        error_code=described(STRING, "The code of the task's last error."),
+        delayed=described(BOOLEAN, "Whether to include tasks that wait for their first attempt."),
+        as_of=described({"type": "string", "format": "date-time"}, "Excludes tasks that were submitted or ran later."),
+        reason=REASON,
+        dry_run=described(BOOLEAN, "Whether to only count the tasks, in `matched`."),
+        cursor=described(STRING, "The `next_cursor` of the previous response."),
+    ),
+    "RunNowResult": response_object(
+        matched=described(COUNT, "The matching tasks that this request handled."),
+        made_due=described(COUNT, "The other matches started or ended before their turn."),
+        as_of=ref("Instant"),
         next_cursor=nullable(STRING),
     ),
     "OutboxCancels": request_object(

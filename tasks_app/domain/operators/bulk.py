@@ -1,4 +1,4 @@
-"""Replays, dismisses, cancels or resolves a fixed selection of tasks, in batches, with a result for each task.
+"""Applies one action to a fixed selection of tasks, in batches, with a result for each task.
 
 A selection is confirmed with a key, so that submitting the form twice creates one operation and one audit entry. Nodes
 then run it (`bulk_runner.py`). Each replay has its own key, and the other actions are idempotent, so nothing is done
@@ -7,12 +7,14 @@ except by a cancellation.
 
 A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
 part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
+The first part of RUN_NOW has a number too, which hides it from the lists of nodes before 1.8.0.
 """
 
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
@@ -31,7 +33,7 @@ from tasks_app.databases.transactions import (
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, Right, clean_reason, require_own_namespace
-from tasks_app.domain.tasks import bulk_cancellation, bulk_reconciliation, replays
+from tasks_app.domain.tasks import bulk_cancellation, bulk_reconciliation, replays, run_now
 from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.replay_order import children_first
@@ -51,11 +53,13 @@ SELECTED_MAX: Final = 100_000
 PART_MAX: Final = 5000
 BATCH_MAX: Final = 50  # results are stored after at most this many tasks
 PART_SEPARATOR: Final = ":"
+FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"
 RIGHTS: Final = {
     BulkVerb.REPLAY: Right.REPLAY_MANY,
     BulkVerb.DISMISS: Right.DISMISS_MANY,
     BulkVerb.CANCEL: Right.CANCEL_MANY,
     BulkVerb.RESOLVE: Right.RECONCILE,
+    BulkVerb.RUN_NOW: Right.RUN_NOW_MANY,
 }
 DECISIONS: Final = (Decision.SUCCEEDED.value, Decision.FAILED.value, Decision.RETRY.value)
 CANCEL_REQUESTED: Final = "CANCEL_REQUESTED"
@@ -102,8 +106,13 @@ class Progress:
         return self.selected - self.done - self.refused
 
     @property
+    def next_step_at(self) -> datetime | None:
+        at: datetime | None = self.operation.run_at or self.operation.step_at
+        return at
+
+    @property
     def is_running(self) -> bool:
-        return self.operation.run_at is not None and self.remaining > 0
+        return self.next_step_at is not None and self.remaining > 0
 
     @property
     def cancel_requested(self) -> int:
@@ -148,7 +157,7 @@ def confirm(
     items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in ordered if task_id in namespaces]
 
     def run(tx: Tx) -> str:
-        found = BulkOperation.objects.filter(form_key=key).first()
+        found = BulkOperation.objects.filter(form_key__in=[key, key + FIRST_PART_SUFFIX]).first()
         if found is not None:
             if any(getattr(found, name) != value for name, value in asked.items()):
                 raise IdempotencyConflict(
@@ -158,7 +167,7 @@ def confirm(
         if not items:
             raise InvalidArgument.field("selection", "none of the tasks exists any more")
         bulk_id = _create_parts(tx, key, items, left_out=left_out, **asked)
-        BulkOperation.objects.filter(pk=bulk_id).update(run_at=tx.now_us, **_run_by(operator))
+        BulkOperation.objects.filter(pk=bulk_id).update(**{verb.step_column: tx.now_us}, **_run_by(operator))
         data = {"selected": len(items), **options, "left_out": left_out}
         audit.write(tx, operator.actor, f"tasks.bulk_{verb.lower()}", "bulk", bulk_id, reason=reason, data=data)
         return bulk_id
@@ -180,7 +189,7 @@ def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> s
         selection = items[start : start + PART_MAX]
         part = BulkOperation.objects.create(
             bulk_id=ids.new_id(tx.now_us),
-            form_key=f"{key}{PART_SEPARATOR}{number:04}" if number else key,
+            form_key=f"{key}{PART_SEPARATOR}{number:04}" if number or columns["verb"] is BulkVerb.RUN_NOW else key,
             selection=json.dumps(selection),
             results="{}",
             selected=len(selection),
@@ -196,7 +205,7 @@ def stop(operator: Operator, bulk_id: str) -> None:
     """Stops a running operation after its current step. Raises the same errors as `get`."""
 
     def run(tx: Tx) -> None:
-        if BulkOperation.objects.filter(pk=bulk_id, run_at__isnull=False).update(run_at=None):
+        if BulkOperation.objects.filter(BulkOperation.IS_RUNNING, pk=bulk_id).update(run_at=None, step_at=None):
             audit.write(tx, operator.actor, "bulk.stop", "bulk", bulk_id)
 
     if get(operator, bulk_id).remaining:
@@ -205,13 +214,15 @@ def stop(operator: Operator, bulk_id: str) -> None:
 
 def resume(operator: Operator, bulk_id: str) -> None:
     """Continues a stopped operation in this operator's name. Raises the same errors as `get`."""
+    progress = get(operator, bulk_id)
+    column = BulkVerb(progress.operation.verb).step_column
 
     def run(tx: Tx) -> None:
-        stopped = BulkOperation.objects.filter(pk=bulk_id, run_at__isnull=True)
-        if stopped.update(run_at=tx.now_us, is_denied=False, **_run_by(operator)):
+        stopped = BulkOperation.objects.filter(~BulkOperation.IS_RUNNING, pk=bulk_id)
+        if stopped.update(is_denied=False, **{column: tx.now_us}, **_run_by(operator)):
             audit.write(tx, operator.actor, "bulk.resume", "bulk", bulk_id)
 
-    if get(operator, bulk_id).remaining:
+    if progress.remaining:
         run_idempotent_transaction(run)
 
 
@@ -273,7 +284,7 @@ def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> Pro
     """
     progress = get(operator, bulk_id)
     for part, namespace_id, items in _remaining_batches(progress):
-        apply = _cancel if part.verb == BulkVerb.CANCEL else _apply_one_by_one
+        apply = {BulkVerb.CANCEL: _cancel, BulkVerb.RUN_NOW: _run_now}.get(BulkVerb(part.verb), _apply_one_by_one)
         results, descendants = apply(part, operator_of(namespace_id), items, operator.actor, is_over)
         if results:
             _store(part.bulk_id, results, descendants)
@@ -348,6 +359,19 @@ def _cancel(
     successes = {Outcome.CANCELED: Result(True, ""), Outcome.REQUESTED: Result(True, CANCEL_REQUESTED)}
     skipped = Result(False, NOT_CANCELABLE)
     return {task_id: successes.get(outcome, skipped) for task_id, outcome in done.outcomes.items()}, done.descendants
+
+
+def _run_now(
+    part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
+) -> tuple[dict[str, Result], Counter[str]]:
+    if is_over():
+        return {}, Counter()
+    revisions = {item.task_id: item.revision for item in items}
+    try:
+        refusals = run_now.run_many_now(principal, revisions, reason=part.reason, actor=actor)
+    except (Unavailable, *UNAVAILABLE_ERRORS):
+        return {}, Counter()
+    return {task_id: Result(refusal is None, refusal or "") for task_id, refusal in refusals.items()}, Counter()
 
 
 def _store(part_id: str, batch: dict[str, Result], descendants: Counter[str]) -> None:

@@ -1,13 +1,14 @@
 """Runs bulk operations in short steps, taking turns among them.
 
-A node leases an operation for one step by moving its `run_at` ahead. If the node dies, another continues when the lease
-ends. Every later write is conditional on that value, so a step never undoes a stop or another node's lease.
+A node leases an operation for one step by moving its `step_column` ahead. If the node dies, another continues when the
+lease ends. Every later write is conditional on that value, so a step never undoes a stop or another node's lease.
 """
 
 import time
 from typing import Final
 
 from django.db.models import QuerySet
+from django.db.models.functions import Coalesce
 
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain import audit
@@ -16,7 +17,7 @@ from tasks_app.domain.operators.project_users import project_operator
 from tasks_app.domain.operators.rights import current_operator
 from tasks_app.errors import NotFound, PermissionDenied
 from tasks_app.instants import US_PER_SECOND, to_datetime
-from tasks_app.models import BulkOperation
+from tasks_app.models import BulkOperation, BulkVerb
 
 STEP_SECONDS: Final = 1.0  # also how long a stop or a withdrawn permission takes to have an effect
 LEASE_SECONDS: Final = 30
@@ -24,12 +25,13 @@ LEASE_SECONDS: Final = 30
 
 def step() -> bool:
     """Works on the operation that has waited longest. Returns whether there may be more to do at once."""
-    running = BulkOperation.objects.filter(run_at__isnull=False).order_by("run_at")
-    first = running.values_list("bulk_id", "run_by", "run_role", "run_application_id").first()
+    running = BulkOperation.objects.filter(BulkOperation.IS_RUNNING).order_by(Coalesce("run_at", "step_at"))
+    first = running.values_list("bulk_id", "verb", "run_by", "run_role", "run_application_id").first()
     if first is None:
         return False
-    bulk_id, user_name, role, application_id = (value or "" for value in first)
-    leased = run_transaction(lambda tx: _lease(tx, bulk_id, user_name))
+    bulk_id, verb, user_name, role, application_id = (value or "" for value in first)
+    column = BulkVerb(verb).step_column
+    leased = run_transaction(lambda tx: _lease(tx, bulk_id, user_name, column))
     if leased is None:
         return False
     operator = project_operator(user_name, role, application_id) if role else current_operator(user_name)
@@ -40,19 +42,19 @@ def step() -> bool:
         run_idempotent_transaction(lambda tx: _deny(tx, leased, bulk_id, user_name))
         return True
     was_interrupted = remaining > 0 and time.monotonic() < until  # by an unavailable database, which needs a pause
-    run_idempotent_transaction(lambda tx: leased.update(run_at=tx.now_us if remaining else None))
+    run_idempotent_transaction(lambda tx: leased.update(**{column: tx.now_us if remaining else None}))
     return not was_interrupted
 
 
-def _lease(tx: Tx, bulk_id: str, user_name: str) -> QuerySet[BulkOperation] | None:
+def _lease(tx: Tx, bulk_id: str, user_name: str, column: str) -> QuerySet[BulkOperation] | None:
     """Returns a query that matches the operation while this lease holds, or None if the operation is taken."""
     operation = BulkOperation.objects.filter(pk=bulk_id, run_by=user_name)
     lease_until = to_datetime(tx.now_us + LEASE_SECONDS * US_PER_SECOND)
-    is_ours = operation.filter(run_at__lte=to_datetime(tx.now_us)).update(run_at=lease_until)
-    return operation.filter(run_at=lease_until) if is_ours else None
+    is_ours = operation.filter(**{f"{column}__lte": to_datetime(tx.now_us)}).update(**{column: lease_until})
+    return operation.filter(**{column: lease_until}) if is_ours else None
 
 
 def _deny(tx: Tx, leased: QuerySet[BulkOperation], bulk_id: str, user_name: str) -> None:
-    if leased.update(run_at=None, is_denied=True):
+    if leased.update(run_at=None, step_at=None, is_denied=True):
         reason = f"{user_name} does not have permission for this operation"
         audit.write(tx, audit.SYSTEM, "bulk.stop", "bulk", bulk_id, reason=reason)

@@ -23,7 +23,7 @@ def admit(application_name: str, login: Login) -> Operator:
     if application_id is None:
         raise LoginRefused(Refusal.NO_APPLICATION)
     name, role = _name(application_name, login), login.role.value
-    running = BulkOperation.objects.filter(run_at__isnull=False, run_by=name, run_application_id=application_id)
+    running = BulkOperation.objects.filter(BulkOperation.IS_RUNNING, run_by=name, run_application_id=application_id)
     if outdated := list(running.exclude(run_role=role).values_list("pk", flat=True)):
         run_idempotent_transaction(lambda tx: running.filter(pk__in=outdated).update(run_role=role))
     return project_operator(name, role, application_id)

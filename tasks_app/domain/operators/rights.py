@@ -34,6 +34,8 @@ class Right(Enum):
     EXPORT_TASKS = "tasks_app.export_tasks"
     CANCEL = "tasks_app.cancel_task"
     CANCEL_MANY = "tasks_app.cancel_tasks"
+    RUN_NOW = "tasks_app.run_task_now"
+    RUN_NOW_MANY = "tasks_app.run_tasks_now"
     RECONCILE = "tasks_app.reconcile_task"
     REPLAY = "tasks_app.replay_task"
     REPLAY_MANY = "tasks_app.replay_tasks"

@@ -55,13 +55,14 @@ def recover(
     else:
         return _add_entries(_period(from_datetime(identity.recovered_at), stopped_at), lost, dry_run=dry_run)
 
-    period, running_operations = _period(started_at, stopped_at), BulkOperation.objects.filter(run_at__isnull=False)
+    period = _period(started_at, stopped_at)
+    running_operations = BulkOperation.objects.filter(BulkOperation.IS_RUNNING)
     report = Report(bulk_operations=running_operations.count())
     if not dry_run:
         run_idempotent_transaction(lambda tx: _begin(period))
         _pause_queues()
         time.sleep(CHECK_SECONDS)  # A node that was left running notices the recovery within this time.
-        run_idempotent_transaction(lambda tx: running_operations.update(run_at=None))
+        run_idempotent_transaction(lambda tx: running_operations.update(run_at=None, step_at=None))
     report.kept = kept_tasks.recover(period, dry_run=dry_run)
     report.scheduled, schedule_failures = schedules.recover(period, dry_run=dry_run)
     report.lost, entry_failures = lost_tasks.recover(period, lost, dry_run=dry_run)

@@ -155,14 +155,18 @@ def page(
 
 
 def matching_ids(
-    principal: Principal, wanted: TaskFilter, *, limit: int, after: str | None
+    principal: Principal, wanted: TaskFilter, *, limit: int, after: str | None, also: Sequence[Query] = ()
 ) -> tuple[list[str], str | None]:
-    """Like `page`, but returns only IDs, oldest first. The children of one parent come newest first."""
+    """Like `page`, but returns only IDs, oldest first. The children of one parent come newest first.
+
+    `also` has further conditions on the task `t`.
+    """
     if wanted.queue_id is not None:
         queues.get(principal, wanted.queue_id)
     plan = _plan(principal, wanted)
     if plan is None:
         return [], None
+    plan.rest += also
     with reading() as tx:
         if wanted.parent_task_id is not None:
             return _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=after)

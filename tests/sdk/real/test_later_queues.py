@@ -26,6 +26,7 @@ CALLS = {
     "list_tasks": lambda client, queue: client.list_tasks(queue=queue),
     "list_unknown_tasks": lambda client, queue: client.list_unknown_tasks(queue=queue),
     "cancel_tasks": lambda client, queue: client.cancel_tasks(queue=queue, dry_run=True),
+    "run_tasks_now": lambda client, queue: client.run_tasks_now(queue=queue, dry_run=True),
     "replay_tasks": lambda client, queue: client.replay_tasks(a_key(), queue, limit=1),
     "get_queue": lambda client, queue: client.get_queue(queue),
     "update_queue": lambda client, queue: client.update_queue(queue, "1"),

@@ -43,6 +43,7 @@ ORDERS = {name: order_of(name) for name in CASES} | {
     "confirm bulk replay": confirm_bulk,
     "confirm bulk dismissal": lambda who, world: confirm_bulk(who, world, BulkVerb.DISMISS),
     "confirm bulk cancellation": lambda who, world: confirm_bulk(who, world, BulkVerb.CANCEL),
+    "confirm bulk run now": lambda who, world: confirm_bulk(who, world, BulkVerb.RUN_NOW),
     "stop bulk": lambda who, world: bulk.stop(who, confirm_bulk(BOSS, world)),
     "resume bulk": lambda who, world: bulk.resume(who, confirm_bulk(BOSS, world)),
     "run bulk": lambda who, world: bulk.run(who, confirm_bulk(BOSS, world), is_over=lambda: False),

@@ -34,7 +34,7 @@ def run_operations() -> None:
 
     def is_idle() -> bool:
         bulk_runner.step()
-        return not BulkOperation.objects.filter(run_at__isnull=False).exists()
+        return not BulkOperation.objects.filter(BulkOperation.IS_RUNNING).exists()
 
     eventually(is_idle)
 

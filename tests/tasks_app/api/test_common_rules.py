@@ -82,6 +82,8 @@ CASES = [
     Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, {}, key="k"),
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),
     Case("POST", "/v1/tasks/{task}:dismiss", Action.TASKS_REPLAY, 409, LOOKED),
+    Case("POST", "/v1/tasks/{task}:run-now", Action.TASKS_REPLAY, 200, {"revision": "1"}),
+    Case("POST", "/v1/tasks:run-now", Action.TASKS_REPLAY, 200, {}, further_actions=(Action.TASKS_READ,)),
     Case("GET", "/v1/events", Action.TASKS_READ, 200),
     Case("POST", "/v1/outbox:cancel", Action.TASKS_CANCEL, 200, {"tasks": [{"task_id": ABSENT}]}),
     Case("POST", "/v1/outbox:release", Action.TASKS_SUBMIT, 200, {"keys": ["k", "键"]}),

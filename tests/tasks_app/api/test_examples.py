@@ -45,6 +45,7 @@ def try_tasks(reader: Reader, node: Any) -> None:
     api, queue_id = reader.api, reader.known["queue_id"]
     reader.known["task_id"] = reader.send("submit_task")["task"]["task_id"]
     reader.send("signal_task")
+    reader.send("run_task_now", reader.send("get_task")["task"])
     reader.send("cancel_task", reader.send("get_task")["task"])
     assert ["error" in item for item in reader.send("submit_task_batch")["items"]] == [False, False]
     for _ in range(3):

@@ -25,6 +25,7 @@ REQUESTS: dict[str, tuple[TaskState, dict[str, Any] | None]] = {
     "/events": (TaskState.READY, None),
     "/logs": (TaskState.READY, None),
     ":cancel": (TaskState.READY, {}),
+    ":run-now": (TaskState.READY, {}),
     ":signal": (TaskState.READY, {"name": "approved"}),
     ":reconcile": (TaskState.UNKNOWN, {"decision": "SUCCEEDED", "reason": "checked"}),
     ":replay": (TaskState.FAILED, {}),

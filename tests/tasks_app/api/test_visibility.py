@@ -73,6 +73,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         f.finish(offer, Report.FAILED, **CRASH)
     f.step(unknown, "charge", StepEvent.BEGUN)
     f.finish(unknown, Report.FAILED, **CRASH)
+    delayed = owner.post("/v1/tasks", {**body, "delay_ms": 3_600_000}, key=f"{queue}-delayed").expect(201)
     definition = plan_definition(queue, task=PLAN_SECRET)
     made = owner.post("/v1/plans", {"name": queue, "definition": definition}).expect(201)
     plan, tasks = f"/v1/plans/{made.data['plan']['plan_id']}", f"/v1/tasks/{f.id_of(done)}"
@@ -106,6 +107,8 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("POST", "/v1/tasks:reconcile", {"tasks": [listed], "decision": "SUCCEEDED", "reason": "checked"}),
         change(unknown, "reconcile", decision="RETRY"),
         change(dead, "dismiss"),
+        change(delayed.data["task"]["task_id"], "run-now"),
+        Request("POST", "/v1/tasks:run-now", {"queue_id": queue}),
         Request("POST", f"/v1/tasks/{f.id_of(replayed)}:replay", {}, f"{queue}-replay"),
         Request("POST", "/v1/tasks:replay", {"queue_id": queue, "limit": 5}, f"{queue}-replays"),
         Request("POST", "/v1/tasks:cancel", {"queue_id": queue, "states": ["RUNNING"]}),
@@ -161,6 +164,7 @@ def test_no_action_alone_reveals_contents_that_it_could_not_read(site: Site):
     needed = {(method, route): action for method, route, action in operations("")}
     assert {request.operation for request in requests} == needed.keys()
     needed[Request("POST", "/v1/tasks:cancel").operation] = None  # It needs two actions, so each alone is refused.
+    needed[Request("POST", "/v1/tasks:run-now").operation] = None
     needed |= {request.operation: None for request in ALERT_REQUESTS}  # These also need two actions.
     callers = {action: Caller.of(tenant, actions=[action]) for action in Action}
     seen: set[tuple[Action, Action]] = set()
@@ -220,7 +224,7 @@ def test_no_operation_on_its_own_queue_names_anything_outside_the_scope(tenant: 
         is_new_child = request.key in (f"{tenant.queue_id}-new", f"{tenant.queue_id}-replay")
         assert answer.status in ((403,) if is_new_child else (200, 201)), (request, answer.body)
         assert not [one for one in foreign if one in text_of(answer)], (request, answer.body)
-    assert len(f.rows_of("orbit_child", "parent_id = %s", [f.id_of(parent)])) == 6, "only those of the owner"
+    assert len(f.rows_of("orbit_child", "parent_id = %s", [f.id_of(parent)])) == 7, "only those of the owner"
 
 
 def test_no_operation_on_another_queue_changes_or_names_anything(tenant: Tenant, outside: str, scoped: Caller):

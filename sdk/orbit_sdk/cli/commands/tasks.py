@@ -8,6 +8,7 @@ from typer import Argument, Exit, Option, Typer
 
 from orbit_sdk.cli import task_history
 from orbit_sdk.cli.commands.cancel_all import cancel_all
+from orbit_sdk.cli.commands.run_all_now import run_all_now
 from orbit_sdk.cli.commands.unknown import reconcile_all, unknown
 from orbit_sdk.cli.documents import parse_json
 from orbit_sdk.cli.options import Cursor, FairnessKeyFilter, Key, Limit, NewPriority, Queue, checked_wait, normalized_id
@@ -176,6 +177,17 @@ def cancel(
 
 
 app.command("cancel-all")(cancel_all)
+
+
+@app.command("run-now")
+def run_now(task_id: TaskId, reason: str | None = None, revision: Revision = None) -> None:
+    """Make a delayed or retrying task due now."""
+    seen = revision or session.client.get_task(task_id).revision
+    task = session.client.run_task_now(task_id, seen, reason=reason)
+    session.show(f"{task.task_id} is due now")
+
+
+app.command("run-all-now")(run_all_now)
 
 
 @app.command()

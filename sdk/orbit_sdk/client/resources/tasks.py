@@ -14,11 +14,13 @@ from orbit_sdk.client.cancellations import cancel_all_pages
 from orbit_sdk.client.queue_lookup import after_lookup, fetch_queue_names, looks_up_queues
 from orbit_sdk.client.reconciliations import reconcile_in_batches
 from orbit_sdk.client.repeating import RetryBackoff, Script, until_ended, until_known
+from orbit_sdk.client.run_now import run_all_pages
 from orbit_sdk.credentials import UnknownQueue
 from orbit_sdk.encoding.wire import Call, check_id, long_poll, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, batch_headers, read_batch
 from orbit_sdk.models.cancellations import CancelResult
+from orbit_sdk.models.run_now import RunNowResult
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.models.unknown import ReconcileResult, UnknownTask
 from orbit_sdk.states import Decision, TaskState
@@ -155,6 +157,33 @@ class TaskMethods(BlockingBase):
             raise InvalidRequest("all_tasks", "must be True if no filter is given")
         options = {"all": all_tasks, "children": children, "reason": reason, "dry_run": dry_run}
         return self._drive(cancel_all_pages(filters | options))
+
+    def run_task_now(self, task_id: str, revision: str, *, reason: str | None = None) -> Task:
+        """Make a delayed or retrying task due, if it is still at `revision`. Pauses and limits still apply."""
+        return self.call(_task_action(task_id, ":run-now", revision=revision, reason=reason))
+
+    @looks_up_queues
+    def run_tasks_now(
+        self,
+        *,
+        queue: str | None = None,
+        handler: str | None = None,
+        fairness_key: str | None = None,
+        error_code: str | None = None,
+        delayed: bool = False,
+        as_of: datetime | None = None,
+        reason: str | None = None,
+        dry_run: bool = False,
+    ) -> RunNowResult:
+        """Make every matching task due that waits for a retry, or with `delayed` also for its first attempt.
+
+        `dry_run` only counts. This can take many requests and is not atomic. With the `as_of` of a dry run, you can
+        repeat the call after an error, and no task is brought forward twice.
+        """
+        queue_id = None if queue is None else self.credentials.queue_id(queue)
+        filters = {"queue_id": queue_id, "handler": handler, "fairness_key": fairness_key, "error_code": error_code}
+        options = {"delayed": delayed, "reason": reason, "dry_run": dry_run, **dict(query_of(as_of=as_of))}
+        return self._drive(run_all_pages({**filters, **options}))
 
     def reconcile_task(
         self,

@@ -24,6 +24,7 @@ from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.outcomes import Fail
 
 REQUEUED = "requeued"  # the outcome of `Reject(requeue=True)`
+_SENT_BY = "attempt"  # the key, in a stored retry, of the attempt that sent it
 _PURGED_AT = "purged_at"  # the only key in the outcome of a waiting delivery that must not start
 _PURGED = f'{{"{_PURGED_AT}"'  # how that outcome begins
 
@@ -99,7 +100,7 @@ def end(delivery: Delivery, ending: Ending) -> bool:
     else:
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
     if ending.retry is not None:
-        fields["retry"] = json.dumps(ending.retry.as_payload(delivery.reference))
+        fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
     return _update_row(Step.END if delivery.state in UNFINISHED else Step.OVERRULE, delivery, fields)
 
 
@@ -201,6 +202,12 @@ def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
 
 def ending_of(delivery: Delivery) -> Ending:
     return Ending(State(delivery.state), json.loads(delivery.outcome or "null"))
+
+
+def attempt_that_retried(delivery: Delivery) -> int | None:
+    """None if there is no retry, or a worker before 1.8.0 has sent it."""
+    number: int | None = json.loads(delivery.retry or "{}").get(_SENT_BY)
+    return number
 
 
 def message_of(delivery: Delivery, payload: Any) -> Message:

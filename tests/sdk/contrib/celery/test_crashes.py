@@ -41,6 +41,9 @@ def send_scenarios(driver: Driver) -> None:
     send("committed", shape="chord", on_success=[DIE])
     send("late-committed", "late.s()", on_success=[DIE])
     send("retry-committed", run=[RETRY], on_retry=[DIE])
+    send("now-delayed", "plain.s().set(countdown=3600)")
+    send("now-retry", run=[RETRY_LATER])
+    send("now-unreported", run=[RETRY, RETRY_LATER], on_retry=["pass", DIE])
     send("retry-canceled", run=[RETRY], on_retry=["cancel(name); die()"])
     send("atomic-killed", "atomic.s()", run=[DIE, DELAY], SUCCESS=[DIE])
     send("gil", "atomic.s().set(time_limit=1)", run=["ctypes.PyDLL(None).system(b'sleep 600')"])
@@ -262,6 +265,17 @@ class TestWithWorker:
     def test_an_atomic_task_commits_once(self, driver, name, result, sent):
         assert driver.result(f"{name}-next") == result
         assert (driver.writes(name), driver.times_sent(f"{name}-sent")) == (1, sent)
+
+    @pytest.mark.parametrize(("name", "runs"), [("now-delayed", 0), ("now-retry", 1), ("now-unreported", 2)])
+    def test_a_countdown_lasts_until_an_operator_runs_the_task_now(self, driver, name, runs):
+        driver.wait(f"bool(task := task_of({name!r})) and task.available_at.timestamp() > time.time() + 1800", True)
+        assert driver.visits(name) == runs
+
+        driver(f"client().run_task_now(task_of({name!r}).task_id, task_of({name!r}).revision).task_id")
+
+        assert driver.result(f"{name}-next") == ("again" if runs else "value")
+        driver.wait_until_forgotten(name)
+        assert driver.visits(name) == runs + 1
 
     def test_an_errback_may_close_connections(self, driver):
         assert "ZeroDivisionError" in driver.result("errback-closes", "FAILURE")

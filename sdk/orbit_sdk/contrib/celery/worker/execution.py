@@ -48,7 +48,8 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
 def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> object:
     task = request.task
     with _waiting_out_errors(ctx):
-        ending = _discard_if_revoked(ctx, request, delivery) or _wait_if_early(ctx, request, delivery)
+        if (ending := _discard_if_revoked(ctx, request, delivery)) is None:
+            _wait_if_early(ctx, request, delivery)
     if ending is not None:
         return _report(ctx, ending)
     _announce(request)
@@ -95,17 +96,16 @@ def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> E
     return requests.revoke(request, delivery, requests.EXPIRED if is_expired else "revoked")
 
 
-def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> Ending | None:
+def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
     if not is_in_worker():
-        return None
+        return
     if (due_at := _unreported_wait(ctx, request, delivery)) is not None:
-        ending = Ending(State.WAITING, due_at=due_at)
-        deliveries.end(delivery, ending)
-        return ending
+        deliveries.end(delivery, Ending(State.WAITING, due_at=due_at))
+        cause = Fail("Retry", "an earlier attempt asked for a retry, and then lost its worker")
+        raise Suspended(_until(due_at), retry_of=None if request.task.name == CHORD_UNLOCK else cause)
     if (turn := rate_limits.take_start(request.task)) is not None:
         deliveries.end(delivery, Ending(State.WAITING))  # It is still due, so its queue's length includes it.
         raise Suspended(_until(turn), is_postponed=True)
-    return None
 
 
 def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
@@ -121,7 +121,15 @@ def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> floa
     if delivery.retry is None or request.eta is None:
         return None
     due_at: float = request.eta.timestamp()
-    return due_at if due_at > max(time.time(), ctx.task.available_at.timestamp() + 0.001) else None
+    is_early = due_at > max(time.time(), ctx.task.available_at.timestamp() + 0.001)
+    return due_at if is_early and not _was_retry_reported(ctx, delivery) else None
+
+
+def _was_retry_reported(ctx: Context, delivery: Delivery) -> bool:
+    """If Orbit knows of the retry and starts it early, an operator has asked to run it now."""
+    sent_by = deliveries.attempt_that_retried(delivery) or ctx.attempt - 1
+    attempts = AttemptState(ctx).publisher.client.task_attempts(ctx.task.task_id)
+    return any(one.attempt >= sent_by and one.state == "WAITING" and one.error is not None for one in attempts)
 
 
 def _announce(request: Request) -> None:

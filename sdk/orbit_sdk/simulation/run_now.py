@@ -1,0 +1,47 @@
+"""Makes delayed and retrying tasks due in the in-memory Orbit."""
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any
+
+from orbit_sdk.simulation.store import Store, TaskRow
+from orbit_sdk.simulation.submissions import Refused, check_name
+from orbit_sdk.states import TaskState
+
+
+def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
+    task = store.task(task_id)
+    if task.state not in (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED):
+        message = f"only a delayed or retrying task can be run now; this one is {task.state}"
+        raise Refused("FAILED_PRECONDITION", message)
+    store.check_revision(task, revision)
+    if task.state is TaskState.SCHEDULED and task.attempts and not _is_retrying(task):
+        message = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
+        raise Refused("FAILED_PRECONDITION", message)
+    task.available_at = min(task.available_at, store.now())
+    return task
+
+
+def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
+    check_name(document.get("error_code", "-"), "error_code")
+    if "queue_id" in document:
+        store.queue(document["queue_id"])
+    now = store.now()
+    as_of = min(now, datetime.fromisoformat(document["as_of"])) if "as_of" in document else now
+    selected = [
+        task
+        for task in scheduled
+        if task.updated_at <= as_of
+        and (_is_retrying(task) if task.attempts else document.get("delayed"))
+        and document.get("error_code") in (None, (task.error or {}).get("code"))
+    ]
+    changed = [] if document.get("dry_run") else selected
+    for task in changed:
+        task.available_at = min(task.available_at, now)
+    shown_as_of = as_of.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    return {"matched": len(selected), "made_due": len(changed), "as_of": shown_as_of, "next_cursor": None}
+
+
+def _is_retrying(task: TaskRow) -> bool:
+    """A wait after an error is a retry that the task's own library counts."""
+    return task.wait is None or "error" in task.history[-1]

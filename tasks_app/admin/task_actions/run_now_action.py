@@ -1,0 +1,28 @@
+"""The action that makes one delayed or retrying task due."""
+
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.actions import AdminActions, FormData, Outcome, ReasonForm
+from tasks_app.admin.task_actions.task_forms import guarded, seen_state
+from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.tasks.run_now import run_now
+from tasks_app.models import Task
+from tasks_app.states import Lane, TaskState
+
+ACTIONS = AdminActions(seen=seen_state, right=Right.RUN_NOW)
+
+
+def _is_delayed_or_retrying(task: Task) -> bool:
+    return task.state == TaskState.SCHEDULED and (task.lane == Lane.BACK_OFF or not task.attempts)
+
+
+@ACTIONS.add(
+    "run-now",
+    _("Run now"),
+    _("The task becomes due immediately. This uses no extra attempt. Pauses and limits still apply."),
+    form=ReasonForm,
+    applies_to=_is_delayed_or_retrying,
+)
+def _run_now(operator: Operator, task: Task, data: FormData) -> Outcome:
+    run_now(allowed(operator, Right.RUN_NOW, task), task.pk, reason=data["reason"], **guarded(operator, data))
+    return Outcome(_("The task is due now."))

@@ -97,7 +97,7 @@ def _task_lists(request: HttpRequest, queue: Queue) -> Iterator[Page]:
         yield "Task list, one filter", _url(TASKS, query)
 
     states = [{"state__exact": state} for state in (TaskState.READY, TaskState.SUCCEEDED, TaskState.FAILED)]
-    conditions = [{"attention": "DEAD"}, {"question": "late"}, {"question": "overdue"}, {"question": "held"}]
+    conditions = [{"attention": "DEAD"}, *({"question": one} for one in ("late", "overdue", "held", "retrying"))]
     for query in (*states, *conditions, handler, {"made": "7d"}):
         yield "Task list, several filters", _url(TASKS, query, rare)
     for scope in _scopes(queue):

@@ -79,6 +79,7 @@ class ProjectMeasurement(Measurement):
         project, figures = self._project, Figures()
         rest = partial(time.sleep, WINDOW_SECONDS * self.scale)
         with on_separate_machines(project), project.worker(self._task) as worker:
+            self._pace(worker, min(LIGHT_RATES), PACED_SECONDS)  # The first tasks were enqueued before it listened.
             time.sleep(BACK_OFF_SECONDS)
             idle_cpu, idle_database = self._cpu_usage(worker, rest), self._database.usage_during(rest)
             for rate in LIGHT_RATES:

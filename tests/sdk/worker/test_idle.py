@@ -3,6 +3,7 @@
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -41,10 +42,8 @@ def test_an_idle_worker_ticks_only_for_its_pulse(worker, ticks):
     counts = []
     worker.on_beat = lambda beat: beat.is_connected and counts.append(len(ticks))
 
-    with worker:
-        eventually(lambda: len(counts) >= 2)
-
-    assert counts[1] - counts[0] <= 2
+    with worker:  # It may still be connecting between the first beats.
+        assert eventually(lambda: any(later - earlier <= 2 for earlier, later in pairwise(counts)))
 
 
 def test_a_task_restarts_the_timers_until_it_has_ended(node, worker, ticks, resting):

@@ -108,7 +108,7 @@ class RevokeForm(ReasonForm):
         if project_credentials.is_in_use_by_project(self.target):
             self.caution = _(
                 "A Django project derives this token from its SECRET_KEY, and cannot use another one. When the token "
-                "stops working, “manage.py orbit” exits and this site goes offline. To replace the token, deploy a new "
+                "stops working, its workers exit and this site goes offline. To replace the token, deploy a new "
                 "SECRET_KEY instead."
             )
 

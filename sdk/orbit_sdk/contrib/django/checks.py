@@ -23,7 +23,7 @@ from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.defining.submissions import task_parameters
 from orbit_sdk.contrib.django.destinations import main_policy
-from orbit_sdk.contrib.django.mounts import mounts
+from orbit_sdk.contrib.django.mounts import has_project_login, mounts
 from orbit_sdk.contrib.django.outbox_checks import check_tenant_apps, check_unread_outboxes
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.internals import asgiref, django, optional, python
@@ -99,6 +99,14 @@ def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     """Check that requests reach Orbit's admin site. These are warnings, because tasks run without it."""
     for mount in mounts():
         prefix = "/" + unquote(mount.path).removeprefix(get_script_prefix())
+        if not has_project_login():
+            yield Warning(
+                f"Nobody can log in to Orbit's admin site at {prefix!r}: django.contrib.auth is not installed.",
+                hint="Remove the include(), and open /admin/ on Orbit's server. With NODE, the worker prints that "
+                "address when it starts, and `manage.py orbit_server createsuperuser` creates a user.",
+                id="orbit_sdk.W033",
+            )
+            continue
         if not prefix.endswith("/"):
             yield Warning(
                 f"Orbit's admin site is included at {prefix!r}, which does not end with a slash.",

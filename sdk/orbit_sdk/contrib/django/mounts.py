@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from django.apps import apps
 from django.conf import settings
 from django.urls import NoReverseMatch, URLResolver, get_resolver, get_urlconf, reverse
 
@@ -17,8 +18,15 @@ class Mount(NamedTuple):
     alias: str | None
 
 
+def has_project_login() -> bool:
+    """Without it, a mounted site only points to the server's own login."""
+    return apps.is_installed("django.contrib.auth")
+
+
 def mounted_path(alias: str | None) -> str | None:
-    """The path of the backend's site, such as `/orbit/`, if it has one. None means the main alias."""
+    """The path of the backend's site, such as `/orbit/`, if it has a usable one. None means the main alias."""
+    if not has_project_login():
+        return None
     return next((mount.path for mount in mounts() if destination_of(mount.alias) == destination_of(alias)), None)
 
 

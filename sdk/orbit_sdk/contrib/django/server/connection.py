@@ -11,7 +11,13 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.server.discovery import NodeTransport, known_url, node_urls
 from orbit_sdk.contrib.django.server.installed import local_url
-from orbit_sdk.contrib.django.server.options import DEFAULT_PORT, NodeOptions, node_options, project_folder
+from orbit_sdk.contrib.django.server.options import (
+    DEFAULT_PORT,
+    NodeOptions,
+    advice_to_start,
+    node_options,
+    project_folder,
+)
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
@@ -113,7 +119,7 @@ def find_credentials(options: Mapping[str, Any]) -> Credentials:
     path = development_credentials()
     if settings.DEBUG and path.exists():
         return Credentials.from_file(path)
-    started = "start `manage.py orbit`, or " if settings.DEBUG else ""
+    started = f"{advice_to_start()}, or " if settings.DEBUG else ""
     raise ConfigError(
         f"no Orbit server is configured: {started}set NODE, or URL and CREDENTIALS_FILE, in the OPTIONS of TASKS, "
         f"or {URL_VARIABLE} and {FILE_VARIABLE} in the environment"

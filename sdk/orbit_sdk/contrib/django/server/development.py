@@ -30,6 +30,7 @@ from orbit_sdk.contrib.django.server.environment import (
     isolated_environment,
 )
 from orbit_sdk.contrib.django.server.login_keys import development_keys
+from orbit_sdk.contrib.django.server.options import advice_to_start
 from orbit_sdk.contrib.django.server.package_source import (
     SERVER_WHEEL,
     NoServerSource,
@@ -118,7 +119,7 @@ class DevelopmentNode:
     def server_command(self) -> tuple[list[str], dict[str, str]]:
         """The program and the environment that run one of the server's commands on this node's database."""
         if not development_credentials().exists():
-            raise ConfigError("there is no development server yet; start `manage.py orbit` first")
+            raise ConfigError(f"there is no development server yet; {advice_to_start()} first")
         with self._stack:
             server = self._server()
             return server, self._environment(server, f"127.0.0.1:{_last_port()}")

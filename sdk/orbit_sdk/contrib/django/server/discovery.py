@@ -30,7 +30,7 @@ from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport, HttpTransport, Transport
 from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
-from orbit_sdk.contrib.django.server.options import NodeOptions, is_loopback, node_options
+from orbit_sdk.contrib.django.server.options import NodeOptions, advice_to_start, is_loopback, node_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
@@ -59,7 +59,7 @@ def node_urls(node: NodeOptions) -> list[str]:
             'Set NODE["BIND"] to reach them over a private network, or NODE["URL"] to reach them through a proxy'
         )
     if not live:
-        raise ConnectionLost("no Orbit node is running; start `manage.py orbit`")
+        raise ConnectionLost(f"no Orbit node is running; {advice_to_start()}")
     return list(dict.fromkeys(local + remote))
 
 

@@ -15,7 +15,7 @@ from django.http.request import validate_host
 from django.urls import NoReverseMatch, get_script_prefix, reverse
 from django.utils.translation import get_supported_language_variant
 
-from orbit_sdk.contrib.django.mounts import mounted_path
+from orbit_sdk.contrib.django.mounts import has_project_login, mounted_path
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 
 _RUNSERVER_ORIGIN = "http://127.0.0.1:8000"
@@ -51,6 +51,11 @@ def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
     if site.startswith("/"):
         place = 'NODE["SETTINGS"]' if node else "the environment"
         return f"For complete links, set ORBIT_SITE_URL in {place} to the address of {site}/ in your project."
+    if node and not site and not has_project_login():
+        return (
+            'Set ORBIT_SITE_URL in NODE["SETTINGS"] to the address at which operators reach the server. They log in '
+            "with a user from `manage.py orbit_server createsuperuser`."
+        )
     if node and not site:
         return (
             "The node does not know your project's users. For links that accept their login, add "

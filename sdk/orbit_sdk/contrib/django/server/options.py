@@ -136,6 +136,12 @@ WEAK_KEY = (
 )
 
 
+def advice_to_start() -> str:
+    """Names the commands that run this project's node, the usual one first. The apps need not be loaded."""
+    uses_celery = any(app.startswith("orbit_sdk.contrib.celery") for app in settings.INSTALLED_APPS)
+    return "start `celery worker` (or `manage.py orbit`)" if uses_celery else "start `manage.py orbit`"
+
+
 def project_folder() -> Path:
     return Path(getattr(settings, "BASE_DIR", None) or Path.cwd())
 

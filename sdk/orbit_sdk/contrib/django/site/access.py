@@ -42,7 +42,8 @@ def login_url() -> str | None:
 
 def home_url(request: HttpRequest) -> str:
     """The project's own admin site for its staff, and its root for other users."""
+    user = getattr(request, "user", None)
     try:
-        return reverse("admin:index") if getattr(request.user, "is_staff", False) else quote(get_script_prefix())
+        return reverse("admin:index") if getattr(user, "is_staff", False) else quote(get_script_prefix())
     except NoReverseMatch:
         return quote(get_script_prefix())

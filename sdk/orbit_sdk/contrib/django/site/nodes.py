@@ -100,7 +100,7 @@ def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadl
     try:
         return _receive(transport.handle_request(outgoing), request, address, deadline)
     except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
-        reason = _("No node can be reached. Start “manage.py orbit” or the server, and check NODE or URL in TASKS.")
+        reason = _("No node can be reached. Start your worker or the server, and check NODE or URL in TASKS.")
         raise Unavailable(reason, f"{address}: {error}") from error
     except httpx2.RequestError as error:
         raise Unavailable(_failure(), f"{address}: {error}", may_have_run=True) from error

@@ -6,7 +6,6 @@ from urllib.parse import quote
 
 from django.conf import settings
 from django.contrib.auth.decorators import login_not_required
-from django.contrib.auth.views import redirect_to_login
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase, HttpResponseRedirect
 from django.template import Context, Engine
@@ -16,6 +15,7 @@ from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 from django.views.decorators.http import require_http_methods
 
+from orbit_sdk.contrib.django.mounts import has_project_login
 from orbit_sdk.contrib.django.site.access import PERMISSIONS, home_url, login_url, role_of
 from orbit_sdk.contrib.django.site.addresses import browser_origin, stripped_prefix
 from orbit_sdk.contrib.django.site.forwarding import browser_response, node_request
@@ -33,6 +33,8 @@ _TEMPLATES = Engine(dirs=[str(Path(__file__).parents[1] / "templates")], librari
 @require_http_methods(["GET", "HEAD", "POST"])
 def serve(request: HttpRequest, path: str = "", backend: str | None = None, **captured: object) -> HttpResponseBase:
     """Answer with the node's `/path`. `backend` is an alias in TASKS, by default the main one."""
+    if not has_project_login() or not hasattr(request, "user"):
+        return _point_to_server(request)
     if not request.user.is_authenticated:
         return _ask_to_log_in(request)
     role, name = role_of(request), str(request.user.get_username())
@@ -63,7 +65,19 @@ def leave(request: HttpRequest, **captured: object) -> HttpResponse:
     return HttpResponseRedirect(home_url(request))
 
 
+def _point_to_server(request: HttpRequest) -> HttpResponse:
+    """Anyone can open this page, so it does not show the server's address."""
+    reason = _(
+        "This page needs django.contrib.auth and its AuthenticationMiddleware. Without them, open /admin/ on Orbit's "
+        "server. With NODE, the worker prints that address when it starts, and this command creates a user:"
+    )
+    command = "python manage.py orbit_server createsuperuser"
+    return _notice(request, 403, _("Log in on Orbit's server"), reason, [command])
+
+
 def _ask_to_log_in(request: HttpRequest) -> HttpResponse:
+    from django.contrib.auth.views import redirect_to_login  # It imports models, which need their app installed.
+
     if url := login_url():
         return redirect_to_login(quote(stripped_prefix(request)) + request.get_full_path(), url)
     reason = _("You are not logged in. Set LOGIN_URL to the project's login page.")

@@ -139,3 +139,14 @@ def test_a_node_exports_traces_only_to_an_http_endpoint(monkeypatch, protocol, e
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", protocol)
 
     assert server_environment(node_options({"NODE": DATABASE}), 8470)["OTEL_TRACES_EXPORTER"] == exporter
+
+
+@pytest.mark.database
+@pytest.mark.django_db
+def test_without_a_node_a_celery_project_is_told_to_start_its_worker(monkeypatch):
+    from django.conf import settings
+
+    # Overriding the setting would load the app, which changes Celery for the whole process.
+    monkeypatch.setattr(settings, "INSTALLED_APPS", [*settings.INSTALLED_APPS, "orbit_sdk.contrib.celery"])
+    with pytest.raises(ConnectionLost, match="start `celery worker`"):
+        find_credentials({"NODE": DATABASE})

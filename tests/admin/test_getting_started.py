@@ -1,12 +1,13 @@
 """When the dashboard shows the getting-started steps, and to whom it offers their forms."""
 
+import pytest
 from django.test import Client
 
 from tasks_app.admin.dashboard.getting_started import Step
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tenants.credentials import revoke_credential
-from tasks_app.models import Credential, EventHead
+from tasks_app.domain.tenants.credentials import DERIVED_NAME, revoke_credential
+from tasks_app.models import Credential, EventHead, Handler
 from tests.admin.world import START, World, detail, text
 from tests.support.admin.operators import tied
 from tests.support.admin.setup_forms import add, owners
@@ -70,3 +71,14 @@ def test_the_steps_follow_a_new_application_although_another_is_set_up(world: Wo
     add(administrator, "queue", name="mail", **owners(world))
     namespace = world.namespace()
     assert [step.subject for step in steps(administrator)[:3]] == [namespace.application.name, namespace.name, "mail"]
+
+
+@pytest.mark.parametrize("has_celery_tasks", [True, False])
+def test_a_django_project_is_told_to_send_a_task_from_its_code(world: World, administrator, has_celery_tasks):
+    if has_celery_tasks:
+        Handler.objects.create(namespace=world.namespace(), handler="mail.send", handler_version="celery")
+    else:
+        Credential.objects.update(name=DERIVED_NAME)
+    page = text(administrator.get(START))
+    assert "Call delay()" in page
+    assert "do/submit/" not in page and "worker.py" not in page and "Ask an administrator" not in page

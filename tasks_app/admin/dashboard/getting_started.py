@@ -14,7 +14,9 @@ from tasks_app.admin.actions import StrOrPromise, operator_of_request
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports.attention import filter_by_tenants
-from tasks_app.models import Application, Credential, EventHead, Namespace, Queue, Task
+from tasks_app.domain.tenants.credentials import derived_credentials
+from tasks_app.models import Application, Credential, EventHead, Handler, Namespace, Queue, Task
+from tasks_app.shared import celery_calls
 from tasks_app.states import Action, TaskState
 
 NEW_INSTALLATION_MAX: Final = 100  # an installation with more queues or unfinished tasks is in use
@@ -45,6 +47,7 @@ class Step:
     address: str | None = None  # None if the step has no form, or the operator lacks the permission
     subject: str = ""  # the name of the object that completed the step
     code: tuple[str, ...] = ()
+    has_form: bool = True
     is_next: bool = False
 
 
@@ -70,7 +73,7 @@ def _steps_of(operator: Operator) -> list[Step]:
         values = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
         return f"{reverse(f'admin:tasks_app_{model}_create', args=[action])}?{urlencode(values)}"
 
-    return [
+    *setup, worker, task = [
         Step(
             _("Add application"),
             _("The project or customer that the tasks belong to."),
@@ -110,6 +113,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             is_done=credentials.exclude(last_used_at=None).exists(),
             is_possible=has_credential,
             code=() if queue is None else (_worker_program(queue), _WORKER_COMMAND),
+            has_form=False,
         ),
         Step(
             _("Submit task"),
@@ -119,6 +123,18 @@ def _steps_of(operator: Operator) -> list[Step]:
             address=form(Right.SUBMIT_TASK, "task", "submit", queue=queue, handler=EXAMPLE_HANDLER),
         ),
     ]
+    if namespace is not None and _belongs_to_project(namespace):
+        start = _("Run “celery worker” if your project uses Celery, or else “manage.py orbit”.")
+        send = _("Call delay() on a Celery task, or enqueue() on a Django task.")
+        worker = replace(worker, text=start, code=())
+        task = replace(task, title=_("Send a task from your project"), text=send, address=None, has_form=False)
+    return [*setup, worker, task]
+
+
+def _belongs_to_project(namespace: Namespace) -> bool:
+    """A Django project's workers lack the example's handler, and the form cannot submit its Celery tasks."""
+    celery_handlers = Handler.objects.filter(namespace=namespace, handler_version=celery_calls.VERSION)
+    return derived_credentials(namespace.pk).exists() or celery_handlers.exists()
 
 
 def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:

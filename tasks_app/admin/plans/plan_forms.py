@@ -19,6 +19,7 @@ from tasks_app.admin.task_actions.task_forms import (
     BoundedJson,
     check_priority,
     handler_versions,
+    lacks_celery_message,
     suggest_handlers,
 )
 from tasks_app.admin.tenant_scope import filter_by_tenant
@@ -136,7 +137,18 @@ class PlanForm(ScheduleForm, ActionForm):
         if (queue := data.get("queue")) is not None:
             if "handler" in data and data.get("handler_version") == "":
                 self._infer_handler_version(queue)
+            self._check_celery_message()
             check_priority(data.get("priority"), queue.namespace)
+
+    def _check_celery_message(self) -> None:
+        """An existing plan stays editable as long as it keeps its call."""
+        data = self.cleaned_data
+        if "payload" not in data or not lacks_celery_message(data.get("handler_version"), data["payload"]):
+            return
+        current = None if self.target is None else plans.active_definition(self.target)
+        before = {} if current is None else values_of(current)
+        if any(data.get(name) != before.get(name) for name in ("handler", "handler_version", "payload")):
+            self.add_error("handler", _("This is a Celery task. Schedule it with celery beat."))
 
     def _infer_handler_version(self, queue: Queue) -> None:
         versions = handler_versions(queue, self.cleaned_data["handler"]) or [DEFAULT_VERSION]

@@ -11,7 +11,14 @@ from unfold.widgets import UnfoldBooleanWidget
 from tasks_app import limits
 from tasks_app.admin import fields
 from tasks_app.admin.actions import ReasonForm, StrOrPromise
-from tasks_app.admin.task_actions.task_forms import BoundedJson, check_priority, listed, open_step, sentences
+from tasks_app.admin.task_actions.task_forms import (
+    BoundedJson,
+    check_priority,
+    lacks_celery_message,
+    listed,
+    open_step,
+    sentences,
+)
 from tasks_app.domain.tasks.workflows.children import is_flow
 from tasks_app.domain.tasks.workflows.inheritance import Records
 from tasks_app.models import Child, Step, Task
@@ -145,7 +152,10 @@ class EditAndReplayForm(ReplayForm):
     def clean(self) -> None:
         super().clean()
         payload = self.cleaned_data.get("payload")
-        if payload is None or self._format is None or _call_format(payload) == self._format:
+        if payload is not None and lacks_celery_message(self.target.handler.handler_version, payload):
+            del self.fields["other_format"]
+            self.add_error("payload", _("This is a Celery task. Keep the member “celery” of its original payload."))
+        elif payload is None or self._format is None or _call_format(payload) == self._format:
             del self.fields["other_format"]
         elif not self.cleaned_data.get("other_format"):
             # Not a strict rule: a payload can resemble a call by chance, and the format may be what was wrong.

@@ -19,6 +19,7 @@ from tasks_app.admin.task_actions.task_forms import (
     BoundedJson,
     check_priority,
     handler_versions,
+    lacks_celery_message,
     listed,
     new_handler_warning,
     sentences,
@@ -149,6 +150,8 @@ class SubmitForm(CreateForm):
             return
         if "handler" in data and data.get("handler_version") == "":
             self._choose_version(data)
+        if "payload" in data and lacks_celery_message(data.get("handler_version"), data["payload"]):
+            self.add_error("handler", _("This is a Celery task. Send it from your code, with delay() or send_task()."))
         check_priority(data.get("priority"), data["queue"].namespace)
 
     def _check_debounce(self, data: dict[str, Any]) -> None:

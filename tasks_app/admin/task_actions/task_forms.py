@@ -1,5 +1,6 @@
 """Form fields and arguments that several task actions share."""
 
+import json
 import re
 from collections.abc import Sequence
 from difflib import get_close_matches
@@ -18,12 +19,14 @@ from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
 from tasks_app.models import Handler, Namespace, Queue, Step, Task
 from tasks_app.rules.submission_request import SubmitRequest, priority_range
+from tasks_app.shared import celery_calls
 from tasks_app.states import Policy, Steps, StepState, TaskState
 from tasks_app.wire.strict_json import parse_document
 
 NAMES_LISTED_MAX: Final = 5
 SUGGESTIONS_MAX: Final = 500
 DEFAULT_VERSION: Final = "v1"  # as in the SDK
+_CELERY_REFERENCE_LENGTH: Final = 32
 
 
 class BoundedJson(fields.Json):
@@ -56,6 +59,16 @@ def check_priority(priority: int | None, namespace: Namespace) -> None:
     if priority is not None and not lowest <= priority <= highest:
         message = _("Enter a number from %(lowest)s to %(highest)s.") % {"lowest": lowest, "highest": highest}
         raise forms.ValidationError({"priority": message})
+
+
+def lacks_celery_message(handler_version: str | None, payload: str | None) -> bool:
+    """Whether a Celery worker would fail the task with INVALID_PAYLOAD. It does run a copy of a task's message."""
+    if handler_version != celery_calls.VERSION:
+        return False
+    match json.loads(payload or "null", parse_int=float):  # Python limits the digits of an integer.
+        case {"celery": {"reference": str(reference)}}:
+            return not (len(reference) == _CELERY_REFERENCE_LENGTH and reference.isalnum())
+    return True
 
 
 def listed(names: Sequence[str]) -> str:
@@ -100,6 +113,7 @@ def open_step(task: Task) -> str | None:
 def suggest_handlers(field: forms.Field, handlers: QuerySet[Handler]) -> list[str]:
     """Returns the names for the field's `orbit-handlers` list. If some are left out, its help text says so."""
     field.widget.attrs |= {"list": "orbit-handlers", "autocomplete": "off"}
+    handlers = handlers.exclude(handler_version=celery_calls.VERSION)  # Only Celery can write their payloads.
     names = list(handlers.order_by("handler").values_list("handler", flat=True).distinct()[: SUGGESTIONS_MAX + 1])
     if len(names) > SUGGESTIONS_MAX:
         note = _("Only the first %(count)s handlers are suggested. You can type any name.")

@@ -155,7 +155,15 @@ UNFOLD: dict[str, Any] = {
     "SHOW_LANGUAGES": True,
     "LOGIN": {"form": "orbit_project.operators_site.login_form.LoginForm"},
     "DASHBOARD_CALLBACK": "tasks_app.admin.dashboard.index.dashboard",
-    "STYLES": [lambda request: static("orbit/admin.css"), lambda request: static("orbit/charts.css")],
-    "SCRIPTS": [lambda request: static("orbit/admin.js"), lambda request: static("orbit/charts.js")],
+    "STYLES": [
+        lambda request: static("orbit/admin.css"),
+        lambda request: static("orbit/charts.css"),
+        lambda request: static("orbit/fallback.css"),
+    ],
+    "SCRIPTS": [
+        lambda request: static("orbit/admin.js"),
+        lambda request: static("orbit/charts.js"),
+        lambda request: static("orbit/fallback.js"),
+    ],
     "SIDEBAR": {"show_search": False, "show_all_applications": False, "navigation": _MENU},
 }

@@ -48,6 +48,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     list_display = ("time", "shown_action", "shown_object", "shown_actor", "reason")
     list_select_related = ("namespace__application",)
     list_filter = (ActorKindFilter, filters.CreatedFilter)
+    list_filter_submit = True
     search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=request_id")
     search_help_text = _("Exact object ID, username, credential ID, action or request ID")
     unindexed_search = ("=actor", "=action", "=request_id")

@@ -99,7 +99,18 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         titled = {"title": capfirst(self.opts.verbose_name_plural), **(extra_context or {})}
+        self._drop_blank_filters(request)
         return super().changelist_view(request, titled)
+
+    def _drop_blank_filters(self, request: HttpRequest) -> None:
+        """Without scripts, the filter form also sends its empty fields."""
+        names = {getattr(one, "parameter_name", None) for one in self.list_filter}
+        relations = tuple(f"{one[0]}__" for one in self.list_filter if isinstance(one, tuple))
+        query = request.GET.copy()
+        for name, values in request.GET.lists():
+            if not any(values) and (name in names or (name.startswith(relations) and name.endswith("_id__exact"))):
+                del query[name]
+        request.GET = query  # type: ignore[assignment]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[KeysetChangeList]:
         return UnpagedChangeList if _UNPAGED in vars(request) else KeysetChangeList

@@ -42,6 +42,7 @@ def test_charts_have_axes_tooltips_and_a_legend_and_follow_new_data_and_the_them
     page.evaluate("document.documentElement.classList.add('dark')")
     assert of_chart(page, "chart.options.scales.x.ticks.color") != light
 
+    assert page.locator("[data-orbit-missing]:visible, .orbit-fallback-toggle:visible").count() == 0
     page.click("summary:has-text('Show as table')")
     assert page.locator(".orbit-graph-table tbody tr:visible").count() == 60
     assert page.faults == []

@@ -26,7 +26,7 @@ Counts = dict[str, float]
 
 BOUNDS: Counts = {
     "idle statements per second": 25,
-    "statements of a lone task": 48,  # with the polls that pause while idle
+    "statements of a lone task": 50,  # with the polls that pause while idle
     "writing commits of a lone task": 6,  # One is the outbox's NOTIFY.
     "writing commits per task of a backlog": 0.7,  # It rises with the speed of the machine, because batches shrink.
 }

@@ -48,7 +48,8 @@ def dashboard_figure(client: Any, query: str = "") -> Any:
 
 
 @pytest.mark.smoke
-def test_the_list_and_the_page_count_only_what_is_due_and_who_takes_it(world: World, viewer):
+def test_the_list_and_the_page_count_only_what_is_due_and_who_takes_it(world: World, viewer, monkeypatch):
+    monkeypatch.setattr("workers_app.connected_workers.SILENT_NODE_SECONDS", 3600)
     idle, _foreign = world.unused_queue(), World(make_tenant()).ready()
     retrying(world), world.waiting(), world.started()
     world.ready(), world.ready(delay_ms=100 * HOUR_MS)

@@ -16,6 +16,7 @@ from django.utils.safestring import SafeString
 
 from tasks_app.admin.columns import shortened
 from tasks_app.admin.json_viewer import TOKEN
+from tasks_app.admin.typed_values import unmarked
 from tasks_app.models import Handler, Task
 from tasks_app.shared.celery_calls import SHOWN_MARK, VERSION, celery_call
 from tasks_app.shared.generated_keys import label_of
@@ -72,7 +73,7 @@ def arguments_text(start: str) -> str:
         return shortened(", ".join(described), SHOWN_CHARACTERS_MAX)
     start = start[: READ_CHARACTERS_MAX + 1]
     is_cut = len(start) > READ_CHARACTERS_MAX
-    tokens = TOKEN.findall(start)
+    tokens = unmarked(TOKEN.findall(start))
     if tokens[:1] == ["{"]:
         arguments, is_cut = _arguments(_members(tokens), is_cut=is_cut)
     else:

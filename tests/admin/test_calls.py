@@ -1,12 +1,18 @@
 """Lists of tasks show each call and its run time."""
 
 import json
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from uuid import UUID
 
 import pytest
 from django.db import connection
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
+from kombu.utils import json as kombu_json
 
+from orbit_sdk.encoding.jsoncodec import MarkedDecimal, encode_text
+from orbit_sdk.encoding.typed_marks import wrapped
 from tasks_app.admin import calls
 from tasks_app.models import Attempt, ResourceKey
 from tasks_app.shared.generated_keys import new_outbox_key
@@ -41,8 +47,32 @@ def test_arguments_are_readable_and_visibly_shortened(payload: str, shown: str):
     assert calls.arguments_text(payload[: calls.READ_CHARACTERS_MAX + 1]) == shown
 
 
+@pytest.mark.parametrize(
+    ("encoded", "shown"),
+    [
+        (kombu_json.dumps(UUID(int=10)), '"00000000-0000-0000-0000-00000000000a"'),
+        (kombu_json.dumps(datetime(2026, 9, 17, 14, 30, tzinfo=UTC)), '"2026-09-17T14:30:00+00:00"'),
+        (kombu_json.dumps([date(2026, 9, 17), {"at": time(14)}]), '["2026-09-17", {"at": "14:00:00"}]'),
+        (kombu_json.dumps([Decimal("1.10"), b"pdf", b"\xff"]), '["1.10", b"pdf", base64("/w==")]'),
+        (kombu_json.dumps({"__type__": "money", "__value__": [Decimal(5), "EUR"]}), 'money(["5", "EUR"])'),
+        ('{"__type__":"uuid","__value__":{"hex":"z"}}', 'uuid({"hex": "z"})'),
+        ('{"__type__":"]","__value__":1}', '"]"(1)'),
+        (encode_text([wrapped("P1D"), wrapped({"a": 1, "b": 2})]), '["P1D", {"a": 1, "b": 2}]'),
+        (encode_text([MarkedDecimal("19.90"), MarkedDecimal("1E+3"), "1E-0"]), '[19.90, 1E+3, "1E-0"]'),
+        ('{"$orbit.typed":1,"b":2}', '{"$orbit.typed": 1, "b": 2}'),
+        ('{"__type__":"","__value__":1,"b":2}', '{"__type__": "", "__value__": 1, "b": 2}'),
+    ],
+)
+def test_typed_values_are_shown_without_their_encoding(encoded: str, shown: str):
+    assert calls.arguments_text(f'{{"args":[{encoded}],"kwargs":{{"a":{encoded}}}}}') == f"{shown}, a={shown}"
+
+
+def test_a_typed_value_is_readable_without_its_end():
+    assert calls.arguments_text(kombu_json.dumps({"args": [LONG.encode()], "kwargs": {}})) == f'b"{"x" * 37}…'
+
+
 def test_a_payload_can_be_cut_anywhere():
-    payload = json.dumps({"args": ['😀"\\', [{}]], "kwargs": {"单": 4711}})
+    payload = kombu_json.dumps({"args": ['😀"\\', [{}], UUID(int=1), wrapped(b"a")], "kwargs": {"单": 4711}})
     for length in range(len(payload)):
         shown = calls.arguments_text(payload[:length].rjust(calls.READ_CHARACTERS_MAX + 1))
         assert shown.endswith("…") and shown.isprintable(), length

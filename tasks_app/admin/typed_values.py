@@ -1,0 +1,61 @@
+"""Replaces the marks that Celery and Orbit put on values that JSON lacks, such as UUIDs, with the values themselves.
+
+It works on tokens, because the end of the document may be missing. The result is for display, and need not be JSON.
+"""
+
+import re
+from typing import Final
+from uuid import UUID
+
+_MARKED_DECIMAL: Final = re.compile(r"(-?[\d.]+)(?:E-0|(E[+-])000(\d+))")
+_UUID_DIGITS: Final = re.compile(r'"[0-9a-f]{32}"')
+_TEXT_TYPES: Final = frozenset({"uuid", "datetime", "date", "time", "decimal"})
+
+
+def unmarked(tokens: list[str]) -> list[str]:
+    """Rewrites each object when it ends, so the values inside it are done first."""
+    shown: list[str] = []
+    starts: list[int] = []
+    for piece in tokens:
+        if piece == "{":
+            starts.append(len(shown))
+        if piece == "}" and starts:
+            start = starts.pop()
+            shown[start:] = _value_in(shown[start:]) or [*shown[start:], piece]
+        else:
+            decimal = _MARKED_DECIMAL.fullmatch(piece)
+            shown.append("".join(decimal.groups("")) if decimal else piece)
+    for start in reversed(starts):
+        shown[start:] = _value_in(shown[start:]) or shown[start:]
+    return shown
+
+
+def _value_in(tokens: list[str]) -> list[str] | None:
+    """Takes an object without its closing brace. Returns None unless it is only a mark."""
+    match tokens:
+        case ["{", '"$orbit.typed"', ":", *value] if _is_one_value(value):
+            return value
+        case ["{", '"__type__"', ":", kind, ",", '"__value__"', ":", *value] if kind[0] == '"' and _is_one_value(value):
+            return _celery_value(kind[1:-1], value)
+    return None
+
+
+def _celery_value(kind: str, value: list[str]) -> list[str]:
+    """Celery's own types look as they do in a Django task's call. One that a project has registered keeps its name."""
+    match value:
+        case ["{", '"hex"', ":", digits, "}"] if kind == "uuid" and _UUID_DIGITS.fullmatch(digits):
+            return [f'"{UUID(digits[1:-1])}"']
+        case [_] if kind in _TEXT_TYPES:
+            return value
+        case [text] if kind == "bytes":
+            return [f"b{text}"]
+    return [kind if kind.isidentifier() else f'"{kind}"', "(", *value, ")"]
+
+
+def _is_one_value(tokens: list[str]) -> bool:
+    depth = 0
+    for piece in tokens:
+        depth += (piece in ("[", "{")) - (piece in ("]", "}"))
+        if piece == "," and depth == 0:
+            return False
+    return True

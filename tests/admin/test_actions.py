@@ -39,7 +39,13 @@ class TestTheWalk:
             assert isinstance(page, OrbitModelAdmin), model
             assert not page.list_editable and not page.inlines, model
             # Those lead to a page that asks, and change nothing themselves: see `test_bulk.py`.
-            of_tasks = ("resolve_selected", "replay_selected", "dismiss_selected", "cancel_selected")
+            of_tasks = (
+                "resolve_selected",
+                "replay_selected",
+                "dismiss_selected",
+                "run_now_selected",
+                "cancel_selected",
+            )
             assert (page.actions or ()) == (of_tasks if model is Task else ()), model
             for name in ("actions_list", "actions_row", "actions_detail", "actions_submit_line"):
                 assert not getattr(page, name, ()), f"{model}: {name} would act by GET"

@@ -1,6 +1,7 @@
 """The site names a Celery task by its call and ID, and shows nothing that its caller has hidden."""
 
 import json
+import re
 
 import pytest
 
@@ -21,7 +22,7 @@ def test_the_page_and_the_list_lead_with_the_call_and_the_id(world, operator, do
     task = failed(world, document, key=f"{CELERY_ID}:django:orbit-outbox:{'a' * 22}")
     for address in (detail(task), f"{TASKS}?q=consume_file", f"{TASKS}?q={CELERY_ID}"):
         page = operator.get(address, follow=True).text.replace("&#x27;", "'").replace("&quot;", '"')
-        assert f'consume_file<span class="orbit-arguments">({arguments})</span>' in page
+        assert f"consume_file({arguments})" in re.sub(r"<[^>]*>", "", page)
         assert f">{CELERY_ID}<" in page
     assert task.pk not in operator.get(f"{TASKS}?q=_file").text
 

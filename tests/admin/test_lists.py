@@ -223,3 +223,11 @@ def test_a_list_says_whose_rows_they_are_without_a_query_for_each(world: World, 
 def test_the_scopes_of_credentials_name_their_queues(world: World, administrator):
     make_credential(world.tenant, queue_ids=[world.tenant.queue_id])
     assert str(world.queue()) in text(administrator.get(url("credentialqueue_changelist")))
+
+
+def test_the_task_list_has_no_empty_column(world: World, viewer):
+    optional = {"details", "run_time"}
+    world.ready()
+    assert optional.isdisjoint(listed(viewer).list_display)
+    world.failed()
+    assert optional.issubset(listed(viewer).list_display)

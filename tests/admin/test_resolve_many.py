@@ -35,6 +35,7 @@ def still_unknown() -> set[str]:
 def offered(client: Client, **query: str) -> set[str]:
     page = text(client.get(TASKS, query))
     buttons = {verb.lower() for verb in re.findall(r"(\w+) all that match", page)}
+    buttons |= {"run_now"} if "Run all now" in page else set()
     assert set(re.findall(r'value="(\w+)_selected"', page)) == buttons
     assert ('name="_selected_action"' in page) == bool(buttons)
     return buttons
@@ -179,7 +180,7 @@ def test_a_restricted_operator_reaches_only_their_own_tasks(world: World, operat
 
 
 def test_the_list_of_each_state_offers_only_what_can_work(world: World, operator, monkeypatch):
-    expected = {state: {"cancel"} for state in ("SCHEDULED", "READY", "RESERVED", "RUNNING")}
+    expected = {state: {"cancel"} for state in ("READY", "RESERVED", "RUNNING")} | {"SCHEDULED": {"run_now", "cancel"}}
     expected |= {"UNKNOWN": {"resolve"}, "FAILED": {"replay", "dismiss"}, "SUCCEEDED": set()}
     expected |= {"CANCELED": {"replay"}, "EXPIRED": {"replay"}}
     for state in TaskState:
@@ -188,7 +189,7 @@ def test_the_list_of_each_state_offers_only_what_can_work(world: World, operator
     monkeypatch.setattr(TaskList, "list_per_page", 1)
     world.unknown()
     assert offered(operator, attention="UNKNOWN") == {"resolve"}
-    assert offered(operator) == {"resolve", "replay", "dismiss", "cancel"}
+    assert offered(operator) == {"resolve", "replay", "dismiss", "run_now", "cancel"}
 
 
 def test_a_replayed_task_is_offered_no_action(world: World, operator):

@@ -218,7 +218,7 @@ def test_a_row_leads_with_handler_and_key_and_says_what_the_task_waits_for(world
     world.ready(handler="send_receipt", key="order-4711")
     table = viewer.get(TASKS).text.partition('id="result_list"')[2]
     words = " ".join(unescape(re.sub(r"<[^>]*>", " ", table)).split())
-    assert "send_receipt order-4711 Ready" in words
+    assert "send_receipt order-4711 – Ready" in words
     assert "Waiting for signal “approved”" in words
 
 

@@ -25,7 +25,7 @@ from tasks_app.models.records import Operation
 @admin.register(Task)
 class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages, DeadLetterPages):
     # Each of these only opens a confirmation page.
-    actions = ("resolve_selected", "replay_selected", "dismiss_selected", "cancel_selected")
+    actions = ("resolve_selected", "replay_selected", "dismiss_selected", "run_now_selected", "cancel_selected")
     object_actions = ACTIONS
 
 

@@ -36,7 +36,7 @@ from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago
 from tasks_app.ids import id_floor, is_id
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, Queue, Task
-from tasks_app.states import LEASED, TaskState
+from tasks_app.states import LEASED, Lane, TaskState
 
 LONG_SECONDS: Final = 600
 PAYLOAD_RANGE_SECONDS: Final = 86_400
@@ -119,6 +119,20 @@ def _late(request: HttpRequest) -> Q:
     return Q(_in_state(TaskState.READY)(request), available_at__lt=seconds_ago(LONG_SECONDS))
 
 
+def _retrying(request: HttpRequest) -> Q:
+    """Every kind of retry waits in this lane. Delayed tasks and waiting workflows do not."""
+    retrying = Q(state=TaskState.SCHEDULED, lane=Lane.BACK_OFF)
+    entries = Q(retrying, queue_id__in=_queue_ids(request))
+    tasks = using_index(Task.objects.filter(entries), "task_to_claim")
+    # A planner may prefer the primary key for its order. The IDs, or their range, keep it from reading every task.
+    if (task_ids := search.few_values(tasks, "pk")) is not None:
+        mark_indexed(request)
+        return Q(retrying, pk__in=task_ids)
+    if span := search.span_of(tasks):
+        return _in_index(request, "task_to_claim", entries) & within_keys(request, Q(pk__range=span))
+    return retrying  # There are too many to sort, so the list scans.
+
+
 def _overdue(request: HttpRequest) -> Q:
     applications = application_ids(request) or Application.objects.values_list("application_id", flat=True)
     overdue = Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
@@ -137,6 +151,7 @@ class SituationFilter(ConditionFilter):
         "slow": (_("Running for more than 10 minutes"), _slow),
         "late": (_("Ready for more than 10 minutes"), _late),
         "overdue": (_("Scheduled state change is overdue"), _overdue),
+        "retrying": (_("Waiting for a retry"), _retrying),
         "retried": (_("More than one attempt"), Q(attempts__gt=1)),
         "lost": (_("An attempt was lost"), Q(losses__gt=0)),
         "yielded": (_("Yielded to a higher priority"), Q(yields__gt=0)),

@@ -32,6 +32,7 @@ _TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
 _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
     (_("All"), {}),
     (_("Scheduled or waiting"), {"state__exact": TaskState.SCHEDULED}),
+    (_("Retrying"), {"question": "retrying"}),
     (_("Ready"), {"state__exact": TaskState.READY}),
     (_("Running"), {"question": "held"}),
     (_("Succeeded"), {"state__exact": TaskState.SUCCEEDED}),
@@ -45,6 +46,7 @@ _BULK_ACTIONS: Final = (
     ("resolve", _("Resolve all that match"), Right.RECONCILE, {TaskState.UNKNOWN}),
     ("replay", _("Replay all that match"), Right.REPLAY_MANY, REPLAYABLE),
     ("dismiss", _("Dismiss all that match"), Right.DISMISS_MANY, {TaskState.FAILED}),
+    ("run-now", _("Run all now"), Right.RUN_NOW_MANY, {TaskState.SCHEDULED}),
     ("cancel", _("Cancel all that match"), Right.CANCEL_MANY, UNFINISHED - {TaskState.UNKNOWN}),
 )
 
@@ -93,6 +95,7 @@ class TaskList(OrbitModelAdmin):
             usable = _usable_actions(request, context["cl"])
             context["list_buttons"] = _buttons(request, context["cl"], usable)
             _offer_for_selection(context, usable)
+            _remove_empty_columns(context["cl"])
         return response
 
     # -- Columns
@@ -100,22 +103,26 @@ class TaskList(OrbitModelAdmin):
     created = columns.time_column("created_at", _("Created"))
     started = columns.time_column("started_at", _("started at"))
     updated = columns.time_column("updated_at", _("Updated"))
+    next_attempt = columns.time_column("available_at", _("Next attempt"))
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
         """The details and the time depend on the filters: failed tasks show their error, running ones their start."""
         states = _possible_states(request)
         may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
         details, time = "details_with_message" if may_read else "details", "created"
+        error = "error_with_message" if may_read else "error_without_message"
+        if request.GET.getlist("question") == ["retrying"]:
+            return ("handler_and_key", error, "queue_and_owner", "attempt_count", "priority", "next_attempt")
         if states == {TaskState.FAILED}:
-            details, time = "error_with_message" if may_read else "error_without_message", "updated"
+            details, time = error, "updated"
         elif states == {TaskState.UNKNOWN}:
             time = "updated"
         elif states <= LEASED:
             time = "started"
         return (
             "handler_and_key",
-            "shown_state",
             details,
+            "shown_state",
             "queue_and_owner",
             "attempt_count",
             "priority",
@@ -140,13 +147,17 @@ class TaskList(OrbitModelAdmin):
     def handler_and_key(self, task: Any) -> SafeString:
         """Except for Celery's, a random key or ID is shown only in place of hidden arguments."""
         key = task.submitted_key
-        lines = format_html('<span class="orbit-call">{}</span>', calls.call(task.handler.handler, task.payload_start))
+        below = SafeString()
+        if task.payload_start:
+            arguments = calls.arguments_text(task.payload_start)
+            below += format_html('<span class="orbit-arguments" title="{0}">({0})</span>', arguments)
         is_random = not key or is_direct_key(key) or is_outbox_key(key)
         celery_id = calls.celery_id(task.handler, key, task.payload_start)
         if celery_id or not (is_random and task.payload_start):
             name = celery_id or key or task.task_id
-            lines += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(name))
-        return format_html('<span class="orbit-lines">{}</span>', lines)
+            below += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(name))
+        handler = format_html('<span class="orbit-call" title="{0}"><bdi>{0}</bdi></span>', task.handler.handler)
+        return format_html('{}<span class="orbit-call-details">{}</span>', handler, below)
 
     @admin.display(description=_("Run time"))
     def run_time(self, task: Any) -> str:
@@ -162,15 +173,15 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("Details"))
     def details_with_message(self, task: Any) -> SafeString:
-        return _details(task, message=error_message(task.error))
+        return _details(task, message=_message(task))
 
     @admin.display(description=_("error"))
     def error_without_message(self, task: Any) -> SafeString:
-        return _details(task, message="")
+        return columns.two_lines(task.error_code, None)
 
     @admin.display(description=_("error"))
     def error_with_message(self, task: Any) -> SafeString:
-        return _details(task, message=error_message(task.error))
+        return columns.two_lines(task.error_code, _message(task))
 
     @admin.display(description=_("queue"))
     def queue_and_owner(self, task: Task) -> SafeString:
@@ -183,12 +194,24 @@ class TaskList(OrbitModelAdmin):
 
 def _details(task: Any, *, message: str) -> SafeString:
     """Shows what a task is waiting for, and its last error."""
-    if len(message) > _TOOLTIP_CHARACTERS_MAX:
-        message = message[:_TOOLTIP_CHARACTERS_MAX] + "…"
     is_reserved = task.state == TaskState.RESERVED
     if reason := str(_("Offered to a worker, not started yet")) if is_reserved else task.waiting_for:
         return columns.two_lines(reason, ": ".join(filter(None, (task.error_code, message))))
     return columns.two_lines(task.error_code, message)
+
+
+def _message(task: Task) -> str:
+    return columns.shortened(error_message(task.error), _TOOLTIP_CHARACTERS_MAX)
+
+
+def _remove_empty_columns(change_list: KeysetChangeList) -> None:
+    """Gives the calls the space of columns in which no task on this page has a value."""
+    tasks, empty = change_list.result_list, set()
+    if not any(task.waiting_for or task.error_code or task.state == TaskState.RESERVED for task in tasks):
+        empty |= {"details", "details_with_message"}
+    if all(task.run_us is None and task.started_at is None for task in tasks):
+        empty.add("run_time")
+    change_list.list_display = [name for name in change_list.list_display if name not in empty]
 
 
 def _possible_states(request: HttpRequest) -> set[str]:
@@ -204,6 +227,8 @@ def _possible_states(request: HttpRequest) -> set[str]:
         return {TaskState.UNKNOWN}
     if params.get("question") == "late":
         return {TaskState.READY}
+    if params.get("question") == "retrying":
+        return {TaskState.SCHEDULED}
     return set(UNFINISHED if params.get("question") == "overdue" else TaskState)
 
 
@@ -228,11 +253,13 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
         action
         for action, _label, _right, applies_to in _BULK_ACTIONS
         for task in change_list.result_list
-        if task.state in applies_to and not _is_dealt_with(task, action)
+        if task.state in applies_to and not _is_exempt(task, action)
     }
 
 
-def _is_dealt_with(task: Task, action: str) -> bool:
+def _is_exempt(task: Any, action: str) -> bool:
+    if action == "run-now":
+        return bool(task.is_suspended)
     return bool(task.replayed_as or task.superseded_by or (action == "dismiss" and task.dismissed_at))
 
 
@@ -242,7 +269,7 @@ def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
         return
     menu = context["action_form"].fields["action"]
     blank, *actions = menu.choices
-    offered = [(name, label) for name, label in actions if name.removesuffix("_selected") in usable]
+    offered = [(name, label) for name, label in actions if name.removesuffix("_selected").replace("_", "-") in usable]
     menu.choices = [blank, *offered]
     if not offered:
         context["action_form"] = None

@@ -51,7 +51,7 @@ class TasksRunNow(Endpoint):
             f"Handles up to {run_now.PAGE_TASKS_MAX} tasks per request. Send the same body with `cursor` set to "
             "`next_cursor` until that is null. Tasks that fail after the first request keep their backoff."
         ),
-        body="RunNowSelection",
+        optional_body="RunNowSelection",
         responses={200: Returns(ref("RunNowResult"), "What this request did, and where to continue.")},
         error_statuses=[404],
     )

@@ -90,8 +90,6 @@ class BulkForm(forms.Form):
             del self.fields["priority"]
         if verb is not BulkVerb.CANCEL:
             del self.fields["children"]
-        if verb is BulkVerb.RUN_NOW:
-            self.fields["reason"].widget.attrs["autofocus"] = True
 
 
 class BulkSelectionPages(OrbitModelAdmin):

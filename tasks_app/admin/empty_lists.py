@@ -65,5 +65,5 @@ _TASK_TABS: Final = {
 def explanation(model: type[Model], filters: Sequence[str]) -> str:
     """`filters` are "name=value" pairs. Returns "" if they are more than a tab, because they may hide rows."""
     if not filters:
-        return str(_LISTS.get(model._meta.label_lower) or _LISTS.get(model._meta.app_label, ""))
+        return str(_LISTS.get(model._meta.label_lower) or _LISTS.get(model._meta.app_label) or "")
     return str(_TASK_TABS.get("&".join(filters), "")) if model is Task else ""

@@ -4,14 +4,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tasks.wake_index import after_bookmark
-from tasks_app.models import Queue, Task
-from tasks_app.states import Lane, TaskState
+from tasks_app.models import Queue
+from tasks_app.states import Lane
 
 COUNTED_MAX: Final = statistics.LONG_QUEUE
+# Without the order, PostgreSQL prefers `task_in_state`, in which it would also read every delayed task.
+_RETRYING: Final = f"state = 'SCHEDULED' AND lane = {Lane.BACK_OFF.value} ORDER BY handler_ref, tier, dispatch_at"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +32,11 @@ def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
     """Only a queue with more than `COUNTED_MAX` ready tasks needs queries of its own."""
     if not queues:
         return {}
-    found = {}
+    found, queue_ids = {}, [queue.pk for queue in queues]
     with reading() as tx:
         now_us = tx.now_us
-        all_ready = _count(tx, queues, "state = 'READY'")
-        all_retrying = _count(tx, queues, f"state = 'SCHEDULED' AND lane = {Lane.BACK_OFF.value}")
+        all_ready = _count(tx, queue_ids, "state = 'READY'")
+        all_retrying = _count(tx, queue_ids, _RETRYING)
         all_waking, cut_applications = _due_but_scheduled(tx, {queue.application_id for queue in queues}, now_us)
         for queue in queues:
             ready, waking, retrying = (one.get(queue.pk, _Counted()) for one in (all_ready, all_waking, all_retrying))
@@ -53,22 +54,24 @@ def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
 
 
 def count_retrying(queue_ids: Sequence[str]) -> int:
-    """Returns how many tasks of these queues wait for a retry, up to `COUNTED_MAX + 1`."""
-    tasks = Task.objects.filter(queue_id__in=queue_ids, state=TaskState.SCHEDULED, lane=Lane.BACK_OFF)
-    return using_index(tasks, "task_to_claim").order_by()[: COUNTED_MAX + 1].count()
+    """Returns how many tasks of these queues wait for a retry, up to `COUNTED_MAX + 1` in each."""
+    if not queue_ids:
+        return 0
+    with reading() as tx:
+        return sum(counted.tasks for counted in _count(tx, queue_ids, _RETRYING).values())
 
 
 def count_text(count: int) -> str:
     return f"{COUNTED_MAX:,}+" if count > COUNTED_MAX else f"{count:,}"
 
 
-def _count(tx: Tx, queues: Sequence[Queue], condition: str) -> dict[str, _Counted]:
+def _count(tx: Tx, queue_ids: Sequence[str], condition: str) -> dict[str, _Counted]:
     select = (
         "SELECT queue_id, COUNT(*), MIN(available_at) FROM"
         f" (SELECT queue_id, available_at FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
         f" WHERE queue_id = {{queue}} AND {condition} LIMIT {COUNTED_MAX + 1}) counted GROUP BY queue_id"
     )
-    rows = tx.rows(*tx.dialect.for_each(select, ["queue"], [[queue.pk] for queue in queues]))
+    rows = tx.rows(*tx.dialect.for_each(select, ["queue"], [[one] for one in queue_ids]))
     return {queue_id: _Counted(tasks, oldest_at) for queue_id, tasks, oldest_at in rows}
 
 

@@ -6,6 +6,7 @@ from orbit_project.operators_site.headers import NONE, SELF, PageHeadersMiddlewa
 from tasks_app.models import Task
 from tests.admin.world import TASKS, World
 from tests.browser.conftest import overflow
+from tests.browser.refreshing import hold_refreshes
 from tests.support.admin.bulk import run_operations
 
 pytestmark = pytest.mark.slow
@@ -33,7 +34,9 @@ def replaced_policy(monkeypatch, scripts: str) -> None:
 def test_an_operator_finds_and_cancels_a_task(world: World, log_in, picture, width, missing):
     chosen = world.ready(payload='{"customer": "ann"}')
     world.ready()
-    page = log_in("operator", width=width)
+    page = log_in("operator", "about:blank", width=width)
+    hold_refreshes(page)
+    page.goto("/admin/")
 
     def follow(selector: str) -> None:
         with page.expect_navigation():

@@ -114,7 +114,7 @@ class Announcements(WakeUps):
             return False
         try:
             payloads = self._subscription.receive()
-        except self._connection.Database.Error as error:
+        except self._connection.Database.Error as error:  # type: ignore[attr-defined]
             _log.info("The relay has stopped listening: %s", error)
             self._subscription = None
             return True

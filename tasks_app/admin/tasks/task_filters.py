@@ -124,8 +124,10 @@ def _retrying(request: HttpRequest) -> Q:
     retrying = Q(state=TaskState.SCHEDULED, lane=Lane.BACK_OFF)
     entries = Q(retrying, queue_id__in=_queue_ids(request))
     tasks = using_index(Task.objects.filter(entries), "task_to_claim")
+    # Without this order, PostgreSQL may choose `task_in_state`, in which it would also read every delayed task.
+    in_order = tasks.order_by("queue_id", "handler_id", "tier", "dispatch_at").values_list("pk", flat=True)
     # A planner may prefer the primary key for its order. The IDs, or their range, keep it from reading every task.
-    if (task_ids := search.few_values(tasks, "pk")) is not None:
+    if len(task_ids := list(in_order[: search.INLINE_MAX + 1])) <= search.INLINE_MAX:
         mark_indexed(request)
         return Q(retrying, pk__in=task_ids)
     if span := search.span_of(tasks):

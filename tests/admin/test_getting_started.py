@@ -33,6 +33,11 @@ def test_the_steps_are_shown_until_a_task_has_started(world: World, administrato
     )
 
 
+def test_the_steps_do_not_return_while_the_first_task_waits_for_its_next_attempt(world: World, viewer):
+    world.waiting()
+    assert steps(viewer) == []
+
+
 def test_the_steps_do_not_return_when_retention_has_deleted_every_task(world: World, viewer):
     heads = EventHead.objects.filter(namespace_id=world.tenant.namespace_id)
     heads.update(position=40)

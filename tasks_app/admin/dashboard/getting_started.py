@@ -165,7 +165,10 @@ def is_new(operator: Operator) -> bool:
     total = sum(unfinished.values())
     if max(len(unfinished), total) > NEW_INSTALLATION_MAX:
         return False
-    if Task.objects.filter(queue_id__in=list(unfinished), state__in=_PAST_WAITING).exists():
+    tasks = Task.objects.filter(queue_id__in=list(unfinished))
+    if tasks.filter(state__in=_PAST_WAITING).exists():
+        return False
+    if total and tasks.filter(state=TaskState.SCHEDULED, attempts__gt=0).exists():
         return False
     # Retention may have deleted every task, but the event feed keeps its position.
     namespace_ids = {namespace_id for _queue_id, namespace_id, _count in found}

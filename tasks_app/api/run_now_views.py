@@ -26,7 +26,7 @@ class TaskRunNow(TaskEndpoint):
         action=Action.TASKS_REPLAY,
         summary="Make a delayed or retrying task due",
         description=(
-            "This uses no extra attempt, and pauses and limits still apply. A task that is already due does not "
+            "The next attempt starts early. Pauses and limits still apply. A task that is already due does not "
             "change. A waiting workflow is refused."
         ),
         body="RunNowRequest",

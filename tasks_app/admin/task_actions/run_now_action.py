@@ -19,7 +19,7 @@ def _is_delayed_or_retrying(task: Task) -> bool:
 @ACTIONS.add(
     "run-now",
     _("Run now"),
-    _("The task becomes due immediately. This uses no extra attempt. Pauses and limits still apply."),
+    _("The next attempt becomes due now, and counts toward the retry limit. Pauses and limits still apply."),
     form=ReasonForm,
     applies_to=_is_delayed_or_retrying,
 )

@@ -42,3 +42,5 @@ def test_the_commands(node, orbit: OrbitClient, queue: str, monkeypatch, capsys)
     assert run([*command, "--dry-run"]) == run(["task", "run-now", first]) == run([*command, "--yes"]) == 0
 
     assert capsys.readouterr().out == f"2 tasks would be made due\n{first} is due now\n1 task matched: 1 made due\n"
+    assert run([word for word in (*command, "--yes") if word != "--delayed"]) == 0
+    assert "--delayed" in capsys.readouterr().err

@@ -14,7 +14,7 @@ from orbit_sdk.models.run_now import RunNowResult
 
 def run_all_now(
     queue: Queue = None,
-    handler: Annotated[str | None, Option(help="Only tasks with this name, without @VERSION.")] = None,
+    handler: Annotated[str | None, Option(help="Only tasks with this full name, without @VERSION.")] = None,
     fairness_key: FairnessKeyFilter = None,
     error_code: Annotated[str | None, Option(help="Only tasks whose last error has this code.")] = None,
     delayed: Annotated[bool, Option("--delayed", help="Include tasks that wait for their first attempt.")] = False,
@@ -37,6 +37,8 @@ def run_all_now(
     with session.spinner("counting"):
         counted = run(dry_run=True)
     tasks = "1 task" if counted.matched == 1 else f"{counted.matched} tasks"
+    if not (counted.matched or delayed):
+        session.warn("no task waits for a retry; --delayed includes tasks that wait for their first attempt")
     if dry_run:
         _show(f"{tasks} would be made due", counted)
         return

@@ -24,7 +24,7 @@ from orbit_sdk.tasks.controls import already_signaled, signal_key
 
 app = Typer(help="Inspect and manage tasks.", no_args_is_help=True)
 
-TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The task ID.")]
+TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="Orbit's task ID, not Celery's.")]
 Reason = Annotated[str, Option(help="Reason to record in the audit log.")]
 Revision = Annotated[str | None, Option(help="Expected revision (default: the current one).")]
 LAST_LINES_SECONDS: Final = 1.0  # log lines are sent apart from the outcome, and may arrive after it

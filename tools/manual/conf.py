@@ -3,13 +3,18 @@
 import sys
 from runpy import run_path
 
+import django
+from django.conf import settings
+
 from tools.steps import ROOT
 
 sys.path.insert(0, str(ROOT / "sdk"))
+settings.configure(INSTALLED_APPS=["orbit_sdk.contrib.django"])  # The outbox's functions import its models.
+django.setup()
 
 project = "Orbit"
 release = run_path(str(ROOT / "sdk/orbit_sdk/shared/version.py"))["VERSION"]
-extensions = ["myst_parser", "sphinx.ext.autodoc", "tools.manual.docstrings"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "tools.manual.commands", "tools.manual.docstrings"]
 
 # Pages look as they do on GitHub.
 myst_heading_anchors = 6

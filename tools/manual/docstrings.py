@@ -1,10 +1,11 @@
-"""A Sphinx extension that adds pages for the SDK's exported names below the Python API reference."""
+"""A Sphinx extension that adds pages for the SDK's exported names below its reference pages."""
 
 import enum
 import importlib
 import inspect
 import re
 from collections import defaultdict
+from collections.abc import Iterator
 from typing import Any
 
 from docutils import nodes
@@ -12,15 +13,24 @@ from sphinx.application import Sphinx
 from sphinx.util.nodes import make_refnode
 from sphinx.util.typing import stringify_annotation
 
-OVERVIEW = "reference/python-api"
-PACKAGES = ("orbit_sdk", "orbit_sdk.app", "orbit_sdk.worker")
-# Each page has the names that these parts of the SDK define.
-PAGES = {
-    "App classes": ("app", "tasks"),
-    "Client classes": ("client", "credentials"),
-    "Worker classes": ("worker",),
-    "Models and enums": ("models", "states"),
-    "Exceptions": ("errors",),
+DJANGO = "orbit_sdk.contrib.django"
+PACKAGES = ("orbit_sdk", "orbit_sdk.app", "orbit_sdk.worker", "orbit_sdk.testing", f"{DJANGO}.outbox")
+# These modules have no `__all__`, or one that also has the names in stored pickles.
+OTHER_EXPORTS = {
+    DJANGO: ("task", "Task", "TaskResult", "TaskContext", "OrbitBackend"),
+    f"{DJANGO}.tasks": ("OrbitTaskCanceled", "OrbitTaskExpired", "OrbitTaskFailed"),
+}
+# The pages below each overview. Each has the names that these parts of the SDK define.
+PAGES: dict[str, dict[str, tuple[str, ...]]] = {
+    "reference/django": {"Django classes": ("contrib",)},
+    "reference/testing": {"Testing classes": ("testing",)},
+    "reference/python-api": {
+        "App classes": ("app", "tasks"),
+        "Client classes": ("client", "credentials"),
+        "Worker classes": ("worker",),
+        "Models and enums": ("models", "states"),
+        "Exceptions": ("errors",),
+    },
 }
 # Members that have public names only because other modules of the SDK use them.
 INTERNAL_EVERYWHERE = "as_json, code_of_class, register, part"
@@ -34,8 +44,12 @@ INTERNAL = {
     "OrbitClient": "call",
     "SubmitTask": "members",
 }
+ONLY_MEMBERS = {"OrbitBackend": "client, enqueue, enqueue_many, aenqueue_many, get_result, uses_outbox"}
 WITHOUT_MEMBERS = ("AsyncOrbitClient", "TaskLogHandler")
-CREATED_BY_THE_SDK = ("AppTask", "Context", "Flow", "OfferedTask", "Signature", "TaskHandle")
+CREATED_BY_THE_SDK = (
+    *("AppTask", "Context", "Flow", "HandlerRun", "OfferedTask", "OrbitBackend", "Signature"),
+    *("Task", "TaskContext", "TaskHandle", "TaskResult"),
+)
 
 
 def setup(app: Sphinx) -> None:
@@ -47,44 +61,51 @@ def setup(app: Sphinx) -> None:
 
 
 def _write_pages(app: Sphinx) -> None:
-    titles = {part: title for title, parts in PAGES.items() for part in parts}
-    entries: dict[str, dict[str, str]] = defaultdict(dict)
-    for package in map(importlib.import_module, PACKAGES):
-        for name in package.__all__:
-            if callable(value := getattr(package, name)):
-                title = titles[value.__module__.split(".")[1]]
-                entries[title].setdefault(name, _entry(package.__name__, name, value))
-    (app.srcdir / OVERVIEW).mkdir(exist_ok=True)
-    for title, by_name in entries.items():
-        head = f"{title}\n{'=' * len(title)}\n\nThe :doc:`/{OVERVIEW}` explains how these fit together.\n\n"
-        (app.srcdir / f"{_page(title)}.rst").write_text(head + "\n".join(by_name[name] for name in sorted(by_name)))
+    places = {part: (overview, title) for overview, pages in PAGES.items() for title in pages for part in pages[title]}
+    entries: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)
+    for package, name in _exports():
+        if callable(value := getattr(importlib.import_module(package), name)):
+            if package == DJANGO:
+                value.__name__ = name  # Otherwise autodoc says only "alias of OrbitTask".
+            entries[places[value.__module__.split(".")[1]]].setdefault(name, _entry(package, name, value))
+    for (overview, title), by_name in entries.items():
+        head = f"{title}\n{'=' * len(title)}\n\nThe :doc:`/{overview}` explains how these fit together.\n\n"
+        path = app.srcdir / f"{_page(overview, title)}.rst"
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(head + "\n".join(by_name[name] for name in sorted(by_name)))
 
 
-def _page(title: str) -> str:
-    return f"{OVERVIEW}/{title.lower().replace(' ', '-')}"
+def _exports() -> Iterator[tuple[str, str]]:
+    listed = {package: importlib.import_module(package).__all__ for package in PACKAGES}
+    return ((package, name) for package, names in (listed | OTHER_EXPORTS).items() for name in names)
+
+
+def _page(overview: str, title: str) -> str:
+    return f"{overview}/{title.lower().replace(' ', '-')}"
 
 
 def _entry(package: str, name: str, value: Any) -> str:
+    origin = [] if package == PACKAGES[0] else ["", f"Import it from `{package}`."]
     if not inspect.isclass(value):
-        return f".. autofunction:: {package}.{name}\n"
+        return "\n   ".join([f".. autofunction:: {package}.{name}", *origin]) + "\n"
     bases = [base.__name__ for base in value.__mro__[1:]]
     hides_constructor = name in CREATED_BY_THE_SDK or "RawModel" in bases or issubclass(value, enum.Enum)
     kind = "exception" if issubclass(value, BaseException) else "class"
     lines = [f".. auto{kind}:: {package}.{name}{'()' if hides_constructor else ''}"]
     if name not in WITHOUT_MEMBERS:
-        lines += [":members:", ":undoc-members:", f":exclude-members: {INTERNAL_EVERYWHERE}, {INTERNAL.get(name, '')}"]
-        if kind == "class" and not issubclass(value, enum.Enum):
+        client_members = dir(importlib.import_module(PACKAGES[0]).OrbitClient) if "OrbitClient" in bases else []
+        hidden = ", ".join([INTERNAL_EVERYWHERE, INTERNAL.get(name, ""), *client_members])
+        lines += [f":members: {ONLY_MEMBERS.get(name, '')}", ":undoc-members:", f":exclude-members: {hidden}"]
+        if kind == "class" and name not in ONLY_MEMBERS and not issubclass(value, enum.Enum):
             lines.append(":inherited-members:")
     if kind == "exception" and bases[0] in importlib.import_module(package).__all__:
         lines += ["", f"A subclass of :exc:`~{package}.{bases[0]}`."]
-    if package != PACKAGES[0]:
-        lines += ["", f"Import it from `{package}`."]
-    return "\n   ".join(lines) + "\n"
+    return "\n   ".join(lines + origin) + "\n"
 
 
 def _list_pages(app: Sphinx, page: str, source: list[str]) -> None:
-    if page == OVERVIEW:
-        pages = "".join(f"/{_page(title)}\n" for title in PAGES)
+    if page in PAGES:
+        pages = "".join(f"/{_page(page, title)}\n" for title in PAGES[page])
         source[0] = source[0].replace("\n## ", f"\n```{{toctree}}\n:maxdepth: 1\n\n{pages}```\n\n## ", 1)
 
 
@@ -106,14 +127,15 @@ def _signature(
 
 
 def _link_names(app: Sphinx, tree: nodes.document, page: str) -> None:
-    """Links `Class`, `Class.member` and `function()` in the overview to their entries, unless they are ambiguous."""
-    if page != OVERVIEW:
+    """Links `Class`, `Class.member` and `function()` in an overview to their entries, unless they are ambiguous."""
+    if page not in PAGES:
         return
     objects = app.env.domains.python_domain.objects
     for code in list(tree.findall(nodes.literal)):
         name, parenthesis, _ = code.astext().partition("(")
         is_class = name[:1].isupper() and not name.isupper()
         found = [entry for path, entry in objects.items() if f".{path}".endswith(f".{name}") and not entry.aliased]
+        found = [entry for entry in found if entry.docname.startswith(f"{page}/")]
         if len(found) == 1 and (parenthesis or is_class) and not isinstance(code.parent, nodes.reference):
             link = make_refnode(app.builder, page, found[0].docname, found[0].node_id, code.deepcopy())
             code.parent.replace(code, link)

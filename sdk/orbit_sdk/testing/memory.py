@@ -19,11 +19,13 @@ from orbit_sdk.worker.worker import Worker
 class InMemoryOrbit(SimulatedOrbit):
     """A client with its own in-memory Orbit, for tests.
 
-    orbit = InMemoryOrbit(queues=["reports"])
-    orbit.lose_next_answer()
-    with pytest.raises(ConnectionLost):
-        orbit.submit_task("k", task)
-    assert orbit.submit_task("k", task).deduplicated
+    It has the methods of `OrbitClient`, and can simulate failures:
+
+        orbit = InMemoryOrbit(queues=["reports"])
+        orbit.lose_next_answer()
+        with pytest.raises(ConnectionLost):
+            orbit.submit_task("k", task)
+        assert orbit.submit_task("k", task).deduplicated
     """
 
     def run_pending(self, handlers: Worker | Handlers | App | None = None, *, limit: int | None = None) -> int:

@@ -76,7 +76,8 @@ def task(
     - `retry`: the maximum number of attempts, or a RetryPolicy. A number declares the task safe to repeat. With
       `RetryPolicy.on_request()`, only `Retry` and `retry_on` repeat it. A plain `@task` starts at most once.
     - `retry_on`: the exception classes that are retried (default: all, or none with `on_request`).
-    - `timeout`, `expires_in`: seconds or a timedelta, for one attempt and for the whole task.
+    - `timeout`, `expires_in`: seconds or a timedelta, for one attempt and for the whole task. They ask the task to
+      stop. A blocking function keeps running, even beside its retry, unless it has `process=True`.
     - `key`, `resource_key`: the idempotency key, and the name of a resource that only a limited number of tasks can
       hold at once. Each is a string, or a function that receives the task's arguments and returns one.
     - `fairness_key`: the customer or other group for which the task runs, as a string or such a function. The keys of a
@@ -91,7 +92,7 @@ def task(
     - `atomic`: True or a database alias. The function runs in one transaction, which commits exactly once.
     - `reconcile`: a function, or its dotted path, that receives the task's arguments after an unknown outcome, and
       returns `Done(result)`, `NotDone()` or None. `NotDone()` counts after `reconcile_after` (default: five minutes).
-    - `on_settled`: a task, or its module path, to enqueue when an operator has reconciled an unknown outcome.
+    - `on_settled`: a task, or its module path, to enqueue when an unknown outcome has been reconciled.
     - `aliases`: former names of the task.
     - `schedule`, `timezone`: a cron expression, a timedelta or a list of `Schedule`, and the time zone for cron.
 

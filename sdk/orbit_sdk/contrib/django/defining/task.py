@@ -67,8 +67,7 @@ class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
 class OrbitTask(_DeferrableTask, Schedulable):
     """A Django task with Orbit's options.
 
-    The fields hold the values as they were given. `options_of(task)` returns the options in effect, which include
-    those from the settings. See `orbit_sdk.contrib.django.task` for their meaning.
+    The fields hold the values as they were given, without those from the settings. See `task` for their meaning.
     """
 
     key: Any = None
@@ -176,6 +175,9 @@ class OrbitTask(_DeferrableTask, Schedulable):
 
         With `refresh=False`, it reads only the outbox, so that you can cancel or signal the task while Orbit is down.
         Like the result of `enqueue()`, it is then READY until you refresh it.
+
+        Reading a sent task needs `tasks:read`. Without credentials, it raises ConfigError, or TaskResultDoesNotExist
+        once the outbox entry is deleted.
         """
         backend = self.get_backend()
         if not refresh and hasattr(backend, "get_unrefreshed_result"):

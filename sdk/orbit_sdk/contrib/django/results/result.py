@@ -42,6 +42,10 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
     task, it is REFUSED and `metadata["refusal"]` holds the reason. `metadata["task_id"]` is the Orbit task ID.
     If a newer call of a debounced task replaced this one, `metadata["superseded_by"]` is an ID for `get_result`.
     So is `metadata["replayed_as"]`, if the task was replayed.
+
+    `metadata["refusal"]` is also set while the relay retries, for example after QUEUE_FULL.
+    `metadata["cancel_requested"]` is true if you canceled the task in the outbox, and no relay has processed that yet.
+    `errors` has one entry for each failed attempt, with `exception_class_path` and `traceback`.
     """
 
     metadata: dict[str, Any] = field(default_factory=dict)

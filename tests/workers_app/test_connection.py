@@ -20,6 +20,7 @@ from tests.workers_app.protocol.frames import hello
 from workers_app.connections.connection import WorkerConnection
 from workers_app.connections.offers import LEFTOVERS_ONLY_US
 from workers_app.database_clock import DatabaseClock
+from workers_app.poll_pace import PollPace
 from workers_app.protocol.client_messages import Capability
 from workers_app.protocol.server_messages import RevokeReason
 from workers_app.sessions import OpenedSession
@@ -93,6 +94,7 @@ async def accepted(commit_queues: Queues, transport: Transport) -> WorkerConnect
     node = SimpleNamespace(
         node_id="here", commit_queues=commit_queues, dispatcher=dispatcher, clock=DatabaseClock(), load=Load(),
         take_over=lambda session_id, connection: None, forget=lambda connection: None, is_draining=False,
+        pace=PollPace(),
     )  # fmt: skip
     made = WorkerConnection(connection_id="e" * 32, principal=principal, address="", transport=transport, node=node)  # type: ignore[arg-type]
     made.opened()

@@ -85,7 +85,8 @@ APPEND_SLASH = False  # an API path with a wrong trailing slash gets 404, not a 
 TEMPLATES = [
     {
         "BACKEND": "django.template.backends.django.DjangoTemplates",
-        "DIRS": [BASE_DIR / "templates"],
+        # APP_DIRS finds the installed folder. Listed twice, a template that extends its own name would apply twice.
+        "DIRS": [BASE_DIR / "templates"] if IS_CHECKOUT else [],
         "APP_DIRS": True,
         "OPTIONS": {
             "context_processors": [

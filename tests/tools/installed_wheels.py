@@ -10,8 +10,10 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
+from django.template import engines
 from packaging.utils import canonicalize_name
 
+from orbit_project.settings import PACKAGE
 from tests.support.server import ROOT
 
 # Weblate 2026.10.1 pins these libraries that Orbit also needs. The newest Autobahn excludes some of the versions.
@@ -50,6 +52,10 @@ def resolve(project: Path, pins: dict[str, str]) -> dict[str, str]:
 @pytest.mark.parametrize("package", ["orbit_project", "tasks_app", "workers_app", "lifecycle_app", "orbit_sdk"])
 def test_the_code_under_test_is_the_installed_one(package):
     assert Path(importlib.import_module(package).__file__).is_relative_to(sys.prefix)
+
+
+def test_orbits_templates_are_searched_once():
+    assert engines["django"].template_dirs.count(PACKAGE / "templates") == 1
 
 
 def test_the_libraries_under_test_are_those_that_a_new_project_gets(tmp_path):

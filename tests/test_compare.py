@@ -186,7 +186,7 @@ def test_a_round_runs_each_system_on_the_engines_that_it_supports():
     ]
 
 
-def test_sustained_figures_are_compared_with_the_best_peer_on_the_same_engine():
+def test_sustained_figures_are_compared_with_dj_queue_on_the_same_engine():
     measured = [
         Result(1, system, f"sustained-{engine}", {"rate": [rate], "wait_p99_ms": [wait]})
         for system, engine, rate, wait in [
@@ -200,9 +200,9 @@ def test_sustained_figures_are_compared_with_the_best_peer_on_the_same_engine():
     table = report.table(Results("abc1234", "2 cores", 1, measured=measured), report.sustained_columns("postgres"))
 
     assert table.splitlines()[2:] == [
-        "| Orbit Django | 300 (1.50×) | 10 (0.50×) |",
-        "| dj_queue | 100 (0.50×) | 20 |",
-        "| DBOS | 200 | 40 (2.00×) |",
+        "| Orbit Django | 300 (3.00×) | 10 (0.50×) |",
+        "| dj_queue | 100 | 20 |",
+        "| DBOS | 200 (2.00×) | 40 (2.00×) |",
     ]
 
 

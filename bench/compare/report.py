@@ -189,7 +189,7 @@ def markdown(results: Results) -> str:
     )
     parts += _section(
         "Sustained load",
-        f"Rates count stored results. Ratios are to the best of the other queues in each column. {CELERY_TUNING}",
+        f"Rates count stored results. Ratios are to {BASELINE}. {CELERY_TUNING}",
         sustained_tables(results),
     )
     if any(result.system == "pgqueuer" for result in results.measured):
@@ -424,7 +424,7 @@ def _joined(rows: Sequence[Sequence[str]]) -> str:
 
 
 def _cell(results: Results, column: Column, system: str) -> str:
-    peer = _baseline(column, _medians(results, column))
+    peer = "celery" if WORKLOADS[column.workload].kind in CELERY_KINDS else BASELINE
     baseline = None if system == peer else (peer, column.workload, column.figure)
     return _figure(results, (system, column.workload, column.figure), column.decimals, baseline)
 
@@ -436,12 +436,3 @@ def _figure(results: Results, series: Series, decimals: int, baseline: Series | 
     text = f"{value:,.{decimals}f}"
     ratio = results.ratio(series, baseline) if baseline else None
     return text if ratio is None else f"{text} ({ratio:.2f}×)"
-
-
-def _baseline(column: Column, medians: dict[str, float]) -> str:
-    if WORKLOADS[column.workload].kind in CELERY_KINDS:
-        return "celery"
-    peers = sorted((system for system in medians if not SYSTEMS[system].is_orbit), key=lambda system: medians[system])
-    if WORKLOADS[column.workload].kind != "sustained" or not peers:
-        return BASELINE
-    return peers[-1] if column.figure == "rate" else peers[0]

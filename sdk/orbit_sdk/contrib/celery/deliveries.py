@@ -1,21 +1,21 @@
-"""Changes the state of a `Delivery`. Its row lets one attempt, or one decision, tell Celery the outcome."""
+"""Changes the stage of a `Delivery`. Its row lets one attempt, or one decision, tell Celery the outcome."""
 
-import enum
 import json
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 from django.db.models import QuerySet
 
-from orbit_sdk.contrib.celery import bulk, statements
+from orbit_sdk.contrib.celery import bulk, stages, statements
 from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
-from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.stages import Stage, Step, stage_of
 from orbit_sdk.contrib.django.atomic.databases import has_table
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
@@ -23,33 +23,7 @@ from orbit_sdk.states import TaskState
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.outcomes import Fail
 
-REQUEUED = "requeued"  # the outcome of `Reject(requeue=True)`
 _SENT_BY = "attempt"  # the key, in a stored retry, of the attempt that sent it
-_PURGED_AT = "purged_at"  # the only key in the outcome of a waiting delivery that must not start
-_PURGED = f'{{"{_PURGED_AT}"'  # how that outcome begins
-
-
-class Step(enum.Enum):
-    START = enum.auto()  # An attempt begins, perhaps after one that was lost.
-    END = enum.auto()  # The task ends, or waits for its next run.
-    OVERRULE = enum.auto()  # Orbit's final state differs from what Celery was told.
-    REOPEN = enum.auto()  # The task is replayed.
-    LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
-    PURGE = enum.auto()  # The task leaves its queue before Orbit has the cancel.
-    ABANDON = enum.auto()  # The attempt was lost, and the task waits for a decision.
-
-
-_RESULTS = (State.SUCCESS, State.FAILURE, State.REVOKED)
-# For each step, the states in which it may happen, and those to which it may lead.
-TRANSITIONS: dict[Step, tuple[tuple[State, ...], tuple[State, ...]]] = {
-    Step.START: (UNFINISHED, (State.RUNNING,)),
-    Step.END: (UNFINISHED, (*_RESULTS, State.IGNORED, State.MOVED, State.WAITING)),
-    Step.OVERRULE: (_RESULTS, (*_RESULTS, State.IGNORED)),
-    Step.REOPEN: (tuple(State), (State.WAITING,)),
-    Step.LINK: ((State.WAITING,), (State.WAITING,)),
-    Step.PURGE: ((State.WAITING,), (State.WAITING,)),
-    Step.ABANDON: ((State.RUNNING,), (State.RUNNING,)),
-}
 
 
 @dataclass(frozen=True)
@@ -67,16 +41,19 @@ class Ending:
 
 def start_first(ctx: Context, reference: str) -> Delivery | None:
     """START for a delivery that is still as it was sent, which needs no lock. Return None for any other."""
+    running = _running(ctx)
+    for source in stages.WAITING:  # The row is not read first, so the table must allow every stage that can match.
+        stages.check(Step.START, source, stages.stage_in(running))
     as_sent = {"reference": reference, "state": State.WAITING, "task_id": "", "has_ended": False}
-    return statements.claim(_running(ctx), where=as_sent)
+    return statements.claim(running, where=as_sent)
 
 
 def start(ctx: Context, delivery: Delivery) -> None:
     """Give a locked delivery to this attempt, unless it has ended. Raises Fail if a later attempt has begun."""
     if int(ctx.fencing_token) < delivery.fencing_token:
         raise _superseded()
-    if delivery.state in UNFINISHED:
-        delivery.is_repeated = delivery.state == State.RUNNING or ending_of(delivery).outcome == REQUEUED
+    if stages.allows(Step.START, delivery):
+        delivery.is_repeated = stage_of(delivery) in (*stages.STARTED, Stage.REQUEUED)
         _take(Step.START, delivery, _running(ctx))
 
 
@@ -101,7 +78,7 @@ def end(delivery: Delivery, ending: Ending) -> bool:
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
     if ending.retry is not None:
         fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
-    return _update_row(Step.END if delivery.state in UNFINISHED else Step.OVERRULE, delivery, fields)
+    return _update_row(Step.END if stages.allows(Step.END, delivery) else Step.OVERRULE, delivery, fields)
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
@@ -111,52 +88,56 @@ def reopen(delivery: Delivery, task_id: str) -> bool:
 
 
 def link(delivery: Delivery, task_id: str) -> bool:
-    return _take(Step.LINK, delivery, {"state": State.WAITING, "task_id": task_id})
+    return _take(Step.LINK, delivery, {"task_id": task_id})
 
 
 def purge(locked: list[Delivery]) -> list[Delivery]:
     """PURGE for those that are still in their queues, which it returns."""
-    return bulk.update(_in_queue(locked), outcome=as_text({_PURGED_AT: time.time()}))
+    return _update_allowed(Step.PURGE, locked, stages.purged_mark(time.time()))
 
 
 def leave_queue(locked: list[Delivery]) -> None:
-    """PURGE for tasks that Orbit has canceled. It records no time, because no attempt has to be prevented."""
-    bulk.update(_in_queue(locked), outcome=as_text({_PURGED_AT: None}))
-
-
-def _in_queue(found: list[Delivery]) -> list[Delivery]:
-    return [one for one in found if one.state == State.WAITING and not (one.outcome or "").startswith(_PURGED)]
+    """CANCEL for those that are still in their queues."""
+    _update_allowed(Step.CANCEL, locked, stages.CANCELED_MARK)
 
 
 def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
-    """LINK and END for waiting deliveries. `task_ids` is by reference."""
-    bulk.update(locked, state=State.REVOKED.value, outcome=as_text("revoked"), has_ended=True, task_id=task_ids)
-
-
-def purged_at(delivery: Delivery) -> float | None:
-    outcome = ending_of(delivery).outcome
-    return outcome.get(_PURGED_AT) if isinstance(outcome, dict) else None
+    """LINK and END in one statement. `task_ids` is by reference."""
+    revoked = {"state": State.REVOKED.value, "outcome": as_text("revoked"), "has_ended": True}
+    for delivery in locked:
+        _check(Step.LINK, delivery, {"task_id": task_ids[delivery.reference]})
+        _check(Step.END, delivery, revoked)
+    bulk.update(locked, **revoked, task_id=task_ids)
 
 
 def abandon(delivery: Delivery) -> bool:
-    return _take(Step.ABANDON, delivery, {"state": State.RUNNING, "worker": ""})
+    return _take(Step.ABANDON, delivery, stages.ABANDONED_MARK)
 
 
-def _take(step: Step, delivery: Delivery, fields: dict[str, object]) -> bool:
+def _take(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
     if is_taken := _update_row(step, delivery, fields):
         vars(delivery).update(fields)
     return is_taken
 
 
-def _update_row(step: Step, delivery: Delivery, fields: dict[str, object]) -> bool:
+def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
     """Return False if someone else has taken a step since the row was read."""
-    sources, targets = TRANSITIONS[step]
-    if delivery.state not in sources or fields["state"] not in targets:
-        raise RuntimeError(f"{step.name} cannot take a delivery from {delivery.state} to {fields['state']}")
+    _check(step, delivery, fields)
     same = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
     if step is Step.ABANDON:  # It changes none of those, and only one follower may report the loss.
         same["worker"] = delivery.worker
     return statements.update(Delivery, fields, where=same)
+
+
+def _update_allowed(step: Step, locked: list[Delivery], fields: Mapping[str, object]) -> list[Delivery]:
+    allowed = [delivery for delivery in locked if stages.allows(step, delivery)]
+    for delivery in allowed:
+        _check(step, delivery, fields)
+    return bulk.update(allowed, **fields)
+
+
+def _check(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> None:
+    stages.check(step, stage_of(delivery), stages.stage_in({**vars(delivery), **fields}))
 
 
 @contextmanager
@@ -224,7 +205,7 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
 
 
 def waiting() -> QuerySet[Delivery]:
-    return Delivery.objects.filter(state=State.WAITING).exclude(outcome__startswith=_PURGED)
+    return Delivery.objects.filter(stages.IS_IN_QUEUE)
 
 
 def queue_length(queue: str) -> int:

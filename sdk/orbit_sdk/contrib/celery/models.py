@@ -26,7 +26,7 @@ class InOutboxDatabase(models.Manager[M]):
 
 
 class State(models.TextChoices):
-    """What Celery has been told about a message."""
+    """What Celery has been told about a message. `stages.py` divides WAITING and RUNNING further."""
 
     WAITING = "WAITING"  # for its first run, or for a retry
     RUNNING = "RUNNING"

@@ -14,7 +14,7 @@ from django.db.models import Min
 from django.utils import timezone
 from kombu.utils import json as kombu_json
 
-from orbit_sdk.contrib.celery import bulk, deliveries, inspection, statements
+from orbit_sdk.contrib.celery import bulk, deliveries, inspection, stages, statements
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, State
 from orbit_sdk.contrib.celery.project import orbit_backend
@@ -146,7 +146,7 @@ def is_relay_behind() -> bool:
 
 def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
     """When the delivery was last purged, or revoked by its ID or a stamp."""
-    times = [deliveries.purged_at(delivery)]
+    times = [stages.purged_at(delivery)]
     if digests := _digests_of(stamps) | ({delivery.id_digest} if delivery.may_be_revoked else set()):
         applying = Revocation.objects.filter(pk__in=digests, revoked_at__gte=delivery.origin_at - KEEP_SECONDS)
         times += applying.values_list("revoked_at", flat=True)

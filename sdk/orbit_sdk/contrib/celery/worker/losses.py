@@ -3,7 +3,7 @@
 from celery import Celery
 from django.db import Error as DatabaseError
 
-from orbit_sdk.contrib.celery import deliveries
+from orbit_sdk.contrib.celery import deliveries, stages
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
@@ -44,7 +44,7 @@ def _requeue(ctx: Context) -> None:
     running = Delivery(reference=reference_in(ctx.task.payload), state=State.RUNNING, **attempt)
     try:
         with own_statements():
-            deliveries.end(running, deliveries.Ending(State.WAITING, deliveries.REQUEUED))
+            deliveries.end(running, deliveries.Ending(State.WAITING, stages.REQUEUED_OUTCOME))
     except DatabaseError as error:
         ctx.log.warning("cannot record that the task waits again: %s", error)
     finally:

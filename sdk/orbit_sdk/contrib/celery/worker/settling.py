@@ -18,6 +18,7 @@ from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.celery import deliveries, revocations
 from orbit_sdk.contrib.celery.messages import as_text
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.stages import Stage, stage_of
 from orbit_sdk.contrib.celery.worker import erasure, requests, results, time_limits
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.contrib.celery.worker.concealing import concealing
@@ -115,7 +116,7 @@ class Settlement:
         """If the lost attempt has committed its ending, no operator needs to find out what happened."""
         delivery, ending = self._delivery, deliveries.ending_of(self._delivery)
         if ending.state is State.RUNNING:
-            was_active = bool(delivery.worker)
+            was_active = stage_of(delivery) is Stage.RUNNING
             if deliveries.abandon(delivery) and was_active:
                 _log.error("Task %s (%s in Orbit) was lost, and its outcome is unknown.", task.handler, task.task_id)
             return

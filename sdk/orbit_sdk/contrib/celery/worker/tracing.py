@@ -22,10 +22,11 @@ from celery.worker.request import Request
 
 from orbit_sdk.contrib.celery import internals, sending
 from orbit_sdk.contrib.celery.broker import uses_orbit
-from orbit_sdk.contrib.celery.deliveries import REQUEUED, Ending
+from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.sending import Outgoing
+from orbit_sdk.contrib.celery.stages import REQUEUED_OUTCOME
 from orbit_sdk.contrib.celery.worker import records, requests, results, slow_hooks
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.worker.outcomes import Fail
@@ -176,7 +177,7 @@ class Trace(abc.ABC):
         elif state in (states.IGNORED, None):  # None is due to worker_deduplicate_successful_tasks.
             self._end(Ending(State.IGNORED, results.IGNORED), lambda: None)
         elif isinstance(error, Reject) and error.requeue and self._request.task.acks_late:
-            self._end(Ending(State.WAITING, REQUEUED, due_at=time.time()), lambda: None)
+            self._end(Ending(State.WAITING, REQUEUED_OUTCOME, due_at=time.time()), lambda: None)
         else:
             self._fail(error)
 

@@ -1,0 +1,102 @@
+"""The stages of a `Delivery`, the steps between them, and how its row stores them.
+
+Processes of 1.7.0 may share the rows, and know only the values of `State`. Four stages are therefore stored as WAITING
+or RUNNING, with a mark in another column.
+"""
+
+import enum
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from django.db.models import Q
+
+from orbit_sdk.contrib.celery.models import Delivery, State
+
+
+class Stage(enum.Enum):
+    QUEUED = enum.auto()  # It waits for its first run, a retry or a replay.
+    REQUEUED = enum.auto()  # A run has returned its message, so the next run is a redelivery.
+    PURGED = enum.auto()  # It has left its queue. An attempt that begins before Orbit has the cancel discards it.
+    CANCELED = enum.auto()  # Orbit has canceled it, and Celery has yet to be told.
+    RUNNING = enum.auto()
+    ABANDONED = enum.auto()  # Its attempt was lost, and it waits for a decision or a late ending.
+    SUCCESS = enum.auto()
+    FAILURE = enum.auto()
+    REVOKED = enum.auto()
+    IGNORED = enum.auto()
+    MOVED = enum.auto()
+
+
+class Step(enum.Enum):
+    START = enum.auto()  # An attempt begins, perhaps after one that was lost.
+    END = enum.auto()  # The task ends, or waits for its next run.
+    OVERRULE = enum.auto()  # Orbit's final state differs from what Celery was told.
+    REOPEN = enum.auto()  # The task is replayed.
+    LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
+    PURGE = enum.auto()  # The project purges the task's queue.
+    CANCEL = enum.auto()  # The follower finds the task in a mass cancel.
+    ABANDON = enum.auto()  # The follower finds the task UNKNOWN.
+
+
+IN_QUEUE = (Stage.QUEUED, Stage.REQUEUED)
+WAITING = (*IN_QUEUE, Stage.PURGED, Stage.CANCELED)  # stored as State.WAITING
+STARTED = (Stage.RUNNING, Stage.ABANDONED)  # stored as State.RUNNING
+RESULTS = (Stage.SUCCESS, Stage.FAILURE, Stage.REVOKED)
+
+# For each step, the stages in which it may happen, and those to which it may lead from there.
+TRANSITIONS: dict[Step, dict[Stage, tuple[Stage, ...]]] = {
+    Step.START: dict.fromkeys(WAITING + STARTED, (Stage.RUNNING,)),
+    Step.END: dict.fromkeys(WAITING + STARTED, (*RESULTS, Stage.IGNORED, Stage.MOVED, *IN_QUEUE)),
+    Step.OVERRULE: dict.fromkeys(RESULTS, (*RESULTS, Stage.IGNORED)),
+    Step.REOPEN: dict.fromkeys(Stage, (Stage.QUEUED,)),
+    Step.LINK: {stage: (stage,) for stage in WAITING},
+    Step.PURGE: dict.fromkeys(IN_QUEUE, (Stage.PURGED,)),
+    Step.CANCEL: dict.fromkeys(IN_QUEUE, (Stage.CANCELED,)),
+    Step.ABANDON: dict.fromkeys(STARTED, (Stage.ABANDONED,)),
+}
+
+
+def allows(step: Step, delivery: Delivery) -> bool:
+    return stage_of(delivery) in TRANSITIONS[step]
+
+
+def check(step: Step, source: Stage, target: Stage) -> None:
+    if target not in TRANSITIONS[step].get(source, ()):
+        raise RuntimeError(f"{step.name} cannot take a delivery from {source.name} to {target.name}")
+
+
+# -- Storage
+
+_PURGED_AT = "purged_at"
+_LEFT_QUEUE = f'{{"{_PURGED_AT}"'  # how the outcomes of PURGED and CANCELED begin
+
+REQUEUED_OUTCOME = "requeued"
+CANCELED_MARK = {"outcome": json.dumps({_PURGED_AT: None})}  # It has no time, because no attempt has to be prevented.
+ABANDONED_MARK = {"worker": ""}
+IS_IN_QUEUE = Q(state=State.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)
+
+
+def stage_of(delivery: Delivery) -> Stage:
+    return stage_in(vars(delivery))
+
+
+def stage_in(columns: Mapping[str, Any]) -> Stage:
+    if columns["state"] == State.RUNNING:
+        return Stage.ABANDONED if columns["worker"] == ABANDONED_MARK["worker"] else Stage.RUNNING
+    if columns["state"] != State.WAITING:
+        return Stage[columns["state"]]
+    outcome = columns["outcome"] or ""
+    if outcome.startswith(_LEFT_QUEUE):
+        return Stage.CANCELED if outcome == CANCELED_MARK["outcome"] else Stage.PURGED
+    return Stage.REQUEUED if outcome == json.dumps(REQUEUED_OUTCOME) else Stage.QUEUED
+
+
+def purged_mark(moment: float) -> dict[str, str]:
+    return {"outcome": json.dumps({_PURGED_AT: moment})}
+
+
+def purged_at(delivery: Delivery) -> float | None:
+    """START keeps this time, so that the attempt can discard the task."""
+    outcome = json.loads(delivery.outcome or "null")
+    return outcome.get(_PURGED_AT) if isinstance(outcome, dict) else None

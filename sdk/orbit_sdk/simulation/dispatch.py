@@ -54,6 +54,8 @@ def _head(
     if queue.paused or not ready:
         return None
     running, now = running_by_key(store, queue), store.now()
+    if queue.max_running is not None and running.total() >= queue.max_running:
+        return None
     blocked = {key for key in keys if queue.keys.waiting_reason(key, queue.key_defaults, running=running[key], now=now)}
     candidates = [task for task in ready if task.fairness_key not in blocked and can_run(task)]
     if not candidates:

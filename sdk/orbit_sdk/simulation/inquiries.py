@@ -57,7 +57,7 @@ class LocalInquiries:
         offer = decode(encode(offer_of(self._store, task)), numbers=self._numbers)
         inquiry = Inquiry(task.task_id, kind, offer, str(task.attempts), task.history[-1]["attempt_id"], call)
         waited = self._store.now() - task.updated_at
-        if waited >= ASKING_TIME:
+        if waited >= ASKING_TIME + timedelta(milliseconds=after_ms):
             self._given_up.add((task.task_id, task.revision))
         with imitated_autocommit(), borrowed_connections():
             answer = copy_context().run(find_answer, inquiry, handler, _wait, with_traceback=True)
@@ -83,20 +83,31 @@ class LocalInquiries:
             self._decide(task, "SUCCEEDED", result=result)
 
     def _retry(self, task: TaskRow) -> None:
-        if self._retries[task.task_id, task.open_step] < RETRIES_MAX:
+        if task.stopped_state(self._store.now()) is not None:
+            self._decide(task, "RETRY")  # This ends the task, so it needs no retry to be left.
+        elif self._retries[task.task_id, task.open_step] < RETRIES_MAX and not self._has_canceled_ancestor(task):
             self._retries[task.task_id, task.open_step] += 1
             self._decide(task, "RETRY")
         else:
             self._given_up.add((task.task_id, task.revision))
 
+    def _has_canceled_ancestor(self, task: TaskRow) -> bool:
+        while task.parent_task_id is not None:
+            task = self._store.tasks[task.parent_task_id]
+            if task.state is TaskState.CANCELED or task.cancel_requested:
+                return True
+        return False
+
     def _retry_by_policy(self, task: TaskRow) -> None:
-        if task.retry["mode"] == "SAFE" and task.attempts < task.max_attempts:
+        may_retry = task.retry["mode"] == "SAFE" and task.attempts < task.max_attempts
+        if may_retry or task.stopped_state(self._store.now()) is not None:
             self._decide(task, "RETRY")
         else:
             self._decide(task, "FAILED", error=NO_RETRIES_LEFT)
 
     def _decide(self, task: TaskRow, decision: str, **members: object) -> None:
-        self._store.reconcile(task.task_id, {"revision": str(task.revision), "decision": decision, **members})
+        document = {"revision": str(task.revision), "decision": decision, **members}
+        self._store.reconcile(task.task_id, document, is_automatic=True)
 
 
 def _wait(found: Awaitable[object], task: OfferedTask) -> object:

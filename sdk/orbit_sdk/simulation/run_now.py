@@ -31,7 +31,7 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
     selected = [
         task
         for task in scheduled
-        if task.updated_at <= as_of
+        if task.updated_at <= as_of < task.available_at
         and (_is_retrying(task) if task.attempts else document.get("delayed"))
         and document.get("error_code") in (None, (task.error or {}).get("code"))
     ]

@@ -22,13 +22,14 @@ from orbit_sdk.shared.gathers import unrecorded_parts
 from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
 from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
-from orbit_sdk.simulation.submissions import Refused, call_digest_of, digest_of, invalid, read_submission
-from orbit_sdk.states import ENDS, EventType, Policy, TaskState
+from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, Refused, call_digest_of, digest_of, invalid, read_submission
+from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.worker.outcomes import Report
 
 NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}
 _KEY_REUSED = "the idempotency key was already used with different content"
-_NEVER = timedelta(days=10_000)
+_RETRIED_LOSS = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
+_NEVER = datetime(9999, 12, 31, tzinfo=UTC)
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
@@ -85,6 +86,8 @@ class TaskRow:
     burst_started_at: datetime  # when the first task of its debounce burst began to wait
     revision: int = 1
     attempts: int = 0
+    losses: int = 0  # since its last wait
+    waits: int = 0  # Each has added one to `max_attempts`.
     finished_at: datetime | None = None
     result: Any = None
     error: dict[str, Any] | None = None
@@ -105,6 +108,15 @@ class TaskRow:
     wait: dict[str, Any] | None = None
     history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
 
+    def is_past_deadline(self, at: datetime) -> bool:
+        return self.deadline_at is not None and self.deadline_at <= at
+
+    def stopped_state(self, now: datetime) -> TaskState | None:
+        """The state in which it ends instead of running again, after a cancel request or its deadline."""
+        if self.cancel_requested:
+            return TaskState.CANCELED
+        return TaskState.EXPIRED if self.is_past_deadline(now) else None
+
 
 def error_of(report: Report) -> dict[str, Any] | None:
     if report.code is None:
@@ -116,6 +128,30 @@ def error_of(report: Report) -> dict[str, Any] | None:
 def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str, Any]:
     message = "a step was started, but its outcome is unknown"
     return without_none({"code": "STEP_UNKNOWN", "message": message, "details": {"step": step}, "cause": cause})
+
+
+def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
+    """None if the task's policy allows no retry of this failure."""
+    retry = task.retry
+    may_repeat = retry["mode"] == "SAFE" or (retry["mode"] == "ON_REQUEST" and report.retry_requested)
+    if not may_repeat or not report.retryable or task.attempts >= task.max_attempts:
+        return None
+    if report.retry_after_ms is not None:
+        return timedelta(milliseconds=report.retry_after_ms)
+    backoff_ms = retry["initial_backoff_ms"] * retry["multiplier"] ** (task.attempts - task.waits - 1)
+    return timedelta(milliseconds=min(backoff_ms, retry["max_backoff_ms"]))
+
+
+def _resubmission(source: TaskRow) -> dict[str, Any]:
+    """The submission of a replay. An operator's RETRY may have removed the deadline, or added attempts."""
+    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token"}
+    if source.deadline_at is None or _is_placeholder(source.document):  # A placeholder's is not the caller's.
+        left_out.add("expires_in_ms")
+    document = {name: value for name, value in source.document.items() if name not in left_out}
+    if source.retry["mode"] != "NEVER":
+        document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
+    inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
+    return {**document, **without_none(inherited), "replayed_from": source.task_id}
 
 
 def _burst_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
@@ -247,7 +283,7 @@ class Store:
         replaced = self._replaced_by(submission)
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
         task = self._new_task(queue, document, submission, replaced, in_outbox)
-        has_expired = task.deadline_at is not None and task.deadline_at <= task.created_at
+        has_expired = task.is_past_deadline(task.created_at)
         is_canceled = enqueued_at is not None and any(covers(task, enqueued_at) for covers in self.standing_cancels)
         if holder is not None and not is_canceled:
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
@@ -355,7 +391,7 @@ class Store:
         task.state, task.is_asked_about = state, False
         task.revision += 1
         task.updated_at = self.now()
-        task.finished_at = task.updated_at if state in ENDS else None
+        task.finished_at = (task.finished_at or task.updated_at) if state in ENDS else None
         if event == "RECONCILED":
             task.reconciled_at = task.finished_at
         self.add_event(task, event or state.value)
@@ -377,6 +413,7 @@ class Store:
     def end_attempt(self, task: TaskRow, state: str, error: dict[str, Any] | None = None) -> None:
         """Record the end of the running attempt, if there is one."""
         if task.history and task.history[-1]["state"] == "RUNNING":
+            task.losses += state == "LOST"
             task.history[-1] |= without_none(
                 {"state": state, "finished_at": format_instant(self.now()), "error": error}
             )
@@ -384,52 +421,63 @@ class Store:
     def finish(self, task: TaskRow, report: Report) -> None:
         """End an attempt, by the table of docs/reference/task-states.md."""
         self.end_attempt(task, report.outcome, error_of(report))
-        if report.outcome == "WAITING" and task.cancel_requested:
-            self.move(task, TaskState.CANCELED)
-        elif report.outcome == "WAITING":
-            task.wait = wait = decode(report.wait or "{}")
-            task.available_at = parse_instant(wait["until"]) if "until" in wait else self.now() + _NEVER
-            task.max_attempts += 1
-            task.error = error_of(report) or task.error
-            self.move(task, TaskState.SCHEDULED, "WAITING" if report.code is None else "RETRY_SCHEDULED")
-        elif report.outcome in ("SUCCEEDED", "CANCELED"):
+        stopped = task.stopped_state(self.now())
+        if report.outcome == "WAITING" and stopped is None:
+            self._suspend(task, report)
+            return
+        task.error = error_of(report)
+        if report.outcome == "SUCCEEDED":
             task.result = decode(report.result or "null", numbers=Numbers.LITERAL)
-            task.error = None
-            self.move(task, TaskState(report.outcome))
+            self.move(task, TaskState.SUCCEEDED)
+        elif report.outcome == "UNKNOWN":
+            self.move(task, TaskState.UNKNOWN)
+        elif task.open_step is not None:
+            task.error = _step_unknown(task.open_step, cause=task.error)
+            self.move(task, TaskState.UNKNOWN)
+        elif report.outcome in ("WAITING", "CANCELED"):
+            self.move(task, stopped or TaskState.CANCELED)
         else:
             self._fail(task, report)
 
+    def _suspend(self, task: TaskRow, report: Report) -> None:
+        now, wait = self.now(), decode(report.wait or "{}")
+        until = parse_instant(wait["until"]) if "until" in wait else _NEVER
+        is_over = until <= now or self._is_wait_over(task, wait)
+        task.available_at, task.wait = (now, None) if is_over else (until, wait)
+        task.max_attempts += 1
+        task.waits += 1
+        task.losses = 0
+        task.error = error_of(report) or task.error
+        event = "WAITING" if report.code is None else "RETRY_SCHEDULED"
+        self.move(task, TaskState.READY if is_over else TaskState.SCHEDULED, event)
+
     def _fail(self, task: TaskRow, report: Report) -> None:
-        task.error = error_of(report)
-        if task.open_step is not None and report.outcome != "UNKNOWN":
-            task.error = _step_unknown(task.open_step, cause=task.error)
-        retry = task.retry
-        is_requested = retry["mode"] == "ON_REQUEST" and report.retry_requested
-        may_repeat = retry["mode"] == "SAFE" or is_requested
-        may_retry = may_repeat and report.retryable and task.attempts < task.max_attempts
-        if report.outcome == "UNKNOWN" or task.open_step is not None:
-            self.move(task, TaskState.UNKNOWN)
-        elif not may_retry or task.cancel_requested:
+        delay = _retry_delay(task, report)
+        if delay is None or task.cancel_requested or task.is_past_deadline(self.now() + delay):
             self.move(task, TaskState.FAILED)
-        elif task.has_reconcile and not is_requested:
+        elif task.has_reconcile and task.retry["mode"] == "SAFE":
             self.move(task, TaskState.UNKNOWN)
         else:
-            waits = sum(attempt["state"] == "WAITING" for attempt in task.history)
-            backoff = retry["initial_backoff_ms"] * retry["multiplier"] ** (task.attempts - waits - 1)
-            delay_ms = min(backoff, retry["max_backoff_ms"]) if report.retry_after_ms is None else report.retry_after_ms
-            task.available_at = self.now() + timedelta(milliseconds=delay_ms)
-            self.move(task, TaskState.SCHEDULED if delay_ms else TaskState.READY, "RETRY_SCHEDULED")
+            self._retry(task, delay)
+
+    def _retry(self, task: TaskRow, delay: timedelta) -> None:
+        task.available_at = self.now() + delay
+        if self.policy is Policy.STRICT and self.queues[task.queue_id].retry_priority == "LOWER":
+            lowest, _highest = PRIORITY_RANGES[self.policy]
+            task.priority = max(task.priority - 1, lowest)
+        self.move(task, TaskState.SCHEDULED if delay else TaskState.READY, "RETRY_SCHEDULED")
 
     def lose_worker(self, task: TaskRow) -> None:
         """End an attempt whose worker died. Recorded steps stay; an operator must decide about an open one."""
         self.end_attempt(task, "LOST")
-        if task.open_step is not None:
-            task.error = _step_unknown(task.open_step)
+        task.error = None if task.open_step is None else _step_unknown(task.open_step)
         if task.open_step is not None or task.retry["mode"] != "SAFE" or task.has_reconcile:
             self.move(task, TaskState.UNKNOWN)
+        elif (stopped := task.stopped_state(self.now())) is not None:
+            self.move(task, stopped)
         elif task.attempts < task.max_attempts:
-            task.error = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
-            self.move(task, TaskState.READY, "RETRY_SCHEDULED")
+            task.error = _RETRIED_LOSS
+            self._retry(task, timedelta(0))
         else:
             task.error = NO_RETRIES_LEFT
             self.move(task, TaskState.FAILED)
@@ -448,6 +496,7 @@ class Store:
         task.steps[step] = payload
         self.records["task.signal", key] = digest, {}
         self.add_event(task, "SIGNALED")
+        self.run_maintenance()
         return task
 
     def _is_wait_over(self, task: TaskRow, wait: dict[str, Any]) -> bool:
@@ -462,12 +511,19 @@ class Store:
         """Make due tasks READY, and expire queued tasks whose deadline has passed, as the server does."""
         now = self.now()
         for task in self.tasks.values():
-            if task.state is TaskState.SCHEDULED and task.wait is not None and self._is_wait_over(task, task.wait):
-                task.available_at = now
-            if task.state is TaskState.SCHEDULED and task.available_at <= now and not self._follows_stopping_task(task):
-                task.state, task.wait = TaskState.READY, None
-            if task.state in _NOT_STARTED and task.deadline_at is not None and task.deadline_at <= now:
+            if task.state in _NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
+        for task in self.tasks.values():
+            if task.state is not TaskState.SCHEDULED:
+                continue
+            if task.wait is not None and self._is_wait_over(task, task.wait):
+                task.available_at = min(task.available_at, now)
+            if task.available_at > now:
+                continue
+            if not task.attempts and self._follows_stopping_task(task):
+                task.available_at = now  # It takes its place in the queue when the other task has stopped.
+            else:
+                task.state, task.wait = TaskState.READY, None
         erase_unneeded(self.tasks, now)
 
     def check_revision(self, task: TaskRow, revision: str) -> None:
@@ -506,29 +562,44 @@ class Store:
                 count += 1
         return count
 
-    def reconcile(self, task_id: str, document: dict[str, Any]) -> TaskRow:
+    def reconcile(self, task_id: str, document: dict[str, Any], *, is_automatic: bool = False) -> TaskRow:
         task = self.task(task_id)
         if task.state is not TaskState.UNKNOWN:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")
         self.check_revision(task, document["revision"])
-        if document["decision"] in ("RETRY", "CONTINUE"):
-            if task.open_step is None:
-                task.max_attempts = max(task.max_attempts - 1, task.attempts)
-            if document["decision"] == "CONTINUE":
-                step = document["step"]
-                if step["name"] != task.open_step:
-                    raise Refused("FAILED_PRECONDITION", "the task has no open step with that name")
-                task.steps[step["name"]] = step.get("result")
-            task.open_step = None
-            task.max_attempts += 1
-            self.move(task, TaskState.CANCELED if task.cancel_requested else TaskState.READY, "RECONCILED")
-        else:
-            task.result, task.error = document.get("result"), document.get("error")
-            self.move(task, TaskState(document["decision"]), "RECONCILED")
+        decision = document["decision"]
+        if decision == "CONTINUE":
+            step = document["step"]
+            if step["name"] != task.open_step:
+                raise Refused("FAILED_PRECONDITION", "the task has no open step with that name")
+            task.steps[step["name"]] = step.get("result")
+        if decision in ("RETRY", "CONTINUE"):
+            self._restart(task, is_automatic=is_automatic)
+            return task
+        task.result, task.error = document.get("result"), document.get("error")
+        if decision == "FAILED" and task.error is None:
+            task.error = {"code": "RECONCILED_AS_FAILED", "message": document["reason"]}
+        self.move(task, TaskState(decision), "RECONCILED")
         return task
+
+    def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
+        """An operator overrides a passed deadline, and also a cancel request unless a step was open."""
+        now, had_open_step = self.now(), task.open_step is not None
+        task.open_step = task.error = None
+        stopped = task.stopped_state(now)
+        if stopped is not None and (is_automatic or (had_open_step and task.cancel_requested)):
+            self.move(task, stopped, "RECONCILED")
+            return
+        task.available_at, task.cancel_requested = now, False
+        task.max_attempts = task.max_attempts + 1 if had_open_step else max(task.max_attempts, task.attempts + 1)
+        if task.is_past_deadline(now):
+            task.deadline_at = None
+        self.move(task, TaskState.READY, "RECONCILED")
 
     def dismiss(self, task_id: str, document: dict[str, Any]) -> TaskRow:
         task = self.task(task_id)
+        if task.dismissed and task.replayed_as is None:
+            return task
         if not self.is_dead(task):
             raise Refused("FAILED_PRECONDITION", "the task is not a dead letter")
         self.check_revision(task, document["revision"])
@@ -551,15 +622,11 @@ class Store:
         elif source.erased_at is not None and self.records["task.replay", key][1]["task_id"] == source.replayed_as:
             return {**self.records["task.replay", key][1], "deduplicated": True}  # Its request cannot be rebuilt.
         with_steps = document.pop("steps", True)
-        left_out = ("available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token")
-        resubmission = {name: value for name, value in source.document.items() if name not in left_out}
-        if _is_placeholder(source.document):  # That deadline is not the caller's.
-            del resubmission["expires_in_ms"]
-        resubmission |= without_none({"fairness_key": source.fairness_key, "sensitive": source.sensitive})
+        resubmission = _resubmission(source)
         if ("task.replay", key) not in self.records and (holder := self._holder(resubmission)) is not None:
             detail = {"field": "unique_key", "reason": "is held by an unfinished task", "task_id": holder.task_id}
             raise Refused("FAILED_PRECONDITION", "an unfinished task has the same unique key", **detail)
-        receipt = self.accept("task.replay", key, {**resubmission, "priority": source.priority, **document})
+        receipt = self.accept("task.replay", key, resubmission | document)
         if not receipt["deduplicated"]:
             task = self.tasks[receipt["task_id"]]
             task.replayed_from = source.task_id

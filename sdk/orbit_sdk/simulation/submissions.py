@@ -12,6 +12,7 @@ from orbit_sdk.shared.call_digests import call_digest, is_call
 from orbit_sdk.shared.derived_keys import is_derived
 from orbit_sdk.states import PRIORITY_RANGES, Policy
 
+ATTEMPTS_MAX = 100
 _MS_PER_DAY = 86_400_000
 _RANGES = {
     "delay_ms": (0, limits.HORIZON_MS_MAX),
@@ -19,7 +20,7 @@ _RANGES = {
     "attempt_timeout_ms": (100, _MS_PER_DAY),
 }
 _RETRY_RANGES = {
-    "max_attempts": (1, 100),
+    "max_attempts": (1, ATTEMPTS_MAX),
     "initial_backoff_ms": (0, _MS_PER_DAY),
     "max_backoff_ms": (0, _MS_PER_DAY),
     "multiplier": (1, 10),
@@ -52,9 +53,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     if len(encode(document["payload"])) > limits.PAYLOAD_BYTES_MAX:
         raise Refused("PAYLOAD_TOO_LARGE", "payload: must be at most 256 KiB", field="payload")
     numbers = integers(document, {**_RANGES, "priority": PRIORITY_RANGES[policy]})
-    delay_ms, expires_in_ms = numbers["delay_ms"] or 0, numbers["expires_in_ms"]
-    if expires_in_ms is not None and expires_in_ms <= delay_ms:
-        raise invalid("expires_in_ms", "must end after the task is available")
+    delay_ms = numbers["delay_ms"] or 0
     # In an AGED namespace no priority means 0; in a STRICT one it stands for a default that may change.
     if policy is Policy.AGED and "parent_task_id" not in document:
         numbers["priority"] = numbers["priority"] or 0

@@ -53,8 +53,7 @@ class UnknownTasks:
             raise Refused("FAILED_PRECONDITION", "the task has an open step; resolve it individually")
         if decision == Decision.RETRY and task.open_step is None and task.cancel_requested:
             raise Refused("FAILED_PRECONDITION", "cancellation was requested for the task; resolve it individually")
-        error = {"code": "RECONCILED_AS_FAILED", "message": reason} if decision == Decision.FAILED else None
-        self._store.reconcile(task.task_id, {"revision": revision, "decision": decision, "error": error})
+        self._store.reconcile(task.task_id, {"revision": revision, "decision": decision, "reason": reason})
         self._store.records[key] = verdict
 
 

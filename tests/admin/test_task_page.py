@@ -14,9 +14,9 @@ from django.test.utils import CaptureQueriesContext
 
 from orbit_sdk import SubmitTask
 from orbit_sdk.client.driven import drive
-from orbit_sdk.worker.handling.gather_parts import GatherParts, new_part
-from orbit_sdk.worker.handling.steps import Gather, Steps, Work, perform
 from orbit_sdk.worker.outcomes import Suspended
+from orbit_sdk.worker.workflows.gather_parts import GatherParts, new_part
+from orbit_sdk.worker.workflows.steps import Gather, Steps, Work, perform
 from tasks_app.admin import json_viewer
 from tasks_app.admin.tasks import reasons, timeline
 from tasks_app.admin.tasks.task_summary import document_address

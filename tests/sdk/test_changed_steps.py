@@ -11,7 +11,7 @@ import pytest
 
 from orbit_sdk import App, Context, RetryPolicy, SubmitTask, Worker
 from orbit_sdk.testing import InMemoryOrbit, run_handler
-from orbit_sdk.worker.handling.steps import Steps
+from orbit_sdk.worker.workflows.steps import Steps
 
 Code = Callable[[Context], Any]
 CHANGED = "STEP_CHANGED"

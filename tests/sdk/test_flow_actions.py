@@ -9,7 +9,7 @@ from orbit_sdk import App, Context, Fail, RetryPolicy, SubmitTask, Worker, chain
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 
 class Project:

@@ -21,7 +21,7 @@ from orbit_sdk import (
     WaitTimeout,
 )
 from orbit_sdk.app import TaskCanceled, TaskFailed
-from orbit_sdk.worker.handling.publishing import ChildOutcome
+from orbit_sdk.worker.workflows.publishing import ChildOutcome
 from tests.sdk.fake_api import TASK, a_task
 from tests.support.in_turn import in_turn
 

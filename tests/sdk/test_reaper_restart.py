@@ -10,7 +10,7 @@ WORKER = """
 import os, signal, subprocess, time
 from contextlib import suppress
 from pathlib import Path
-from orbit_sdk.worker.running.orphans import guard_against_orphans
+from orbit_sdk.worker.running.system.orphans import guard_against_orphans
 
 def reaper(other_than=None):
     while True:

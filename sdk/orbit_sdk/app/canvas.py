@@ -25,7 +25,7 @@ from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
-from orbit_sdk.worker.masking import masking_errors
+from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask

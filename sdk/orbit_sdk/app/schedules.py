@@ -14,7 +14,7 @@ from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.schedules import DeclaredTask, TaskPlan, task_name_in_errors
-from orbit_sdk.worker.running.django_connections import is_in_a_django_project
+from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App

@@ -31,7 +31,7 @@ from orbit_sdk.tasks.settled import (
     read_feed,
     settled_task,
 )
-from orbit_sdk.worker.masking import masking
+from orbit_sdk.worker.reporting.masking.scopes import masking
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App

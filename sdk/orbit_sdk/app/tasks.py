@@ -37,8 +37,8 @@ from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.masking import masking_errors
 from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App

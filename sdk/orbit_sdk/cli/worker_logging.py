@@ -3,8 +3,8 @@
 import logging
 
 from orbit_sdk.encoding.terminal_text import escape_text
-from orbit_sdk.worker import events
-from orbit_sdk.worker.json_output import use_json_output
+from orbit_sdk.worker.reporting import events
+from orbit_sdk.worker.reporting.json_output import use_json_output
 
 
 def set_up_logging(*, as_json: bool) -> None:

@@ -13,16 +13,16 @@ from orbit_sdk.encoding.values import marked
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.autocommit import imitated_autocommit
 from orbit_sdk.simulation.store import Store, TaskRow, as_json
+from orbit_sdk.worker.databases.django_connections import borrowed_connections, is_in_a_django_project
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler, RunIn
-from orbit_sdk.worker.handling.publishing import ChildPublisher
-from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.outcomes import Died, Report
-from orbit_sdk.worker.running.django_connections import borrowed_connections, is_in_a_django_project
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
-from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
+from orbit_sdk.worker.running.system.forks import guarded_forks
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.steps import Steps
 
 _OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 from orbit_sdk.internals import django as internals
-from orbit_sdk.worker.running.django_connections import is_in_a_django_project
+from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 
 _PREFIX = "orbit_autocommit_"
 _SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")

@@ -39,8 +39,8 @@ from orbit_sdk.simulation.unknown_tasks import UnknownTasks
 from orbit_sdk.states import BatchStatus, Policy, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
-from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.worker import Worker
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 Json = dict[str, Any]
 

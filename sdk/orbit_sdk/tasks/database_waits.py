@@ -8,11 +8,11 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.databases import outages
+from orbit_sdk.worker.databases.django_connections import borrowed_blocks
 from orbit_sdk.worker.databases.guard import MAIN_ALIAS, failure_behind
 from orbit_sdk.worker.handling.atomic import postponed
 from orbit_sdk.worker.handling.context import AttemptState, Context
-from orbit_sdk.worker.handling.steps import perform
-from orbit_sdk.worker.running.django_connections import borrowed_blocks
+from orbit_sdk.worker.workflows.steps import perform
 
 _REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
 

@@ -17,11 +17,11 @@ from orbit_sdk.worker.databases.guard import guard_connections, waiting_for_data
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.handling.reconciling import Done, checked_answer
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown
 from orbit_sdk.worker.running.django_project import load_django_project
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.processes import PreparedCall
+from orbit_sdk.worker.workflows.reconciling import Done, checked_answer
 
 HandlerFunction = Callable[[Context, Any], Any]
 Middleware = Callable[[Any], Any]  # takes the task's context, and returns a context manager

@@ -17,7 +17,7 @@ from types import FrameType, TracebackType
 from typing import Any
 
 from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 
 # An attempt has 5 seconds to stop, and its process is killed after 6. That leaves time to deliver the record.

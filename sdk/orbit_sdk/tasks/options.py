@@ -26,7 +26,7 @@ from orbit_sdk.tasks.schedule_option import Schedule, checked_schedule, checked_
 from orbit_sdk.tasks.settled import can_take_calls
 from orbit_sdk.tasks.settled import signature_of as task_signature
 from orbit_sdk.worker.handling.atomic import checked_database
-from orbit_sdk.worker.handling.reconciling import AFTER_MS_MAX
+from orbit_sdk.worker.workflows.reconciling import AFTER_MS_MAX
 
 Duration = float | timedelta
 Key = str | KeyFunction

@@ -13,7 +13,7 @@ from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, TaskError
 from orbit_sdk.simulation.attempts import LocalAttempt
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 
 @dataclass(frozen=True)

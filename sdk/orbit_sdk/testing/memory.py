@@ -10,8 +10,8 @@ from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.states import Policy
+from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.worker import Worker
 

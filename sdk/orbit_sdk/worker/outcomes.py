@@ -19,7 +19,7 @@ from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.picklable import PicklableException
-from orbit_sdk.worker.masking import masked, masked_json
+from orbit_sdk.worker.reporting.masking.scopes import masked, masked_json
 
 _RETRY_REQUESTED = "the handler requested a retry"
 # How deep a result and the details of an error are nested in a `finish` message.

@@ -13,33 +13,32 @@ from dataclasses import dataclass, field
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers
-from orbit_sdk.worker.active_attempts import ActiveAttempts
-from orbit_sdk.worker.blockages import BlockageMonitor
-from orbit_sdk.worker.connector import Connector, WorkerRefused
-from orbit_sdk.worker.contexts import ContextFactory
-from orbit_sdk.worker.event_queue import EventQueue
-from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.connecting.handshake import Connector, WorkerRefused
+from orbit_sdk.worker.connecting.link import Link
 from orbit_sdk.worker.handling.flows import built_in_handler
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.handling.publishing import ChildPublisher
-from orbit_sdk.worker.inbox import Inbox
-from orbit_sdk.worker.intake import Intake
-from orbit_sdk.worker.lingering import LingeringAttempts
-from orbit_sdk.worker.link import Link
 from orbit_sdk.worker.outcomes import Report
-from orbit_sdk.worker.pulse import Beat, Pulse
-from orbit_sdk.worker.recycling import Recycling
-from orbit_sdk.worker.runners import ProcessPools, Runners
-from orbit_sdk.worker.running.forks import guarded_forks
+from orbit_sdk.worker.receiving.active_attempts import ActiveAttempts
+from orbit_sdk.worker.receiving.contexts import ContextFactory
+from orbit_sdk.worker.receiving.inbox import Inbox
+from orbit_sdk.worker.receiving.intake import Intake
+from orbit_sdk.worker.reporting.events import EventLog, EventQueue
+from orbit_sdk.worker.reporting.pulse import Beat, Pulse
 from orbit_sdk.worker.running.inquiry_threads import InquiryThreads
-from orbit_sdk.worker.running.orphans import guard_against_orphans
+from orbit_sdk.worker.running.lingering import LingeringAttempts
 from orbit_sdk.worker.running.pool import PoolOptions
+from orbit_sdk.worker.running.runners import ProcessPools, Runners
+from orbit_sdk.worker.running.system.forks import guarded_forks
+from orbit_sdk.worker.running.system.orphans import guard_against_orphans
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.session.protocol import WorkerProtocol
-from orbit_sdk.worker.shutdown import Shutdown
-from orbit_sdk.worker.stopping import Stopping
+from orbit_sdk.worker.stopping.blockages import BlockageMonitor
+from orbit_sdk.worker.stopping.draining import Shutdown
+from orbit_sdk.worker.stopping.reasons import Stopping
+from orbit_sdk.worker.stopping.recycling import Recycling
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]
 

@@ -97,7 +97,7 @@ def test_worker_lines_and_handler_logs_are_escaped(orbit: Orbit, api: FakeApi, t
     program = f"""
 import logging
 from orbit_sdk import Worker
-from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.reporting.events import EventLog
 
 class Reporting(Worker):
     def run(self, **options):

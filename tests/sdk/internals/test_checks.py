@@ -14,7 +14,7 @@ import pytest
 import orbit_sdk
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.internals.checking import Names, expect, require
-from orbit_sdk.worker.running.template import Template
+from orbit_sdk.worker.running.system.template import Template
 
 WEB_PROCESS = """
 import celery, django

@@ -12,7 +12,7 @@ from orbit_sdk import App, Config, Context, Credentials, FailedPrecondition
 from orbit_sdk.app import TaskCanceled
 from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.running.background import in_background
 from tests.sdk.shell import Shell
 from tests.support.fixtures import RunningOrbit
 from tests.support.waiting import eventually

@@ -7,7 +7,7 @@ import pytest
 
 from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask, Worker
 from orbit_sdk.models.batches import BatchItem
-from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 
 def test_it_ends_canceled_and_has_no_parts(orbit: OrbitClient, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from orbit_sdk import Fail, OrbitClient, SubmitTask, Task, Worker
 from orbit_sdk.testing import InMemoryOrbit
-from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from tests.support.waiting import eventually
 
 

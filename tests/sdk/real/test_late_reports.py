@@ -24,7 +24,7 @@ def orbit_server(orbit_site: Site) -> Iterator[RunningOrbit]:
 def test_without_late_results_a_stuck_handler_leaves_its_result_as_evidence(
     orbit: OrbitClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("orbit_sdk.worker.stuck.GRACE_SECONDS", 0.1)
+    monkeypatch.setattr("orbit_sdk.worker.running.stuck.GRACE_SECONDS", 0.1)
     queue_id, bank_answers = orbit.create_queue("late-reports").queue_id, threading.Event()
     worker = Worker.from_credentials(orbit.credentials, queues=[queue_id], concurrency=1, late_results=False)
     worker.handler("charge")(lambda ctx, payload: bank_answers.wait(60) and "R-77")
@@ -45,7 +45,7 @@ def test_without_late_results_a_stuck_handler_leaves_its_result_as_evidence(
 def test_the_evidence_survives_a_network_outage(
     orbit: OrbitClient, orbit_server: RunningOrbit, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("orbit_sdk.worker.stuck.GRACE_SECONDS", 0.1)
+    monkeypatch.setattr("orbit_sdk.worker.running.stuck.GRACE_SECONDS", 0.1)
     queue_id, bank_answers = orbit.create_queue("outage").queue_id, threading.Event()
     task_id = orbit.submit_task("outage", SubmitTask(queue_id, "charge", None, attempt_timeout_ms=1000)).task_id
 
@@ -74,8 +74,8 @@ def test_the_evidence_survives_a_network_outage(
 def test_a_handler_that_outlives_its_lease_is_not_repeated_and_resolves_its_task(
     orbit: OrbitClient, queue: str, monkeypatch: pytest.MonkeyPatch, is_draining: bool
 ) -> None:
-    monkeypatch.setattr("orbit_sdk.worker.stuck.GRACE_SECONDS", 60)
-    monkeypatch.setattr("orbit_sdk.worker.stuck.OVERDUE_SECONDS", 60)
+    monkeypatch.setattr("orbit_sdk.worker.running.stuck.GRACE_SECONDS", 60)
+    monkeypatch.setattr("orbit_sdk.worker.running.stuck.OVERDUE_SECONDS", 60)
     bank_answers, asked_at = threading.Event(), []
 
     def find_charge(ctx: Context, payload: object) -> NotDone:

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from orbit_sdk import RetryPolicy, SubmitTask, TaskState
-from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.worker import ExtensibleWorker
 from tests.support.link import SilentLink
 from tests.support.waiting import eventually
 

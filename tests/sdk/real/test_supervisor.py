@@ -27,7 +27,7 @@ FILES = {
 import ctypes, os, pathlib, time
 from concurrent.futures import ThreadPoolExecutor
 from orbit_sdk import ConfigError, Worker
-from orbit_sdk.worker import stuck
+from orbit_sdk.worker.running import stuck
 from orbit_sdk.worker.supervision import child, health
 
 child.SILENT_SECONDS_MIN = float(os.environ.get("SILENT", child.SILENT_SECONDS_MIN))
@@ -86,7 +86,7 @@ TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES
 """,
     "impatient.py": """
 from settings import *
-from orbit_sdk.worker import background
+from orbit_sdk.worker.running import background
 from orbit_sdk.worker.supervision import health
 
 background.RESTART_SECONDS, health.READY_SECONDS = 0.01, 2

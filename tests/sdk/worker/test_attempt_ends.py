@@ -12,7 +12,8 @@ import pytest
 from opentelemetry import trace
 
 from orbit_sdk import Context, Fail, Retry, Unknown, Worker
-from orbit_sdk.worker import WorkerStuck, stuck
+from orbit_sdk.worker import WorkerStuck
+from orbit_sdk.worker.running import stuck
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.running import MakeWorker, run
 from tests.support import wire

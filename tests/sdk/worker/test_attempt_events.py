@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.outcomes import Report, lost
+from orbit_sdk.worker.reporting.events import EventLog
 from tests.support.sdk.worker_session import Session
 
 

@@ -5,8 +5,8 @@ import threading
 import pytest
 
 from orbit_sdk import OrbitError
-from orbit_sdk.worker import background
-from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.running import background
+from orbit_sdk.worker.running.background import in_background
 from tests.support.waiting import eventually
 
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from orbit_sdk import ConfigError, OrbitError
-from orbit_sdk.worker.pulse import Beat, Pulse
+from orbit_sdk.worker.reporting.pulse import Beat, Pulse
 from orbit_sdk.worker.supervision.health import Health, parse_address, serving_health
 
 

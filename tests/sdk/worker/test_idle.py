@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from orbit_sdk.worker.pulse import Pulse
+from orbit_sdk.worker.reporting.pulse import Pulse
 from orbit_sdk.worker.runtime import Runtime
 from orbit_sdk.worker.supervision import child, supervisor
 from orbit_sdk.worker.supervision.process import SupervisedProcess

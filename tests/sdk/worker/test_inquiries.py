@@ -1,7 +1,7 @@
 """Answers to inquiries across connections, and nodes that have no inquiries."""
 
 from orbit_sdk import Done, Worker
-from orbit_sdk.worker.handling.reconciling import Answer, Finding
+from orbit_sdk.worker.workflows.reconciling import Answer, Finding
 from tests.sdk.fake_node import FakeNode
 from tests.support.sdk.worker_session import Session
 

@@ -15,7 +15,7 @@ from structlog.stdlib import ProcessorFormatter
 
 from orbit_sdk import App, Config
 from orbit_sdk.testing import orbit_in_memory
-from orbit_sdk.worker.masking import masked, masking
+from orbit_sdk.worker.reporting.masking.scopes import masked, masking
 
 SECRET = "-".join(["s3cret", "77f0a1b2"])  # Reports quote the source.
 RENDERERS = {"json": [dict_tracebacks, JSONRenderer()], "rich": [ConsoleRenderer(colors=False)]}

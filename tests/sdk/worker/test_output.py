@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from orbit_sdk import Worker
-from orbit_sdk.worker.events import EventLog
-from orbit_sdk.worker.json_output import use_json_output
+from orbit_sdk.worker.reporting.events import EventLog
+from orbit_sdk.worker.reporting.json_output import use_json_output
 from tests.sdk.fake_node import FakeNode
 
 

@@ -9,8 +9,8 @@ import pytest
 from orbit_sdk import Accepted, App, Context, Credentials, FailedPrecondition, SubmitTask, Worker
 from orbit_sdk.testing import InMemoryOrbit, run_handler
 from orbit_sdk.worker import runtime
-from orbit_sdk.worker.handling import publishing
-from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.workflows import publishing
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from tests.sdk.fake_api import FakeApi, accepted_object, receipt_object
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.running import run

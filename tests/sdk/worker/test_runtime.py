@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import replace
 
-from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.lease_clock import elapsed
 from tests.sdk.worker.running import holding

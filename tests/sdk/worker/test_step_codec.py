@@ -5,11 +5,11 @@ from datetime import UTC, datetime
 import pytest
 
 from orbit_sdk.shared.gathers import GatherPart, part_name
-from orbit_sdk.worker.handling import step_codec
-from orbit_sdk.worker.handling.exception_records import record_of
-from orbit_sdk.worker.handling.fingerprints import Fingerprint
-from orbit_sdk.worker.handling.publishing import ChildOutcome
-from orbit_sdk.worker.handling.step_codec import Deadline, GatherRecord, WaitKind, WrongFormat
+from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows.exception_records import record_of
+from orbit_sdk.worker.workflows.fingerprints import Fingerprint
+from orbit_sdk.worker.workflows.publishing import ChildOutcome
+from orbit_sdk.worker.workflows.step_codec import Deadline, GatherRecord, WaitKind, WrongFormat
 
 MIDNIGHT = datetime(2027, 1, 1, tzinfo=UTC)
 PARENT = "0123456789abcdef0123456789abcdef"

@@ -3,8 +3,8 @@
 import pytest
 
 from orbit_sdk.worker import WorkerStuck
-from orbit_sdk.worker.recycling import HANDOVER_SECONDS
-from orbit_sdk.worker.stopping import Stopping, StopReason
+from orbit_sdk.worker.stopping.reasons import Stopping, StopReason
+from orbit_sdk.worker.stopping.recycling import HANDOVER_SECONDS
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import atexit, logging, os, tempfile, time
 from functools import partial
 from logging.handlers import *
 from multiprocessing import Pipe
-from orbit_sdk.worker.running.template import Template
+from orbit_sdk.worker.running.system.template import Template
 
 def evaluate(code, pipe):
     exec(code, globals())

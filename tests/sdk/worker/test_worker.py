@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk import Cancelled, ConfigError, Context, Fail, Policy, Retry, Worker
-from orbit_sdk.worker import stuck
+from orbit_sdk.worker.running import stuck
 from tests.sdk.fake_node import QUEUE, FakeNode
 from tests.sdk.worker.running import MakeWorker, holding, run
 from tests.support import wire

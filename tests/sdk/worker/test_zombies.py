@@ -7,7 +7,7 @@ import pytest
 
 PROGRAM = """
 import ctypes, gc, multiprocessing, os, subprocess, time
-from orbit_sdk.worker import zombies
+from orbit_sdk.worker.running.system import zombies
 
 def start():
     process = multiprocessing.get_context("fork").Process(target=os._exit, args=(4,))

@@ -24,12 +24,13 @@ OPTIONS["POLICY"] = "STRICT"
 """
 # For a `tasks` module. A worker gives up on each of these after a few seconds, which a busy machine can take.
 PATIENT_WORKER = """
-from orbit_sdk.worker import lingering, shutdown
+from orbit_sdk.worker.running import lingering
+from orbit_sdk.worker.stopping import draining
 from orbit_sdk.worker.running import processes
 
 lingering.WAIT_SECONDS = 60  # for a task's cleanup, before another child or thread takes its slot
 processes.EXIT_SECONDS = 60  # for a child's exit handlers
-shutdown.INTERRUPT_SECONDS = 60  # for the reports of a cold stop
+draining.INTERRUPT_SECONDS = 60  # for the reports of a cold stop
 """
 # `Project.web()` evaluates expressions in the module `jobs.tasks`. An exception becomes {"raised": "Class: message"}.
 WEB = """

@@ -17,9 +17,9 @@ from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.worker_logging import set_up_logging
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.tasks.settled import read_to_end
-from orbit_sdk.worker.background import in_background
-from orbit_sdk.worker.events import EventLog
-from orbit_sdk.worker.json_output import use_json_output
+from orbit_sdk.worker.reporting.events import EventLog
+from orbit_sdk.worker.reporting.json_output import use_json_output
+from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.supervision.burst import Burst, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised

@@ -15,7 +15,7 @@ from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy
 from orbit_sdk.contrib.celery.options import is_sensitive
 from orbit_sdk.contrib.celery.project import find_task
 from orbit_sdk.shared.celery_calls import REPRS, has_hiding_signature, signatures_in
-from orbit_sdk.worker.masking import masking_errors
+from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}  # Celery copies these headers to logs and extended results.
 _running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")

@@ -46,7 +46,7 @@ class OrbitConfig(AppConfig):
         from orbit_sdk.contrib.django.migrations._waits import report_waits
         from orbit_sdk.contrib.django.server import checks as node_checks  # noqa: F401
         from orbit_sdk.contrib.django.site import checks as site_checks  # noqa: F401
-        from orbit_sdk.worker.masked_sentry import hide_payloads
+        from orbit_sdk.worker.reporting.masking.sentry import hide_payloads
 
         check_django()
         hide_payloads()

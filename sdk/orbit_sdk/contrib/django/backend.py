@@ -72,7 +72,7 @@ from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.schedules import TaskPlan
 from orbit_sdk.tasks.submission_rules import check_submission
-from orbit_sdk.worker.masking import masking
+from orbit_sdk.worker.reporting.masking.scopes import masking
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry

@@ -22,7 +22,7 @@ from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key, new_outbox_key
 from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
 from orbit_sdk.tasks.submission_rules import check_submission
-from orbit_sdk.worker.masking import masking, masking_errors
+from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
 
 
 def enqueue_many(backend: SendsToOrbit, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:

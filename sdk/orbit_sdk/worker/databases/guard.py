@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 from orbit_sdk.shared.watchdog import Request
 from orbit_sdk.worker.databases import drivers, pools, sockets
 from orbit_sdk.worker.databases.sockets import watchdog
-from orbit_sdk.worker.events import logger
+from orbit_sdk.worker.reporting.events import logger
 
 RESPONSE_SECONDS = 12
 DOUBLINGS_MAX = 4  # of that limit, so that a statement that is only slow ends, and few abandoned ones wait for a lock

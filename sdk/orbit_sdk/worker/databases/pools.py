@@ -11,7 +11,7 @@ from orbit_sdk.internals.psycopg_pool import health_check_of, replace_health_che
 from orbit_sdk.shared.watchdog import Request
 from orbit_sdk.worker.databases.drivers import descriptor_of
 from orbit_sdk.worker.databases.sockets import watchdog
-from orbit_sdk.worker.events import logger
+from orbit_sdk.worker.reporting.events import logger
 
 _drained_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 _users: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # the pool of each of Django's connections

@@ -7,20 +7,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
-from orbit_sdk.worker.handling.reconciling import Done, NotDone
 from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
-
-if TYPE_CHECKING:
-    from orbit_sdk.worker.handling.context import Context
-    from orbit_sdk.worker.handling.step_options import StepFunction
-    from orbit_sdk.worker.handling.steps import Steps
+from orbit_sdk.worker.workflows.caller import Caller
+from orbit_sdk.worker.workflows.reconciling import Done, NotDone
+from orbit_sdk.worker.workflows.step_options import StepFunction
+from orbit_sdk.worker.workflows.steps import Steps
 
 DUE_ATTEMPTS_MAX = 10  # Their pauses add up to about a minute, after which `--burst` leaves a task that cannot start.
 PAUSE_SECONDS_MAX = 30
@@ -38,7 +36,7 @@ class CommitUnknown(RecordUnavailable):
 class AtomicWork:
     """A task, or one of its steps, in one attempt. `database` is the value of the option `atomic`."""
 
-    ctx: Context
+    ctx: Caller
     database: bool | str
     step: str | None = None
 
@@ -77,7 +75,7 @@ def checked_database(value: object, name: str) -> bool | str:
 
 
 def run_atomic_task(
-    ctx: Context,
+    ctx: Caller,
     database: bool | str,
     function: Callable[[], object],
     *,
@@ -105,14 +103,14 @@ def run_atomic_task(
     return decode(text, numbers=Numbers.LITERAL)
 
 
-def find_completion(database: bool | str, ctx: Context, payload: object) -> Done | NotDone:
+def find_completion(database: bool | str, ctx: Caller, payload: object) -> Done | NotDone:
     """Answer Orbit's inquiry about an atomic task. Raises RecordUnavailable, after which Orbit asks again."""
     text = require_records().settle(AtomicWork(ctx, database), int(ctx.fencing_token))
     return NotDone() if text is None else Done(decode(text, numbers=Numbers.LITERAL))
 
 
 def atomic_step(
-    ctx: Context, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool
+    ctx: Caller, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool
 ) -> StepFunction:
     """Wrap the function of a step with `atomic`. Raises ConfigError."""
     work, records = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name), require_records()
@@ -148,12 +146,12 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
         return committed
 
 
-def postponed(ctx: Context, reason: object) -> Suspended:
+def postponed(ctx: Caller, reason: object) -> Suspended:
     """The exception that makes a task wait for its database."""
     return Suspended({"until": format_instant(_postpone(ctx, reason))}, is_postponed=ctx.attempt <= DUE_ATTEMPTS_MAX)
 
 
-def _postpone(ctx: Context, reason: object) -> datetime:
+def _postpone(ctx: Caller, reason: object) -> datetime:
     """Log why the task waits, and return when it continues. A wait frees the slot and uses none of its retries."""
     seconds = min(ctx.attempt, PAUSE_SECONDS_MAX)
     ctx.log.warning("%s; trying again in %d s", reason, seconds)

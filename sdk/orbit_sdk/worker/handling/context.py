@@ -24,21 +24,26 @@ from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.gathers import gather_key
 from orbit_sdk.worker.handling.atomic import atomic_step
-from orbit_sdk.worker.handling.children import ChildOptions as ChildOptions
-from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_child, with_restored_result
-from orbit_sdk.worker.handling.fingerprints import call_site, digest
-from orbit_sdk.worker.handling.gathering import Gather
-from orbit_sdk.worker.handling.journal import STEP_CHANGED
 from orbit_sdk.worker.handling.logs import ContextLog
-from orbit_sdk.worker.handling.publishing import ChildPublisher
-from orbit_sdk.worker.handling.step_keywords import take_options
-from orbit_sdk.worker.handling.step_options import StepFunction, StepOptions, StepRunner, exception_classes
-from orbit_sdk.worker.handling.step_types import After, Reconcile, Refused, step_method
-from orbit_sdk.worker.handling.steps import Steps, aperform, perform
-from orbit_sdk.worker.handling.waits import NO_DEFAULT
-from orbit_sdk.worker.handling.work import Work
-from orbit_sdk.worker.masking import masking
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
+from orbit_sdk.worker.reporting.masking.scopes import masking
+from orbit_sdk.worker.workflows.children import ChildOptions as ChildOptions
+from orbit_sdk.worker.workflows.children import TaskDefinition, adopt, build_child, with_restored_result
+from orbit_sdk.worker.workflows.fingerprints import call_site, digest
+from orbit_sdk.worker.workflows.gathering import Gather
+from orbit_sdk.worker.workflows.journal import STEP_CHANGED
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.step_options import (
+    StepFunction,
+    StepOptions,
+    StepRunner,
+    exception_classes,
+    take_options,
+)
+from orbit_sdk.worker.workflows.step_types import After, Reconcile, Refused, step_method
+from orbit_sdk.worker.workflows.steps import Steps, aperform, perform
+from orbit_sdk.worker.workflows.waits import NO_DEFAULT
+from orbit_sdk.worker.workflows.work import Work
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]  # percent and message

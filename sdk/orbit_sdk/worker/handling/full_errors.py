@@ -1,31 +1,4 @@
-"""The errors that `ctx.gather` raises if a queue or the application is too full to accept its children.
+"""Stored errors and pickles import these classes from this module."""
 
-The children are sent as a batch, so each error is a `BatchItemError`. It is also the error that `ctx.publish` raises
-for one child, so that the same `except` clause handles both calls.
-"""
-
-from orbit_sdk import errors
-
-_TOO_MANY_REQUESTS = 429
-
-
-class QueueFull(errors.QueueFull, errors.BatchItemError): ...
-
-
-class ApplicationFull(errors.ApplicationFull, errors.BatchItemError): ...
-
-
-BY_CODE: dict[str, type[errors.ApiError]] = {"QUEUE_FULL": QueueFull, "APPLICATION_FULL": ApplicationFull}
-
-
-def as_api_error(error: errors.ApiError | errors.BatchItemError) -> errors.ApiError:
-    """Convert the error of a batch item. Its code must be in `BY_CODE`."""
-    if isinstance(error, errors.ApiError):
-        return error
-    return BY_CODE[error.code](
-        code=error.code,
-        status=_TOO_MANY_REQUESTS,
-        message=error.message,
-        details=error.details,
-        retry_after_ms=error.retry_after_ms,
-    )
+from orbit_sdk.worker.workflows.full_errors import ApplicationFull as ApplicationFull
+from orbit_sdk.worker.workflows.full_errors import QueueFull as QueueFull

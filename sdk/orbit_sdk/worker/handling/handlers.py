@@ -16,8 +16,8 @@ from orbit_sdk.encoding.typed_json import Reader, TypeMismatch, reader_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
 from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.handling.reconciling import accepts, checked_after_ms
 from orbit_sdk.worker.outcomes import Fail, Report
+from orbit_sdk.worker.workflows.reconciling import accepts, checked_after_ms
 
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
 _DECLARATION_BYTES = len(',"reconcile_after_ms":86400000')

@@ -12,8 +12,8 @@ from typing import Any
 
 from orbit_sdk.encoding.safe_text import printable
 from orbit_sdk.limits import LOG_BYTES_MAX
-from orbit_sdk.worker.masking import masked
-from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.reporting.masking.scopes import masked
+from orbit_sdk.worker.reporting.observers import errors_printed
 
 _OWN_LOGGER = "orbit_sdk.handler"
 writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", default=None)  # of the running handler

@@ -6,15 +6,15 @@ from functools import partial
 
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler
-from orbit_sdk.worker.handling.reconciling import Answer, Done, Finding, InvalidAnswer, NotDone, checked_answer
-from orbit_sdk.worker.handling.step_reconciling import recorded_call
 from orbit_sdk.worker.outcomes import Fail, report_of_exception, report_of_result
-from orbit_sdk.worker.running.django_connections import is_in_a_django_project
 from orbit_sdk.worker.running.frames import release_locals
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
+from orbit_sdk.worker.workflows.reconciling import Answer, Done, Finding, InvalidAnswer, NotDone, checked_answer
+from orbit_sdk.worker.workflows.step_reconciling import recorded_call
 
 Wait = Callable[[Awaitable[object], OfferedTask], object]  # blocks until an async reconcile function has returned
 

@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.reporting.observers import errors_printed
 
 
 def load_django_project() -> None:

@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from orbit_sdk.worker.observers import errors_printed
-from orbit_sdk.worker.running.django_connections import ResettingExecutor
+from orbit_sdk.worker.databases.django_connections import ResettingExecutor
+from orbit_sdk.worker.reporting.observers import errors_printed
 
 _Job = Callable[[], None] | None  # None ends the thread that gets it.
 

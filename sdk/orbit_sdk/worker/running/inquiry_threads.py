@@ -7,14 +7,14 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 
+from orbit_sdk.worker.databases.django_connections import DatabaseThreads, fresh_connections, is_in_a_django_project
 from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
-from orbit_sdk.worker.handling.reconciling import Answer, Finding
 from orbit_sdk.worker.outcomes import failure
 from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
-from orbit_sdk.worker.running.django_connections import DatabaseThreads, fresh_connections, is_in_a_django_project
 from orbit_sdk.worker.running.executors import CoroutineLoop
 from orbit_sdk.worker.session.inquiries import Inquiries, Inquiry
+from orbit_sdk.worker.workflows.reconciling import Answer, Finding
 
 # Python cannot end a thread, so these limit the threads of calls that hang.
 CALLS_PER_TASK_MAX = 2

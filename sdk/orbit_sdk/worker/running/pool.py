@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.outcomes import Report, failure, lost
+from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.running import processes
 from orbit_sdk.worker.running.children import Child, NotStarted, StartProcess, spawn
 from orbit_sdk.worker.running.execution import OnOutcome

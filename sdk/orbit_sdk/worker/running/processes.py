@@ -26,18 +26,18 @@ from typing import Any, NoReturn
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.internals.python import is_importing_main_module
 from orbit_sdk.shared.stop_signals import STOP_SIGNALS
+from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler
-from orbit_sdk.worker.handling.publishing import ChildPublisher
-from orbit_sdk.worker.json_output import inherit_json_output
-from orbit_sdk.worker.memory import resident_kib
-from orbit_sdk.worker.observers import errors_printed
 from orbit_sdk.worker.outcomes import Report, failure
-from orbit_sdk.worker.running.django_connections import fresh_connections
+from orbit_sdk.worker.reporting.json_output import inherit_json_output
+from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.execution import KnownOutcome, execute
-from orbit_sdk.worker.running.forks import detach_on_fork, guarded_forks
 from orbit_sdk.worker.running.overseers import to_worker
+from orbit_sdk.worker.running.system.forks import detach_on_fork, guarded_forks
+from orbit_sdk.worker.running.system.memory import resident_kib
 from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 IDLE_SECONDS = 5.0  # without a job, after which a child calls `Routine.on_idle`
 PROGRESS_SECONDS = 0.2  # between two progress messages of a child

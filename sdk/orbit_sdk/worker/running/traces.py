@@ -10,7 +10,7 @@ from typing import Any
 
 from orbit_sdk.version import VERSION
 from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.reporting.observers import errors_printed
 
 
 @contextmanager

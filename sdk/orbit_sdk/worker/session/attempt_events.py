@@ -1,4 +1,4 @@
-"""Describes the end of an attempt as a log event. `events.py` has the text of each event."""
+"""Describes the end of an attempt as a log event. `reporting/events.py` has the text of each event."""
 
 import json
 from typing import Any, NamedTuple

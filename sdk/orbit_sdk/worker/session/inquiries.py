@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from orbit_sdk.worker.handling.reconciling import Answer
 from orbit_sdk.worker.session.messages import Request, Requests
+from orbit_sdk.worker.workflows.reconciling import Answer
 
 CALLS_MAX = 4  # Calls run beside the worker's slots, so that busy slots do not delay them.
 SLOW_SECONDS = 5.0  # After this long, a call holds up neither other inquiries nor a shutdown.

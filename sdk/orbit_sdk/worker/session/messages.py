@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
 from orbit_sdk.version import VERSION
-from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.handlers import Reconciler
 from orbit_sdk.worker.handling.logs import LogBuffer
+from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # Part of the server's limit on unacknowledged frames is reserved for renewals and heartbeats, which must never wait.

@@ -11,8 +11,8 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.wire import post
 from orbit_sdk.errors import MethodNotAllowed, NotFound, OrbitError, PermissionDenied
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
-from orbit_sdk.worker.background import JobFailed
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.running.background import JobFailed
 from orbit_sdk.worker.supervision.health import Health
 from orbit_sdk.worker.worker import Worker
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 
-from orbit_sdk.worker.pulse import BEAT_SECONDS, Beat
+from orbit_sdk.worker.reporting.pulse import BEAT_SECONDS, Beat
 
 SOCKET_VARIABLE = "_ORBIT_SUPERVISOR_SOCKET"
 PULSE_VARIABLE = "_ORBIT_SUPERVISOR_PULSE"

@@ -11,9 +11,9 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.worker.background import in_background
-from orbit_sdk.worker.pulse import Beat
-from orbit_sdk.worker.running.forks import detach_on_fork
+from orbit_sdk.worker.reporting.pulse import Beat
+from orbit_sdk.worker.running.background import in_background
+from orbit_sdk.worker.running.system.forks import detach_on_fork
 
 LIVE_SECONDS = 60.0  # How long the worker may be silent.
 READY_SECONDS = 15.0  # How long a part may go without success. It bridges a reconnect or the replacement of a process.

@@ -13,15 +13,15 @@ from typing import Self
 
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.shared.stop_signals import handle_stop_signals, stop_signals
-from orbit_sdk.worker.events import EventLog
-from orbit_sdk.worker.exiting import abandon_leftovers, flush_stdout, limit_exit_time
-from orbit_sdk.worker.memory import resident_kib
-from orbit_sdk.worker.pulse import Beat
-from orbit_sdk.worker.recycling import Recycling
-from orbit_sdk.worker.running.forks import detach_on_fork
+from orbit_sdk.worker.reporting.events import EventLog
+from orbit_sdk.worker.reporting.pulse import Beat
+from orbit_sdk.worker.running.stuck import WorkerStuck
+from orbit_sdk.worker.running.system.forks import detach_on_fork
+from orbit_sdk.worker.running.system.memory import resident_kib
 from orbit_sdk.worker.runtime import Runtime, WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
-from orbit_sdk.worker.stuck import WorkerStuck
+from orbit_sdk.worker.stopping.leftovers import abandon_leftovers, flush_stdout, limit_exit_time
+from orbit_sdk.worker.stopping.recycling import Recycling
 from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions
 from orbit_sdk.worker.worker import Worker

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from orbit_sdk.shared.stop_signals import SIGNAL_POLL_SECONDS, stop_signals
-from orbit_sdk.worker.zombies import collecting_zombies
+from orbit_sdk.worker.running.system.zombies import collecting_zombies
 
 _SKIPPED = {"__pycache__", "node_modules", "site-packages"}
 

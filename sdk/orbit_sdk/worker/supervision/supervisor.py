@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.shared.stop_signals import stop_signals
-from orbit_sdk.worker.events import EventLog
-from orbit_sdk.worker.pulse import Beat
+from orbit_sdk.worker.reporting.events import EventLog
+from orbit_sdk.worker.reporting.pulse import Beat
+from orbit_sdk.worker.running.system.zombies import collecting_zombies
 from orbit_sdk.worker.supervision.child import Child, Notice
 from orbit_sdk.worker.worker import Worker
-from orbit_sdk.worker.zombies import collecting_zombies
 
 PROCESSES_MAX = 256
 POLL_SECONDS = 0.1

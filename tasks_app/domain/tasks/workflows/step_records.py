@@ -1,6 +1,6 @@
 """Tells a task's own steps apart from the records in which the SDK keeps its sleeps, signal waits and gathers.
 
-The SDK stores all of them as steps (see `orbit_sdk/worker/handling/step_codec.py`):
+The SDK stores all of them as steps (see `orbit_sdk/worker/workflows/step_codec.py`):
 
     NAME                      {"until": ...}, a sleep or the timeout of a signal wait; the UTC offset says which
     NAME:over                 the signal wait NAME timed out

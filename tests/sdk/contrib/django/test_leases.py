@@ -22,7 +22,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.shared.outbox.wakeups import IS_SUPPORTED, Listener
 from orbit_sdk.testing import InMemoryOrbit
-from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.running.background import in_background
 from tests.support.sdk.backend import aliases
 from tests.support.waiting import eventually
 

@@ -43,7 +43,7 @@ from orbit_sdk import Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.sentry import report_to_sentry
 from orbit_sdk.tasks import hangs
-from orbit_sdk.worker import stuck
+from orbit_sdk.worker.running import stuck
 
 hangs.REPORT_AFTER_SECONDS = 0
 stuck.OVERDUE_SECONDS = stuck.GRACE_SECONDS = 600

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.django.pooling import close_pools, release_connections
-from orbit_sdk.worker.observers import errors_printed
-from orbit_sdk.worker.running.django_connections import fresh_connections, reset_connections
+from orbit_sdk.worker.databases.django_connections import fresh_connections, reset_connections
+from orbit_sdk.worker.reporting.observers import errors_printed
 
 
 @contextmanager

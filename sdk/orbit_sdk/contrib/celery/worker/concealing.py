@@ -16,8 +16,8 @@ from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.messages import SECRECY, Secrecy
 from orbit_sdk.contrib.celery.secrecy import MASKED_REPRS, passing_on
 from orbit_sdk.shared.celery_calls import REPRS, signatures_in
-from orbit_sdk.worker.masking import also_masking, masked, masked_json, masks_logging
-from orbit_sdk.worker.masks import values_in
+from orbit_sdk.worker.reporting.masking.scopes import also_masking, masked, masked_json, masks_logging
+from orbit_sdk.worker.reporting.masking.values import values_in
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -29,14 +29,14 @@ from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_t
 from orbit_sdk.contrib.celery.worker.presence import Presence
 from orbit_sdk.contrib.django.pooling import close_before_fork, release_connections
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.worker import events
-from orbit_sdk.worker.announcing import ExtensibleWorker
-from orbit_sdk.worker.background import JobFailed, in_background
-from orbit_sdk.worker.json_output import inherit_json_output
+from orbit_sdk.worker.reporting import events
+from orbit_sdk.worker.reporting.json_output import inherit_json_output
+from orbit_sdk.worker.running.background import JobFailed, in_background
 from orbit_sdk.worker.running.children import spawn
 from orbit_sdk.worker.running.pool import PoolOptions
 from orbit_sdk.worker.running.processes import Routine
-from orbit_sdk.worker.running.template import Template
+from orbit_sdk.worker.running.system.template import Template
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
 WATCH_SECONDS = 0.2

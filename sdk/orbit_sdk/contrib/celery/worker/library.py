@@ -25,9 +25,9 @@ from orbit_sdk.contrib.celery.worker.rate_limits import shorten_waits
 from orbit_sdk.errors import NotFound
 from orbit_sdk.tasks.execution import register
 from orbit_sdk.tasks.options import TaskOptions
-from orbit_sdk.worker.announcing import ExtensibleWorker
-from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.running.background import in_background
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
 

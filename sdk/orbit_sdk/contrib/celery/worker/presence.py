@@ -17,8 +17,8 @@ from orbit_sdk.contrib.celery.models import Worker
 from orbit_sdk.contrib.celery.worker import slow_hooks
 from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.worker.polling import poll
-from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.databases.guard import own_statements
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
 CONNECT_SECONDS = 0.2

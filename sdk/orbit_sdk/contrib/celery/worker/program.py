@@ -35,12 +35,12 @@ from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.internals.django import mark_as_from_command_line
 from orbit_sdk.limits import NAME_LENGTH_MAX
-from orbit_sdk.worker.announcing import ExtensibleWorker
-from orbit_sdk.worker.exiting import abandon_leftovers
-from orbit_sdk.worker.running.orphans import guard_against_orphans
+from orbit_sdk.worker.running.stuck import WorkerStuck
+from orbit_sdk.worker.running.system.orphans import guard_against_orphans
+from orbit_sdk.worker.running.system.zombies import collecting_zombies
 from orbit_sdk.worker.session.lease_clock import elapsed
-from orbit_sdk.worker.stuck import WorkerStuck
-from orbit_sdk.worker.zombies import collecting_zombies
+from orbit_sdk.worker.stopping.leftovers import abandon_leftovers
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
 _node_log = logging.getLogger("orbit_sdk.node")

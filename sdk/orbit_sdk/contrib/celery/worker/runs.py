@@ -24,11 +24,11 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, wait_after_error
 from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.databases.django_connections import borrowed_blocks, reset_connections
 from orbit_sdk.worker.databases.guard import own_statements, waiting_for_database
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.outcomes import Fail, Unknown
-from orbit_sdk.worker.running.django_connections import borrowed_blocks, reset_connections
 
 COMMIT_PAUSES = (0.0, 0.1, 1.0, 3.0, 5.0, 10.0)  # in seconds, before each try to store an outcome
 CANNOT_BE_STORED = (EncodeError, DataError, TypeError, ValueError)

@@ -7,7 +7,7 @@ from celery.apps.worker import install_cry_handler, install_rdb_handler
 
 from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
 from orbit_sdk.shared.stop_signals import STOP_SIGNALS, DuplicateFilter
-from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 
 class Stops:

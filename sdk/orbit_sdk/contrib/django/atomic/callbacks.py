@@ -25,7 +25,7 @@ from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.internals.django import commit_hooks, runs_commit_hooks, take_commit_hooks
 from orbit_sdk.tasks.controls import Controls
-from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.workflows.caller import Caller
 
 Callback = Callable[[], object]
 
@@ -46,7 +46,7 @@ class Callbacks:
     Django would drop them after a lost reply, and would raise their errors as if the commit had failed.
     """
 
-    def __init__(self, ctx: Context, connection: BaseDatabaseWrapper) -> None:
+    def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
         self._connection = connection
         self._start = len(commit_hooks(connection))

@@ -17,8 +17,8 @@ from django.db.backends.signals import connection_created
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.internals.django import add_execute_wrapper, is_in_durable_block
 from orbit_sdk.models import attempt_scope
-from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.running.django_connections import known_connections
+from orbit_sdk.worker.databases.django_connections import known_connections
+from orbit_sdk.worker.workflows.caller import Caller
 
 _WRITE = re.compile(
     r"(?:\s|/\*.*?\*/|--[^\n]*)*+"
@@ -38,7 +38,7 @@ _OTHER_DATABASE = (
 
 
 @contextmanager
-def reporting_escapes(ctx: Context, connection: BaseDatabaseWrapper) -> Iterator[None]:
+def reporting_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Warn of writes outside the connection's transaction, once for each database, table and kind of statement."""
     _watch_other_threads()
     for one in connections.all(initialized_only=True):
@@ -58,7 +58,7 @@ def writes_to_outbox(sql: str) -> bool:
 class _Guard:
     """Reports a write only while the attempt's log takes it, and so not after the work or in a forked process."""
 
-    def __init__(self, ctx: Context, connection: BaseDatabaseWrapper) -> None:
+    def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
         self._own = connection
         self._pid = os.getpid()

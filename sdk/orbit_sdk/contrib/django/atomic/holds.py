@@ -25,7 +25,7 @@ from orbit_sdk.contrib.django.outbox.batches import KEYS_PER_QUERY
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
-from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.workflows.caller import Caller
 
 HOLD_SECONDS = 30.0
 RENEW_SECONDS = 5.0
@@ -37,7 +37,7 @@ _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote 
 class Holds:
     """Those of one transaction, in the order of their callbacks."""
 
-    def __init__(self, ctx: Context, alias: str) -> None:
+    def __init__(self, ctx: Caller, alias: str) -> None:
         self._ctx = ctx
         self._alias = alias
         self._held: deque[_Rows] = deque()

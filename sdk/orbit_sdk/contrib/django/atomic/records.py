@@ -21,12 +21,12 @@ from orbit_sdk.contrib.django.atomic.statements import lock_record, store_result
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.internals.django import open_blocks
+from orbit_sdk.worker.databases.django_connections import borrowed_blocks
 from orbit_sdk.worker.databases.drivers import refuses_writes
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.databases.outages import is_caused_by_outage
 from orbit_sdk.worker.handling.atomic import AtomicWork, CommitUnknown, RecordUnavailable
 from orbit_sdk.worker.outcomes import Fail
-from orbit_sdk.worker.running.django_connections import borrowed_blocks
 
 KEY_REUSE_SECONDS = 90 * 86_400  # Orbit keeps an idempotency key for at least this long.
 _ROLLED_BACK = "the function returned, but set_rollback() or a database error that it caught undid its transaction"

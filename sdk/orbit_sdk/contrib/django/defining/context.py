@@ -12,7 +12,7 @@ from django.db import connections
 from orbit_sdk.contrib.django.compat import TaskContext
 from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.worker.handling.context import AttemptState, Context
-from orbit_sdk.worker.handling.step_options import StepRunner
+from orbit_sdk.worker.workflows.step_options import StepRunner
 
 _WAITS = ("sleep", "wait_for", "gather")
 _IN_TRANSACTION = (

@@ -24,7 +24,7 @@ from typing import IO, Any, Self
 from orbit_sdk.contrib.django.server.installed import predates_heartbeats
 from orbit_sdk.contrib.django.server.progress import MigrationProgress
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.worker.observers import errors_printed
+from orbit_sdk.worker.reporting.observers import errors_printed
 
 _log = logging.getLogger("orbit_sdk.node")
 POLL_SECONDS = 0.2

@@ -14,8 +14,8 @@ from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.worker.handling.children import result_of_child, submission_of_child
-from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.children import result_of_child, submission_of_child
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 
 def _submission(

@@ -10,9 +10,9 @@ from django.db import connections, router
 
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.shared.driver_errors import REFUSED_LOGIN_SECONDS_MAX, refuses_login
-from orbit_sdk.worker.background import JobFailed
 from orbit_sdk.worker.databases import drivers
 from orbit_sdk.worker.databases.guard import guard_of, last_failure, own_statements
+from orbit_sdk.worker.running.background import JobFailed
 
 PAUSE_SECONDS = 2.0
 ROUTINE_SECONDS = 60.0

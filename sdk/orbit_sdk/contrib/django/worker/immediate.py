@@ -32,8 +32,8 @@ from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
-from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.outcomes import Fail, Report, failure
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 if TYPE_CHECKING:
     from django.tasks.backends.immediate import ImmediateBackend

@@ -8,8 +8,8 @@ from django.apps import apps
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.tasks.options import TaskOptions
-from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 
 class TaskLibrary(Protocol):

@@ -31,11 +31,11 @@ from orbit_sdk.contrib.django.worker.unserved import UnservedTasks
 from orbit_sdk.credentials import LookupDenied
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.tasks.settled import read_to_end
-from orbit_sdk.worker.announcing import ExtensibleWorker
-from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
+from orbit_sdk.worker.running.background import Job, in_background
 from orbit_sdk.worker.supervision.burst import Burst
 from orbit_sdk.worker.supervision.health import Health
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 CONNECT_SECONDS = 2.0
 T = TypeVar("T")

@@ -40,7 +40,7 @@ from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import EventType
 from orbit_sdk.tasks.settled import follower_key, follower_kwargs, is_too_late, pause_after, read_feed, settled_task
-from orbit_sdk.worker.masking import masking
+from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
 WAIT_MS = 1000

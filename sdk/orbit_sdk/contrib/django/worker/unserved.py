@@ -28,8 +28,8 @@ from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.errors import ConfigError, NotFound
 from orbit_sdk.models.tasks import Task, TaskSummary
 from orbit_sdk.states import TaskState
-from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.handling.flows import built_in_handler
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 10.0

@@ -23,7 +23,7 @@ from orbit_sdk.contrib.django.outbox.relay import listening, relay
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared import notifications
-from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.running.background import in_background
 from tests.sdk.fake_api import a_task
 from tests.support.pgbouncer import pgbouncer
 from tests.support.sdk.backend import aliases

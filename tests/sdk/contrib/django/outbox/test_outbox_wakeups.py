@@ -19,7 +19,7 @@ from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
 from orbit_sdk.testing import InMemoryOrbit
-from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.running.background import in_background
 from tests.sdk.fake_api import a_task
 from tests.support.sdk.backend import aliases
 from tests.support.waiting import eventually

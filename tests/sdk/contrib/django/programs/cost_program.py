@@ -18,8 +18,8 @@ from django.db.backends.signals import connection_created
 from django.utils import timezone
 
 from orbit_sdk.testing import InMemoryOrbit
+from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.running.django_connections import fresh_connections
 from tests.sdk.contrib.django.programs.database_program import ALIAS, as_if_decorated, set_up
 
 opened: list[Any] = []

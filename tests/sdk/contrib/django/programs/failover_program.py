@@ -29,13 +29,13 @@ from orbit_sdk.tasks.database_waits import run_or_wait
 from orbit_sdk.tasks.execution import attempt
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.testing import orbit_in_memory
-from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.databases import drivers, sockets
+from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.outcomes import Suspended
-from orbit_sdk.worker.running.django_connections import fresh_connections
+from orbit_sdk.worker.running.background import in_background
 from tests.support.mysql_proxy import MysqlProxy
 from tests.support.postgres_proxy import PostgresProxy
 from tests.support.waiting import eventually

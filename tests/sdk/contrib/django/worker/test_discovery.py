@@ -62,7 +62,7 @@ def test_a_worker_imports_only_what_the_outbox_names_also_if_another_process_sen
 COUNT_LISTINGS = """
 from orbit_sdk import OrbitClient, SubmitTask
 from orbit_sdk.contrib.django.worker import unserved
-from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.worker import ExtensibleWorker
 
 class Client(OrbitClient):
     def list_tasks(self, **filters):

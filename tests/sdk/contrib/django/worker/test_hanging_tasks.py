@@ -19,7 +19,8 @@ import asyncio, os, time
 from contextlib import suppress
 from orbit_sdk import App, Config
 from orbit_sdk.contrib.django import task
-from orbit_sdk.worker import lingering, stuck
+from orbit_sdk.worker.running import lingering
+from orbit_sdk.worker.running import stuck
 from orbit_sdk.worker.running import children, processes
 
 # By default, a report has two seconds before its child is killed or its worker restarts. A busy machine needs more.

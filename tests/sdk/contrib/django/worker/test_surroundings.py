@@ -32,7 +32,7 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from orbit_sdk import App, Config
 from orbit_sdk.contrib.django import compat
-from orbit_sdk.worker import lingering
+from orbit_sdk.worker.running import lingering
 
 lingering.RECEIVERS_SECONDS /= 3
 trace.set_tracer_provider(TracerProvider())

@@ -32,18 +32,17 @@ from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.internals.django import command_line, is_from_command_line
 from orbit_sdk.shared.stop_signals import exit_on_stop_signal
-from orbit_sdk.worker.announcing import ExtensibleWorker
-from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.databases.guard import guard_connections
-from orbit_sdk.worker.events import EventLog
-from orbit_sdk.worker.json_output import inherit_json_output, is_console, use_json_output
+from orbit_sdk.worker.reporting.events import EventLog
+from orbit_sdk.worker.reporting.json_output import inherit_json_output, is_console, use_json_output
+from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.running.django_project import load_checked_modules
 from orbit_sdk.worker.supervision.burst import PATIENCE_SECONDS, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
 from orbit_sdk.worker.supervision.reloading import run_reloading
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
-from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS
+from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, ExtensibleWorker
 
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 

@@ -25,8 +25,8 @@ from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.shared.stop_signals import stop_signals
-from orbit_sdk.worker.background import in_background
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
+from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.supervision.health import Health, serving_health
 
 PRUNE_DAYS_MAX = 365_000  # keeps the cutoff within the range of dates

@@ -1,0 +1,222 @@
+"""Opens each connection: chooses the node, the token and the proxy, and decides whether a failure is worth a retry."""
+
+import asyncio
+import base64
+import http.client
+import inspect
+import json
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from websockets import exceptions
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import InvalidHandshake, InvalidStatus
+from websockets.typing import Subprotocol
+
+from orbit_sdk.client.proxies import proxy_for
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.names import is_id
+from orbit_sdk.encoding.redaction import HiddenFrames
+from orbit_sdk.errors import ConfigError, ConnectionLost, OrbitError
+from orbit_sdk.limits import FRAME_BYTES_MAX
+from orbit_sdk.version import USER_AGENT
+from orbit_sdk.worker.running.system.forks import detach_on_fork
+from orbit_sdk.worker.session.protocol import WorkerProtocol
+
+OPEN_SECONDS = 10.0  # The timeout for the handshake, and again for `welcome`.
+CLOSE_SECONDS = 2.0
+LOOKUP_SECONDS = 5.0
+VIOLATIONS_MAX = 3  # The worker stops reconnecting after this many consecutive protocol errors.
+# HTTP statuses of the handshake, and close codes
+_CREDENTIAL_REFUSED, _FORBIDDEN = (401, 4401), (400, 403, 4403)
+PROTOCOL_ERROR, _SESSION_TAKEN_OVER = 4400, 4409
+
+SUBPROTOCOL = Subprotocol("orbit.worker.v1")
+_SUPPORTS_PROXIES = "proxy" in inspect.signature(connect.__init__).parameters  # Added in websockets 15.
+_UNUSABLE_PROXY = (ImportError, getattr(exceptions, "InvalidProxy", ImportError))
+
+
+class WorkerRefused(OrbitError):
+    """Orbit rejected this worker's credential, permissions, queues or protocol. Reconnecting would not help."""
+
+
+@dataclass(eq=False)
+class ConnectionFailure(Exception):
+    """A connection was refused or lost. `code` is Orbit's HTTP status for the handshake, or the close code."""
+
+    reason: str
+    code: int | None = None
+
+
+class Connector:
+    """Opens a worker's connections. It calls `on_credentials` when it changes to another node or token."""
+
+    def __init__(
+        self,
+        protocol: WorkerProtocol,
+        credentials: Credentials,
+        *,
+        find_nodes: Callable[[], Sequence[str]] | None,
+        on_credentials: Callable[[Credentials], None],
+        log_event: Callable[..., None],
+    ) -> None:
+        self._protocol = protocol
+        self.credentials = credentials
+        self._find_nodes = find_nodes
+        self._on_credentials = on_credentials
+        self._log_event = log_event
+        self._tried_urls: set[str] = set()  # Since the last `welcome`.
+        self._reachable = True
+        self._violations = 0
+
+    async def open(self) -> ClientConnection:
+        """Connect to the chosen node. Raises ConnectionFailure, or ConfigError for an unusable proxy."""
+        self._tried_urls.add(self.credentials.url)
+        try:
+            return await open_websocket(self.credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
+        except InvalidStatus as refusal:
+            status, explanation = refusal.response.status_code, orbits_explanation(refusal)
+            if explanation is not None:
+                raise ConnectionFailure(f"HTTP {status}: {explanation}", status) from refusal
+            if status in _CREDENTIAL_REFUSED:  # A proxy may have replaced the body of Orbit's response.
+                self._renew_credential()
+            raise ConnectionFailure(f"HTTP {status}, not from Orbit but probably from a proxy") from refusal
+        except (OSError, EOFError, TimeoutError, InvalidHandshake) as error:
+            raise ConnectionFailure(str(error) or type(error).__name__) from error
+
+    def on_welcome(self) -> None:
+        self._reachable = True
+        self._tried_urls.clear()
+
+    def on_failure(self, failure: ConnectionFailure) -> None:
+        """Handle a lost or refused connection. Raises WorkerRefused if reconnecting cannot help."""
+        code = failure.code
+        was_established = self._protocol.connection.is_established
+        if code in _CREDENTIAL_REFUSED:
+            if not self._renew_credential():
+                raise self._refused(failure, "the credential is invalid or no longer valid")
+        elif code in _FORBIDDEN:
+            raise self._refused(failure, failure.reason)
+        elif code == PROTOCOL_ERROR and not was_established and self._protocol.fall_back_to_old_hello():
+            return  # The server may be older, so the next `hello` omits the newer fields.
+        elif code == PROTOCOL_ERROR:
+            self._violations += 1
+            if self._violations >= VIOLATIONS_MAX:
+                raise self._refused(failure, failure.reason)
+        elif code == _SESSION_TAKEN_OVER:
+            self._protocol.session_id = None
+        if code != PROTOCOL_ERROR:
+            self._violations = 0
+        if was_established:
+            self._log_event("disconnected", reason=failure.reason, running=self._protocol.slots.running)
+        elif self._reachable:
+            self._reachable = False
+            self._log_event("unreachable", url=self.credentials.url, reason=failure.reason)
+
+    async def choose_node(self) -> None:
+        """Try the listed nodes in turn, because a node that was killed stays listed for a while."""
+        if self._find_nodes is None:
+            return
+        try:
+            urls = await asyncio.wait_for(asyncio.to_thread(self._find_nodes), LOOKUP_SECONDS)
+        except (ConnectionLost, TimeoutError) as error:
+            if self._reachable:
+                reason = str(error) or "the search for a node timed out"
+                self._log_event("node_not_found", reason=reason, url=self.credentials.url)
+            return
+        if self._tried_urls.issuperset(urls):
+            self._tried_urls.clear()
+        untried = [url for url in urls if url not in self._tried_urls]
+        if untried and self.credentials.url not in untried:
+            self._log_event("node_changed", url=untried[0])
+            self._use(replace(self.credentials, url=untried[0]))
+
+    def _renew_credential(self) -> bool:
+        """Read the credentials file again, and return whether it has another token."""
+        fresh = self.credentials.read_again()
+        if fresh.token == self.credentials.token:
+            return False
+        self._log_event("credential_renewed", path=str(fresh.path))
+        self._use(fresh)
+        return True
+
+    def _use(self, credentials: Credentials) -> None:
+        self.credentials = credentials
+        self._on_credentials(credentials)
+
+    def _refused(self, failure: ConnectionFailure, reason: str) -> WorkerRefused:
+        self._log_event("refused", reason=reason)
+        detail = "" if reason == failure.reason else f" ({failure.reason})"
+        return WorkerRefused(f"{self.credentials.url} refuses this worker: {reason}{detail}")
+
+
+async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
+    """Connect to the node. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
+    proxy = proxy_for(credentials.url) if credentials.use_proxy else None
+    proxy_options: dict[str, Any] = {}
+    if _SUPPORTS_PROXIES:
+        proxy_options["proxy"] = proxy  # Pass None too. Otherwise, websockets looks for a proxy in the environment.
+    elif proxy is not None:
+        proxy_options["sock"] = await asyncio.to_thread(_tunnel, proxy, credentials.url, open_seconds)
+    try:
+        with HiddenFrames():
+            websocket = await _Connect(
+                credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
+                subprotocols=[SUBPROTOCOL],
+                additional_headers={"Authorization": f"Bearer {credentials.token}"},
+                user_agent_header=USER_AGENT,
+                compression=None,
+                open_timeout=open_seconds,
+                close_timeout=close_seconds,
+                ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
+                max_size=FRAME_BYTES_MAX,
+                max_queue=1024,
+                **proxy_options,
+            )
+    except _UNUSABLE_PROXY as error:
+        # Use only `msg`, because the full error contains the proxy's URL and password.
+        raise ConfigError(f"the proxy for {credentials.url} cannot be used: {error.msg}") from None
+    detach_on_fork(websocket.transport.get_extra_info("socket"))
+    return websocket
+
+
+def _tunnel(proxy: str, url: str, timeout: float) -> socket.socket:
+    """Open a socket to the node through an HTTP proxy, for versions of websockets that cannot open one."""
+    proxy_url, node = urlsplit(proxy), urlsplit(url)
+    if proxy_url.scheme != "http":
+        raise ConfigError(f"a {proxy_url.scheme}:// proxy needs websockets 15 or later")
+    headers = {}
+    if proxy_url.username is not None:
+        user_and_password = f"{unquote(proxy_url.username)}:{unquote(proxy_url.password or '')}"
+        headers["Proxy-Authorization"] = f"Basic {base64.b64encode(user_and_password.encode()).decode()}"
+    connection = http.client.HTTPConnection(proxy_url.hostname or "", proxy_url.port or 80, timeout=timeout)
+    connection.set_tunnel(node.hostname or "", node.port or (443 if node.scheme == "https" else 80), headers)
+    try:
+        connection.connect()
+    except (OSError, http.client.HTTPException) as error:
+        connection.close()
+        raise OSError(f"the proxy did not open a tunnel: {error}") from error
+    tunnel: socket.socket = connection.sock
+    return tunnel
+
+
+def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
+    """Why Orbit refused a handshake. None if the response is not Orbit's, but for example a proxy's."""
+    try:
+        envelope = json.loads(refusal.response.body or b"")
+        return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None
+    except (ValueError, KeyError, TypeError):
+        return None
+
+
+class _Connect(connect):
+    def process_redirect(self, exc: Exception) -> Exception | str:
+        """A redirect that cannot be followed, such as a proxy's to its login page, is an ordinary refusal."""
+        try:
+            target = super().process_redirect(exc)
+        except (exceptions.InvalidURI, LookupError, ValueError):
+            return exc
+        return target if isinstance(target, str) else exc

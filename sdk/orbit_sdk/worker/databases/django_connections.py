@@ -1,0 +1,235 @@
+"""Resets Django's database connections around each task, as Django does around each web request.
+
+Otherwise a task inherits a connection that the database has closed, or the open transaction of the task before it.
+Nothing here imports Django: in a program without it, these functions do nothing.
+"""
+
+import asyncio
+import os
+import sys
+import threading
+import weakref
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache
+from types import ModuleType
+from typing import Any, ParamSpec, TypeVar
+
+from orbit_sdk.internals.asgiref import use_executor
+from orbit_sdk.internals.django import open_blocks, take_pools
+from orbit_sdk.internals.python import members_of
+from orbit_sdk.worker.databases.guard import guard_new_connections, guard_of
+from orbit_sdk.worker.reporting.events import logger
+from orbit_sdk.worker.reporting.observers import errors_printed
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
+_thread = threading.local()
+_borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
+_known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
+_inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
+
+
+@contextmanager
+def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
+    """Reset this thread's connections before and after the block. A failure to do so is printed, not raised.
+
+    With `keeps_own`, a session that only Orbit has used outlives CONN_MAX_AGE. The caller closes it when it is idle.
+    """
+    reset_connections(keeps_own=keeps_own)
+    try:
+        yield
+    finally:
+        reset_connections(keeps_own=keeps_own)
+
+
+@contextmanager
+def borrowed_connections() -> Iterator[None]:
+    """Roll back what the block leaves open, but keep the caller's connections and transactions, such as a test's."""
+    if (connections := _connections()) is None:
+        yield
+        return
+    _watch_new_connections()
+    known = connections.all(initialized_only=True)
+    depths = {one.alias: len(open_blocks(one)) for one in known}
+    in_transaction = {one.alias for one in known if _is_in_transaction(one)}
+    reset_token = _borrowed.set(depths)
+    try:
+        yield
+    finally:
+        _borrowed.reset(reset_token)
+        for one in connections.all(initialized_only=True):
+            with errors_printed(f"resetting the database connection {one.alias!r}"):
+                _leave_atomic_blocks(one, depths.get(one.alias, 0))
+                if one.alias not in in_transaction and one.settings_dict["AUTOCOMMIT"] and _is_in_transaction(one):
+                    one.rollback()
+                    one.set_autocommit(True)
+                    logger.warning(_LEFT_OPEN, one.alias)
+
+
+def borrowed_blocks(alias: str) -> int | None:
+    """How many atomic blocks the caller of `borrowed_connections` has open on a database. None in a worker."""
+    depths = _borrowed.get()
+    return None if depths is None else depths.get(alias, 0)
+
+
+def _leave_atomic_blocks(connection: Any, depth: int) -> None:
+    if left_open := open_blocks(connection)[depth:]:
+        for block in reversed(left_open):
+            block.__exit__(RuntimeError, None, None)
+        logger.warning(_LEFT_OPEN, connection.alias)
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    """Also detects a BEGIN in plain SQL, if the driver reports it."""
+    if (driver := connection.connection) is None:
+        return False
+    if not connection.autocommit:
+        return True
+    if connection.vendor == "postgresql":
+        return driver.info.transaction_status in (2, 3)  # libpq's PQTRANS_INTRANS and PQTRANS_INERROR
+    return bool(connection.vendor == "sqlite" and driver.in_transaction)
+
+
+class ResettingExecutor(ThreadPoolExecutor):
+    """The default executor of an event loop. Its threads outlive the tasks, and must not keep their connections."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        def call() -> T:
+            with fresh_connections():
+                return function(*args, **kwargs)
+
+        return super().submit(call)
+
+
+class _ThreadConnections:
+    """Closes a thread's connections when it ends. Django does not, and its pool would never get them back."""
+
+    def __init__(self) -> None:
+        self.by_alias: dict[str, Any] = {}
+        weakref.finalize(self, self._close, self.by_alias, os.getpid(), threading.get_ident()).atexit = False
+
+    @staticmethod
+    def _close(by_alias: dict[str, Any], pid: int, thread_id: int) -> None:
+        if pid != os.getpid():  # A fork discards the other threads.
+            _inherited.append(by_alias)
+            return
+        for alias, connection in by_alias.items():
+            if thread_id == threading.get_ident() and not connection.allow_thread_sharing:
+                with errors_printed(f"closing the database connection {alias!r}"):
+                    connection.close()
+
+
+class DatabaseThreads:
+    """Gives each running coroutine its own thread for `sync_to_async`, as Django does for each ASGI request.
+
+    In one shared thread, coroutines would share transactions, and a call that hangs would block all of them.
+    """
+
+    def __init__(self) -> None:
+        self._idle: list[ThreadPoolExecutor] = []
+
+    @asynccontextmanager
+    async def own_thread(self) -> AsyncIterator[ThreadPoolExecutor | None]:
+        """The block ends only when the thread is idle: a cancelled coroutine's last call may still be running."""
+        if _connections() is None:
+            yield None
+            return
+        executor = self._idle.pop() if self._idle else ThreadPoolExecutor(1, thread_name_prefix="orbit-database")
+        use_executor(executor)
+        executor.submit(reset_connections)
+        try:
+            yield executor
+        finally:
+            reset = asyncio.wrap_future(executor.submit(reset_connections))
+            while not reset.done():
+                with suppress(asyncio.CancelledError):  # the handler has ended, and its outcome is final
+                    await asyncio.shield(reset)
+            self._idle.append(executor)
+
+
+def is_in_a_django_project() -> bool:
+    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
+
+
+def known_connections() -> list[Any]:
+    """The connections that were opened since the first task began, in any thread."""
+    return members_of(_known)
+
+
+def disown(inherited: list[Any]) -> None:
+    """In a forked process, leave the parent's connections untouched, so that queries open new ones."""
+    _inherited.extend(inherited)
+    _inherited.extend(take_pools())  # New connections would use them.
+    if (connections := _connections()) is None:
+        return
+    for connection in connections.all(initialized_only=True):
+        if not (connection.vendor == "sqlite" and connection.is_in_memory_db()):
+            _inherited.append(connection)
+            del connections[connection.alias]
+
+
+def _connections() -> Any:
+    """`django.db.connections`, or None unless Django is set up."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return None
+    return getattr(sys.modules.get("django.db"), "connections", None)
+
+
+def _remember(connection: Any, **signal_arguments: Any) -> None:
+    _known.add(connection)
+    if not hasattr(_thread, "connections"):
+        _thread.connections = _ThreadConnections()
+    _thread.connections.by_alias[connection.alias] = connection
+
+
+def _watch_new_connections() -> None:
+    if (signals := sys.modules.get("django.db.backends.signals")) is not None:
+        _remember_new_connections(signals)
+
+
+@cache
+def _remember_new_connections(signals: ModuleType) -> None:
+    signals.connection_created.connect(_remember, dispatch_uid=__name__)
+
+
+def reset_connections(*, keeps_own: bool = False) -> None:
+    if (connections := _connections()) is None:
+        return
+    _watch_new_connections()
+    guard_new_connections(connections)
+    for connection in connections.all(initialized_only=True):
+        _remember(connection)
+        is_reusable = False
+        with errors_printed(f"resetting the database connection {connection.alias!r}"):
+            is_reusable = _reset(connection, keeps_own)
+        if not is_reusable:
+            del connections[connection.alias]
+
+
+def _reset(connection: Any, keeps_own: bool) -> bool:
+    """Returns whether the next task can use this connection object."""
+    connection.queries_log.clear()
+    if (guard := guard_of(connection)) is not None:
+        guard.between_tasks()
+        if keeps_own and not (guard.is_used_by_project or guard.is_in_transaction or connection.errors_occurred):
+            return True
+    if not connection.in_atomic_block:
+        connection.close_if_unusable_or_obsolete()
+        if connection.autocommit and _is_in_transaction(connection):
+            connection.rollback()
+            logger.warning(_LEFT_OPEN, connection.alias)
+        return True
+    # Django never reconnects inside an atomic block, and the task that opened this one has ended.
+    try:
+        if connection.connection is not None and not connection.closed_in_transaction:
+            connection.connection.rollback()
+    finally:
+        connection.close()
+    logger.warning(_LEFT_OPEN, connection.alias)
+    return False

@@ -1,0 +1,1 @@
+"""Asks for tasks, starts their attempts, and collects what their handlers report."""

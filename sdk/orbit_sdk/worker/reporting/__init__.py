@@ -1,0 +1,1 @@
+"""Tells operators what a worker does: log events, JSON output and liveness."""

@@ -1,0 +1,1 @@
+"""Hides the arguments of sensitive tasks. Start with `scopes.py`."""

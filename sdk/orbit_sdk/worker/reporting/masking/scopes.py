@@ -1,0 +1,67 @@
+"""Keeps the arguments of a sensitive task out of its errors, its progress messages, all log records and Sentry."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+
+from orbit_sdk.models import attempt_scope
+from orbit_sdk.worker.reporting.masking import log_records, sentry
+from orbit_sdk.worker.reporting.masking.values import Mask, mask_for
+
+
+def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
+    """The context in which `masked`, logs and Sentry hide the values in `payload`. It includes `masking_errors`."""
+    return _applying(mask_for() or Mask(payload)) if when else nullcontext()
+
+
+def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[None]:
+    """Mask only the reports about an exception that leaves the block. Until then, the payload's size costs nothing."""
+    return _masking_errors(payload) if when else nullcontext()
+
+
+def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
+    """For values that the payload does not show. A mask that already applies keeps them after the block."""
+    scope = attempt_scope.current()
+    mask = scope.mask if isinstance(scope.mask, Mask) else Mask(None, in_logging=in_logging)
+    mask.add(values)
+    return _applying(mask) if in_logging else attempt_scope.entered(scope._replace(mask=mask))
+
+
+def masks_logging() -> bool:
+    return mask_for() is not None
+
+
+def masked(text: str) -> str:
+    mask = attempt_scope.current().mask
+    return text if mask is None else mask(text)
+
+
+def masked_json(value: object) -> object:
+    mask = attempt_scope.current().mask
+    return mask.in_data(value) if isinstance(mask, Mask) else value
+
+
+@contextmanager
+def _applying(mask: Mask) -> Iterator[None]:
+    _install_hooks()
+    try:
+        with attempt_scope.entered(attempt_scope.current()._replace(mask=mask)):
+            yield
+    except BaseException as error:
+        mask.attach_to(error)
+        raise
+
+
+@contextmanager
+def _masking_errors(payload: object) -> Iterator[None]:
+    _install_hooks()
+    try:
+        yield
+    except BaseException as error:
+        Mask(payload).attach_to(error)
+        raise
+
+
+def _install_hooks() -> None:
+    """This is repeated, because a program can configure these libraries at any time."""
+    log_records.install()
+    sentry.install()

@@ -1,0 +1,109 @@
+"""Masks what Sentry sends, if the program has set it up.
+
+It uses the client's `before_…` options. An event processor would run too early: Sentry adds a Celery task's arguments
+and the current stack after it.
+"""
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from orbit_sdk.internals.sentry import configured_hook
+from orbit_sdk.worker.reporting.masking.exceptions import exc_info_of, original_of
+from orbit_sdk.worker.reporting.masking.values import MASK, Mask, mask_for
+
+Item = dict[str, Any]  # an event, a breadcrumb, a span, a log line or a metric
+_EVENT_HOOKS = ("before_send", "before_breadcrumb")
+_OTHER_HOOKS = ("before_send_transaction", "before_send_span", "before_send_log", "before_send_metric")
+_OWN_TABLES = ("orbit_outbox_", "orbit_celery_")
+_SENT = "_orbit_sent_to_sentry"
+# The program chooses the keys and values in these members.
+_DATA = {"attributes", "data", "extra", "params", "request", "tags", "user"}
+# Sentry needs these as they are, even if an argument happens to be "error" or 2027.
+_STRUCTURE = {
+    *("event_id", "trace_id", "span_id", "parent_span_id", "timestamp", "start_timestamp", "type", "level", "status"),
+    *("severity_text", "platform", "sdk", "modules", "release", "environment", "_meta", "profile"),
+    *("abs_path", "filename", "function", "module"),
+}
+
+
+def install() -> None:
+    _wrap(*_EVENT_HOOKS, *_OTHER_HOOKS)
+
+
+def hide_payloads() -> None:
+    """For a process that may store or relay a sensitive task without running it."""
+    _wrap(*_EVENT_HOOKS)
+
+
+def _wrap(*names: str) -> None:
+    get_client = getattr(sys.modules.get("sentry_sdk"), "get_client", None)  # Version 1 lacks it.
+    if get_client is None or not (client := get_client()).is_active():
+        return
+    options = client.options
+    for name in names:
+        own = configured_hook(options, name)
+        if not isinstance(own, _Hook):
+            options[name] = _Hook(own, is_for_errors=name == "before_send")
+
+
+@dataclass(frozen=True)
+class _Hook:
+    """Calls the program's own hook first, because that may add something from the exception."""
+
+    own: Callable[[Item, Item], Item | None] | None
+    is_for_errors: bool
+
+    def __call__(self, given: Item, hint: Item) -> Item | None:
+        error = hint["exc_info"][1] if hint and hint.get("exc_info") else None
+        if error is not None and error is not original_of(error):
+            error = original_of(error)
+            hint = {**hint, "exc_info": exc_info_of(error)}
+        if (item := given if self.own is None else self.own(given, hint)) is None:
+            return None
+        mask = mask_for(error)
+        _drop_variables(item, only_orbits=mask is None)
+        if mask is None:
+            return item
+        if error is not None and self.is_for_errors:
+            if vars(error).get(_SENT):  # Sentry cannot tell that a log record has a copy of an exception that it knows.
+                return None
+            vars(error)[_SENT] = True
+        return _masked_item(item, mask)
+
+
+def _drop_variables(item: Item, *, only_orbits: bool) -> None:
+    """Orbit's own frames and queries can hold the payload of any task, so their values are never sent."""
+    holders = [item]
+    for group in filter(None, (item.get("exception"), item.get("threads"))):
+        holders += group.get("values") or () if isinstance(group, dict) else group
+    for holder in holders:
+        for frame in (holder.get("stacktrace") or {}).get("frames") or ():
+            if not only_orbits or str(frame.get("module")).startswith("orbit_sdk."):
+                frame.pop("vars", None)
+    for query in (item, *(item.get("spans") or ())):
+        if isinstance(data := query.get("data"), dict) and "db.params" in data:
+            sql = str(query.get("message") or query.get("description"))
+            if not only_orbits or any(table in sql for table in _OWN_TABLES):
+                del data["db.params"]
+    if not only_orbits and isinstance(job := (item.get("extra") or {}).get("celery-job"), dict):
+        job.update(args=MASK, kwargs=MASK)
+
+
+def _masked_item(item: Item, mask: Mask) -> Item:
+    return {name: _masked_member(name, value, mask) for name, value in item.items()}
+
+
+def _masked_member(name: str, value: Any, mask: Mask) -> Any:
+    if name in _STRUCTURE:
+        return value
+    if name in _DATA:
+        return mask.in_data(value)
+    if name == "contexts":
+        return {kind: _masked_member(kind if kind == "trace" else "data", one, mask) for kind, one in value.items()}
+    if isinstance(value, dict):
+        return _masked_item(value, mask)
+    if isinstance(value, list):
+        return [_masked_member(name, one, mask) for one in value]
+    return value if isinstance(value, int | float | None) else mask.in_data(value)

@@ -1,0 +1,18 @@
+"""Keeps the errors of observers (log handlers, tracing, standard output) away from tasks and from the worker."""
+
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from orbit_sdk.worker.reporting.masking.scopes import masked
+
+
+@contextmanager
+def errors_printed(action: str, *, also: type[BaseException] = Exception) -> Iterator[None]:
+    """Print an error of the block to standard error instead of raising it. Logging itself may be what failed."""
+    try:
+        yield
+    except (Exception, SystemExit, also):
+        with suppress(Exception):  # standard error is the last place to report to
+            sys.stderr.write(f"orbit: {action} failed; the worker continues\n{masked(traceback.format_exc())}")

@@ -1,0 +1,1 @@
+"""Deals with the operating system: forks, orphans, zombies and memory."""

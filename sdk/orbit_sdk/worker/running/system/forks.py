@@ -1,0 +1,107 @@
+"""Lets handlers fork, as `multiprocessing.Pool` does, without passing the worker's state on to the new process.
+
+With the worker's signal handlers, the process would ignore the SIGTERM that ends a pool. With the worker's sockets and
+pipes, it would keep them open after the worker died.
+"""
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Protocol
+
+from orbit_sdk.shared.stop_signals import STOP_SIGNALS
+from orbit_sdk.worker.databases import django_connections
+
+
+class _HasDescriptor(Protocol):
+    def fileno(self) -> int: ...
+
+
+_private: set[_HasDescriptor] = set()
+_guards: list[bool] = []  # one for each open `guarded_forks`: whether it covers the main thread
+_forking = threading.local()
+
+
+@contextmanager
+def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
+    """Clean up processes that are forked during the block. Forks of the main thread usually belong to the program."""
+    _guards.append(in_main_thread)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # a forked process starts without guards
+            _guards.remove(in_main_thread)
+
+
+@contextmanager
+def stop_signals_blocked() -> Iterator[None]:
+    """A process started inside the block gets no SIGTERM or SIGINT until it unblocks them."""
+    if sys.platform == "win32":  # no process groups that are signalled, and no signals to block
+        yield
+        return
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def detach_on_fork(channel: _HasDescriptor) -> None:
+    """Processes that handlers fork do not inherit this socket or pipe."""
+    _private.difference_update([one for one in list(_private) if _descriptor(one) < 0])
+    _private.add(channel)
+
+
+def _descriptor(channel: _HasDescriptor) -> int:
+    """Negative once the channel is closed."""
+    try:
+        return channel.fileno()
+    except (OSError, ValueError):
+        return -1
+
+
+def _before_fork() -> None:
+    _forking.mask = None
+    if any(_guards) or (_guards and threading.current_thread() is not threading.main_thread()):
+        # Python discards a signal that reaches the new process before its handlers are reset.
+        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        _forking.connections = django_connections.known_connections()
+
+
+def _restore_mask() -> None:
+    _forking.connections = []
+    if _forking.mask is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+
+
+def _after_fork_in_child() -> None:
+    _guards.clear()
+    if _forking.mask is None:
+        return
+    _guards.append(True)  # This process may fork in turn.
+    try:
+        signal.set_wakeup_fd(-1)  # or the worker's event loop would receive this process's signals
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        # Ctrl-C reaches the whole process group. It drains the worker, so running tasks must be able to finish.
+        signal.signal(signal.SIGINT, lambda number, frame: None)
+        detach_private_descriptors()
+        django_connections.disown(_forking.connections)
+    finally:
+        _restore_mask()
+
+
+def detach_private_descriptors() -> None:
+    """Point them to the null device. Closing them would free numbers that their objects still use."""
+    null = os.open(os.devnull, os.O_RDWR)
+    for channel in list(_private):
+        if (descriptor := _descriptor(channel)) >= 0:
+            os.dup2(null, descriptor, inheritable=False)
+    os.close(null)
+    _private.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_parent=_restore_mask, after_in_child=_after_fork_in_child)

@@ -1,0 +1,69 @@
+"""Decides what a forked child keeps of its worker's state."""
+
+import logging
+import os
+import sys
+from dataclasses import dataclass
+from logging.handlers import BufferingHandler
+from typing import Self
+
+from orbit_sdk.internals import python
+from orbit_sdk.worker.reporting.observers import errors_printed
+
+
+@dataclass(frozen=True)
+class LateState:
+    """What the worker sets after it has forked the template: its node's address, and the mark of `orphans`."""
+
+    environ: dict[str, str]
+    mark: tuple[int, int]
+
+    @classmethod
+    def of_this_process(cls) -> Self:
+        import resource  # not at the top: Windows lacks it
+
+        own = {name: value for name, value in os.environ.copy().items() if name.lstrip("_").startswith("ORBIT_")}
+        return cls(own, resource.getrlimit(resource.RLIMIT_RSS))
+
+    def apply(self) -> None:
+        import resource
+
+        os.environ.update(self.environ)
+        resource.setrlimit(resource.RLIMIT_RSS, self.mark)
+
+
+def disown_resources() -> None:
+    """Leave the worker's input, processes, temporary files, exit handlers and buffered log records to the worker."""
+    with open(os.devnull, "rb") as null:
+        os.dup2(null.fileno(), 0)
+    python.forget_children_and_finalizers()
+    python.forget_atexit_handlers()
+    for handler in python.all_log_handlers():
+        if isinstance(handler, BufferingHandler):
+            handler.buffer = []
+
+
+def run_exit_handlers() -> None:
+    """Do what the interpreter does at its exit, and send what the worker's exit handlers would have sent."""
+    python.run_finalizers()
+    _send_errors_and_spans()  # A thread that never ends must not hold them back.
+    python.join_threads()
+    python.run_atexit_handlers()
+    _send_errors_and_spans()
+    _flush_provider("opentelemetry._logs", "get_logger_provider")
+    logging.shutdown()
+    _flush_provider("opentelemetry.metrics", "get_meter_provider")
+
+
+def _send_errors_and_spans() -> None:
+    with errors_printed("sending buffered errors"):
+        if sentry := sys.modules.get("sentry_sdk"):
+            sentry.flush()
+    _flush_provider("opentelemetry.trace", "get_tracer_provider")
+
+
+def _flush_provider(module_name: str, getter: str) -> None:
+    with errors_printed(f"sending what {module_name} has buffered"):
+        module = sys.modules.get(module_name)
+        if module and hasattr(provider := getattr(module, getter)(), "force_flush"):
+            provider.force_flush()

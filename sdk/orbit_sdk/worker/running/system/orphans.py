@@ -1,0 +1,88 @@
+"""Ends the processes that tasks have started when their worker dies, so that they do not run alongside a retry.
+
+A killed worker cannot do that itself, so it starts `reaper` beforehand. The reaper recognizes the processes by a mark:
+a huge random value of RLIMIT_RSS. Linux does not enforce that limit, and every descendant inherits it, however it is
+started. An environment variable would be lost with `env=`, and a new process group would not receive Ctrl-C.
+"""
+
+import os
+import secrets
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack
+from pathlib import Path
+
+from orbit_sdk.worker.reporting.observers import errors_printed
+from orbit_sdk.worker.running.system.forks import detach_on_fork, stop_signals_blocked
+
+_REAPER = Path(__file__).with_name("reaper.py")
+_MARK_MIN = 2**60
+_RESTART_SECONDS = 1.0  # between two restarts
+_reapers: list["_Reaper"] = []
+
+
+def guard_against_orphans() -> ExitStack:
+    """Until the result is closed, processes that this one starts end with it, unless they start their own session.
+
+    Does nothing outside the main thread, where the worker is only a part of a program with processes of its own.
+    """
+    guard = ExitStack()
+    can_run_python = not getattr(sys, "frozen", False)
+    if sys.platform == "linux" and can_run_python and threading.current_thread() is threading.main_thread():
+        with errors_printed("starting the process that ends the subprocesses of a killed worker"):
+            _start_reaper(guard)
+    return guard
+
+
+def _start_reaper(guard: ExitStack) -> None:
+    import resource  # not at the top: Windows lacks it
+
+    if _reapers:  # A process has only one mark.
+        return
+    mark, limits = _MARK_MIN + secrets.randbelow(_MARK_MIN), resource.getrlimit(resource.RLIMIT_RSS)
+    resource.setrlimit(resource.RLIMIT_RSS, (mark, limits[1]))
+    guard.callback(resource.setrlimit, resource.RLIMIT_RSS, limits)
+    command = [sys.executable, "-I", "-S", str(_REAPER), str(os.getpid()), str(os.getsid(0)), str(mark)]
+    with stop_signals_blocked():  # A service manager sends them to every process. The new thread inherits the mask.
+        reaper = _Reaper(command)
+    _reapers.append(reaper)
+    guard.callback(_reapers.clear)
+    guard.callback(reaper.stop)
+
+
+class _Reaper:
+    """Keeps a reaper process running until `stop` is called."""
+
+    def __init__(self, command: list[str]) -> None:
+        self._command = command
+        self._stopping = threading.Event()
+        self._replacing = threading.Lock()
+        self._process = self._spawn()
+        self._thread = threading.Thread(target=self._supervise, name="orbit-reaper", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        with self._replacing:
+            self._stopping.set()
+            self._process.kill()
+        self._thread.join()
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        process = subprocess.Popen(  # noqa: S603 (our own command)
+            self._command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
+        )
+        if process.stdin is not None:
+            detach_on_fork(process.stdin)
+        return process
+
+    def _supervise(self) -> None:
+        while True:
+            with self._process:  # closes the pipe, which a living reaper would take for the worker's death
+                self._process.wait()
+            with self._replacing:
+                if self._stopping.is_set():
+                    return
+                with errors_printed("restarting the process that ends the subprocesses of a killed worker"):
+                    self._process = self._spawn()
+            self._stopping.wait(_RESTART_SECONDS)

@@ -1,0 +1,197 @@
+"""The template: a process that is forked before the worker has threads or connections, and only forks children.
+
+Each child is therefore a copy of the program as it was at its start, and shares most of its memory. A request carries
+two sockets: the child's pipe, and a channel on which the template sends the child's ID and later its exit code.
+"""
+
+import gc
+import os
+import signal
+import socket
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection, Pipe, wait
+from typing import NoReturn
+
+from orbit_sdk.internals.checking import require
+from orbit_sdk.internals.python import FORK_NAMES, run_fork_handlers
+from orbit_sdk.worker.running.system import inheritance, log_rotation
+from orbit_sdk.worker.running.system.forks import detach_on_fork, detach_private_descriptors, stop_signals_blocked
+
+FORK_SECONDS_MAX = 60.0
+EXIT_SECONDS = 5.0
+Target = Callable[[Connection], None]  # What a child runs. It must be picklable.
+
+
+class Template:
+    """The worker's side. Creating it forks the process. Raises OSError or ConfigError."""
+
+    def __init__(self) -> None:
+        require(FORK_NAMES)
+        log_rotation.follow_rotations()
+        self._requests, requests = socket.socketpair()
+        for end in (self._requests, requests):
+            end.setblocking(True)  # The program may have set a default timeout.
+        detach_on_fork(self._requests)
+        _flush_output()
+        gc.collect()
+        gc.freeze()  # A collection writes to every object that it visits, which would copy the shared pages.
+        worker_pid = os.getpid()
+        with stop_signals_blocked(), requests:
+            self.pid = os.fork()
+            if self.pid == 0:
+                _run_and_exit(lambda: _Forker(requests, worker_pid).run())
+
+    def start(self, target: Target, pipe: Connection) -> "ForkedProcess":
+        """Fork a child that calls `target(pipe)`. Raises OSError or EOFError."""
+        channel, other_end = Pipe()
+        detach_on_fork(channel)
+        with other_end:
+            socket.send_fds(self._requests, [b"f"], [pipe.fileno(), other_end.fileno()])
+        if not channel.poll(FORK_SECONDS_MAX):
+            raise TimeoutError(f"the template process did not answer within {FORK_SECONDS_MAX:g} s")
+        if isinstance(answer := channel.recv(), OSError):
+            raise answer
+        channel.send((inheritance.LateState.of_this_process(), target))
+        return ForkedProcess(answer, channel)
+
+    @property
+    def is_alive(self) -> bool:
+        return not wait([self._requests], 0)  # The template never writes to this socket.
+
+    def close(self) -> None:
+        """End the template and the children that remain."""
+        with self._requests:
+            self._requests.shutdown(socket.SHUT_WR)
+            if not wait([self._requests], EXIT_SECONDS):
+                os.kill(self.pid, signal.SIGKILL)
+        with suppress(ChildProcessError):  # As PID 1, this process also collects exit statuses elsewhere.
+            os.waitpid(self.pid, 0)
+
+
+class ForkedProcess:
+    """Has the part of `multiprocessing.Process` that a pool uses. Without the template, the exit code stays unknown."""
+
+    def __init__(self, pid: int, channel: Connection) -> None:
+        self.pid = pid
+        self.exitcode: int | None = None
+        self._channel = channel
+        self._joining = threading.Lock()
+
+    def join(self, timeout: float | None = None) -> None:
+        with self._joining:
+            if not self._channel.closed and self._channel.poll(timeout):
+                with self._channel, suppress(EOFError, OSError):  # The template has died.
+                    self.exitcode = self._channel.recv()
+
+    def kill(self) -> None:
+        if self.exitcode is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+
+
+class _Forker:
+    """The template's side."""
+
+    def __init__(self, requests: socket.socket, worker_pid: int) -> None:
+        detach_private_descriptors()
+        inheritance.disown_resources()
+        self._requests = requests
+        self._channels: dict[int, Connection] = {}  # by the child's ID
+        self._signaled, self._wakeup = os.pipe()
+        os.set_blocking(self._wakeup, False)
+        signal.set_wakeup_fd(self._wakeup)
+        # Signals for the whole service must not end the template. SIGINT remains blocked.
+        numbers = (signal.SIGCHLD, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
+        self._handlers = {number: signal.signal(number, lambda number, frame: None) for number in numbers}
+        self._worker_pid = worker_pid
+        self._handlers[signal.SIGTERM] = signal.signal(signal.SIGTERM, self._pass_to_worker)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    def _pass_to_worker(self, number: int, frame: object) -> None:
+        """A task that signals its parent means to stop its worker."""
+        if os.getppid() == self._worker_pid:
+            os.kill(self._worker_pid, number)
+
+    def run(self) -> None:
+        while True:
+            ready = wait([self._requests, self._signaled])
+            if self._signaled in ready:
+                os.read(self._signaled, 4096)
+                self._report_exits()
+            if self._requests in ready:
+                request, descriptors, _, _ = socket.recv_fds(self._requests, 1, 2)
+                if not request:
+                    break
+                if len(ends := [Connection(one) for one in descriptors]) == 2:  # Fewer arrive at the limit of files.
+                    self._fork(*ends)
+                del ends
+        for pid in self._channels:
+            os.kill(pid, signal.SIGKILL)
+            with suppress(ProcessLookupError, PermissionError):  # It has no group yet.
+                os.killpg(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+
+    def _fork(self, pipe: Connection, channel: Connection) -> None:
+        with pipe, stop_signals_blocked():
+            try:
+                pid = os.fork()
+            except OSError as error:  # The system may be out of memory or processes for now.
+                with channel:
+                    _answer(channel, error)
+                return
+            if pid == 0:
+                _run_and_exit(lambda: self._become_child(pipe, channel))
+        self._channels[pid] = channel
+        _answer(channel, pid)
+
+    def _report_exits(self) -> None:
+        for pid in list(self._channels):
+            has_exited, status = os.waitpid(pid, os.WNOHANG)
+            if has_exited:
+                with self._channels.pop(pid) as channel:
+                    _answer(channel, os.waitstatus_to_exitcode(status))
+
+    def _become_child(self, pipe: Connection, channel: Connection) -> None:
+        signal.set_wakeup_fd(-1)
+        for number, handler in self._handlers.items():
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+        os.close(self._signaled)
+        os.close(self._wakeup)
+        self._requests.close()
+        for sibling in self._channels.values():
+            sibling.close()
+        with channel:
+            state, target = channel.recv()
+        state.apply()
+        run_fork_handlers()
+        target(pipe)
+        inheritance.run_exit_handlers()
+
+
+def _answer(channel: Connection, answer: int | OSError) -> None:
+    with suppress(OSError):  # The worker no longer waits for this child.
+        channel.send(answer)
+
+
+def _run_and_exit(function: Callable[[], None]) -> NoReturn:
+    """A forked process must never return into the code that forked it."""
+    status = 1
+    try:
+        function()
+        status = 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        _flush_output()
+        os._exit(status)
+
+
+def _flush_output() -> None:
+    for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
+        if stream is not None:
+            with suppress(OSError, ValueError):  # It is closed.
+                stream.flush()

@@ -1,0 +1,1 @@
+"""Decides when a worker stops, drains it, and lets its process exit."""

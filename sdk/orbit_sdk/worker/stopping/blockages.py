@@ -1,0 +1,79 @@
+"""Notices handlers, observers and event loops that block, and decides how the worker recovers."""
+
+import math
+from collections.abc import Callable
+
+from orbit_sdk.worker.handling.handlers import RunIn
+from orbit_sdk.worker.receiving.active_attempts import ActiveAttempts
+from orbit_sdk.worker.receiving.intake import OBSERVERS_BLOCKED, Intake
+from orbit_sdk.worker.running import stuck
+from orbit_sdk.worker.running.lasting_loop import lasting_loop
+from orbit_sdk.worker.running.runners import Runners
+from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.session.protocol import WorkerProtocol
+from orbit_sdk.worker.stopping.draining import Shutdown
+
+
+class BlockageMonitor:
+    """Used in the connection's event loop only."""
+
+    def __init__(
+        self,
+        protocol: WorkerProtocol,
+        attempts: ActiveAttempts,
+        runners: Runners,
+        intake: Intake,
+        shutdown: Shutdown,
+        log_event: Callable[..., None],
+    ) -> None:
+        self._protocol = protocol
+        self._attempts = attempts
+        self._runners = runners
+        self._intake = intake
+        self._shutdown = shutdown
+        self._log_event = log_event
+        self._awake_at = elapsed()
+
+    def check(self, now: float) -> None:
+        self._check_observers(now)
+        if self._attempts or self._intake.is_loop_blocked:
+            self._check_coroutine_loop(now)
+        if self._attempts.stuck.watching:
+            self._check_cancelled_handlers(now)
+
+    def report_stall(self) -> None:
+        """Explain a pause of the connection's loop that was long enough to miss a renewal."""
+        before, self._awake_at = self._awake_at, elapsed()
+        seconds = self._awake_at - before
+        if seconds > self._protocol.leases.lease_seconds / 3 and (handlers := self._attempts.running_handlers()):
+            self._log_event("stalled", seconds=round(seconds, 1), handlers=handlers)
+
+    def _check_observers(self, now: float) -> None:
+        self._attempts.report_known_outcomes(now, self._shutdown.drain_ends_at or math.inf)
+        self._intake.update_pause()
+        hanging = self._attempts.lingering.hanging(now)
+        if hanging > self._protocol.profile.concurrency or (hanging and self._intake.is_loop_blocked):
+            self._shutdown.replace_process(OBSERVERS_BLOCKED)
+
+    def _check_coroutine_loop(self, now: float) -> None:
+        """Leave async tasks to other workers while their loop is blocked."""
+        is_blocked = self._runners.coroutines.blocked_seconds(now) > stuck.GRACE_SECONDS / 2
+        self._intake.set_loop_blocked(is_blocked)
+        if is_blocked:
+            for attempt in self._protocol.slots.unreported:
+                self._runners.withdraw(attempt)
+
+    def _check_cancelled_handlers(self, now: float) -> None:
+        """Reuse the slots of handlers that do not stop, and drain when only a restart can help."""
+        stuck_handlers = self._attempts.stuck
+        for attempt in stuck_handlers.newly_stuck(now):
+            self._attempts.abandon(attempt)
+            self._log_event("stuck", handler=attempt.task["handler"], **attempt.task_ids, stuck=len(stuck_handlers))
+            if self._attempts.run_in(attempt) is RunIn.COROUTINE and self._intake.is_loop_blocked:
+                # The loop cannot be replaced, because the program's clients and locks are bound to it.
+                self._shutdown.drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
+        if stuck_handlers and lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
+            self._shutdown.drain_for_restart("a task blocks the event loop of other async Django tasks")
+        # One outage can make every running handler lose its lease. That alone must not stop the worker.
+        if len(stuck_handlers) > self._protocol.profile.concurrency:
+            self._shutdown.replace_process(f"{len(stuck_handlers)} handlers did not stop after their attempts ended")

@@ -1,0 +1,139 @@
+"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process."""
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from orbit_sdk.worker.connecting.link import Link
+from orbit_sdk.worker.handling.handlers import RunIn
+from orbit_sdk.worker.receiving.active_attempts import ActiveAttempts
+from orbit_sdk.worker.running.runners import ProcessPools
+from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.session.protocol import WorkerProtocol
+from orbit_sdk.worker.stopping.reasons import Stopping, StopReason
+from orbit_sdk.worker.stopping.recycling import Recycling
+
+INTERRUPT_SECONDS = 3.0  # for reporting the attempts whose processes were killed at the end of a drain
+REPORT_POLL_SECONDS = 0.02
+OBSERVER_POLL_SECONDS = 0.2
+
+
+class Shutdown:
+    """Carries out what `Stopping` decides. It belongs to the event loop in which it is created."""
+
+    def __init__(
+        self,
+        stopping: Stopping,
+        protocol: WorkerProtocol,
+        link: Link,
+        attempts: ActiveAttempts,
+        pools: ProcessPools,
+        *,
+        drain_timeout: float,
+        recycling: Recycling | None,
+        log_event: Callable[..., None],
+    ) -> None:
+        self._stopping = stopping
+        self._protocol = protocol
+        self._link = link
+        self._attempts = attempts
+        self._pools = pools
+        self._drain_timeout = drain_timeout
+        self._recycling = recycling
+        self._log_event = log_event
+        self._loop = asyncio.get_running_loop()
+        self._interrupted: set[Attempt] = set()
+        self.drain_ends_at: float | None = None
+
+    # -- Draining
+
+    def stop(self) -> None:
+        """Drain and exit. A second call exits immediately."""
+        if StopReason.STOP_REQUESTED in self._stopping.reasons:
+            self.drain_ends_at = elapsed()
+            self._end_drain()
+        if self._stopping.stop(elapsed()):
+            self._begin_drain()
+
+    def drain(self) -> None:
+        """Like the first `stop`, however often it is called."""
+        if self._stopping.drain(elapsed()):
+            self._begin_drain()
+
+    def drain_within(self, seconds: float) -> None:
+        """Like `drain`, but with a timeout that may be shorter."""
+        self.drain()
+        self._limit_drain(seconds)
+
+    async def wait_for_observers(self) -> None:
+        while len(self._attempts.lingering) > self._attempts.lingering.hanging(elapsed()):
+            if elapsed() >= (self.drain_ends_at or math.inf) or StopReason.CRASHED in self._stopping.reasons:
+                return
+            await asyncio.sleep(OBSERVER_POLL_SECONDS)
+
+    def unfinished(self) -> set[Attempt]:
+        return self._interrupted.union(self._protocol.slots.unreported)
+
+    def _begin_drain(self) -> None:
+        seconds = self._drain_timeout
+        unlimited = {"unlimited": True} if seconds == math.inf else {}
+        self._log_event("draining", running=self._protocol.slots.running, drain_timeout=f"{seconds:g}", **unlimited)
+        self._protocol.drain()
+        self._limit_drain(seconds)
+        self._link.exit_if_nothing_to_drain()
+        self._link.wake_writer()
+
+    def _limit_drain(self, seconds: float) -> None:
+        self.drain_ends_at = min(self.drain_ends_at or math.inf, elapsed() + seconds)
+        self._loop.call_later(seconds, self._end_drain)
+
+    def _end_drain(self) -> None:
+        """Unlike a thread, a child can be killed, so Orbit need not wait for its lease."""
+        in_children = [one for one in self._protocol.slots if self._attempts.run_in(one) is RunIn.PROCESS]
+        self._interrupted.update(in_children)
+        for pool in self._pools:
+            pool.interrupt()
+        self._exit_once_reported(elapsed() + INTERRUPT_SECONDS)
+
+    def _exit_once_reported(self, latest: float) -> None:
+        if elapsed() >= latest or self._interrupted.isdisjoint(self._protocol.slots):
+            self._link.exit()
+        else:
+            self._loop.call_later(REPORT_POLL_SECONDS, self._exit_once_reported, latest)
+
+    # -- Replacing the process
+
+    def replace_process(self, reason: str) -> None:
+        if self._recycling is None:
+            self.drain_for_restart(reason)
+        else:
+            self._recycle(reason)
+
+    def drain_for_restart(self, reason: str) -> None:
+        if self._stopping.restart(reason, elapsed()):
+            self._log_event("restart_needed", reason=reason)
+            self._begin_drain()
+
+    def follow_supervisor(self, now: float) -> None:
+        if self._recycling is None:
+            return
+        if self._recycling.stop_requested and not self._stopping.has_deadline:
+            self.stop()
+        self.check_limits()
+        if self._stopping.take_replacement_request(now, has_free_slots=self._protocol.slots.free > 0):
+            self._recycling.request_replacement()
+
+    def check_limits(self) -> None:
+        if self._recycling is not None and not self._protocol.draining:
+            reason = self._recycling.reached_limit(self._protocol.slots.started, self._pools.pids)
+            if reason is not None:
+                self._recycle(reason)
+
+    def _recycle(self, reason: str) -> None:
+        """Drain without a time limit: nobody waits for this process, and no running task may be lost."""
+        if not self._protocol.draining:
+            name, running = self._protocol.profile.worker_name, self._protocol.slots.running
+            self._log_event("recycling", name=name, reason=reason, running=running)
+            self._protocol.drain()
+            self._stopping.recycle(elapsed())

@@ -1,0 +1,78 @@
+"""Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock."""
+
+import enum
+import math
+
+from orbit_sdk.worker.running.stuck import WorkerStuck
+from orbit_sdk.worker.stopping.recycling import HANDOVER_SECONDS
+
+
+class StopReason(enum.Enum):
+    """Several can apply at once. For example, a process that is being recycled can get stuck, and then be stopped."""
+
+    RECYCLING = "recycling"  # The worker drains without a time limit.
+    DRAIN_REQUESTED = "drain_requested"  # It drains until the drain timeout.
+    STOP_REQUESTED = "stop_requested"  # It drains likewise, but exits at a second request.
+    RESTART_NEEDED = "restart_needed"  # It drains likewise, and then raises WorkerStuck.
+    CRASHED = "crashed"  # It exits without draining, and raises the error.
+
+
+_WITH_DEADLINE = frozenset({StopReason.DRAIN_REQUESTED, StopReason.STOP_REQUESTED, StopReason.RESTART_NEEDED})
+
+
+class Stopping:
+    """The reasons that one run has to stop. `stop`, `drain` and `restart` return whether the drain timeout begins."""
+
+    def __init__(self, *, key_holding_seconds: float) -> None:
+        self.reasons: frozenset[StopReason] = frozenset()  # Immutable, because handlers' threads read it.
+        self.error: BaseException | None = None  # What the run raises when it ends.
+        self._key_holding_seconds = key_holding_seconds
+        self._holds_keys_until = math.inf
+        self._handover_at = math.inf  # When a process that is being recycled asks for its replacement.
+
+    @property
+    def has_deadline(self) -> bool:
+        """Whether the drain timeout has begun."""
+        return bool(self.reasons & _WITH_DEADLINE)
+
+    def stop(self, now: float) -> bool:
+        return self._drain_for(StopReason.STOP_REQUESTED, now)
+
+    def drain(self, now: float) -> bool:
+        return self._drain_for(StopReason.DRAIN_REQUESTED, now)
+
+    def restart(self, explanation: str, now: float) -> bool:
+        """A worker that already has a deadline will exit anyway, so it needs no restart."""
+        if self.has_deadline:
+            return False
+        if StopReason.CRASHED not in self.reasons:
+            self.error = WorkerStuck(f"the worker needs a restart: {explanation}")
+        return self._drain_for(StopReason.RESTART_NEEDED, now)
+
+    def recycle(self, now: float) -> None:
+        self.reasons |= {StopReason.RECYCLING}
+        self._handover_at = now + HANDOVER_SECONDS
+
+    def crash(self, error: BaseException) -> None:
+        self.reasons |= {StopReason.CRASHED}
+        self.error = error
+
+    def should_hand_back(self, now: float, *, has_resource_key: bool) -> bool:
+        """Whether a task should leave its next step to another worker."""
+        # A wait releases the resource key, so the task first gets a chance to finish.
+        return self.has_deadline and (not has_resource_key or now >= self._holds_keys_until)
+
+    def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
+        """Whether to ask the supervisor for another process. Recycling asks once, and a restart keeps asking."""
+        # While every slot is busy, a replacement would only exceed the concurrency.
+        is_due = (now >= self._handover_at and has_free_slots) or StopReason.RESTART_NEEDED in self.reasons
+        if is_due:
+            self._handover_at = math.inf
+        return is_due
+
+    def _drain_for(self, reason: StopReason, now: float) -> bool:
+        is_first = not self.has_deadline
+        if is_first:
+            self._holds_keys_until = now + self._key_holding_seconds
+        self.reasons |= {reason}
+        return is_first

@@ -1,0 +1,123 @@
+"""Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial, singledispatch
+from typing import Any, Protocol, TypeAlias, TypedDict
+
+from orbit_sdk.encoding.typed_marks import unwrapped
+from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.models.debounce import Debounce
+from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.worker.workflows.caller import Caller
+from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
+
+TaskDefinition: TypeAlias = Any  # an App task or a Django task
+
+
+class Parent(Caller, Protocol):
+    _result_readers: dict[tuple[str, str], Callable[[Any], Any]]
+
+    def _require_publisher(self) -> ChildPublisher: ...
+
+
+class ChildOptions(TypedDict, total=False):
+    """The options of a child task. Without a `priority` or a `fairness_key`, the child inherits the parent's."""
+
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any] | None
+    queue: str | None
+    version: str
+    payload_version: str
+    priority: int | None
+    delay_ms: int | None
+    expires_in_ms: int | None
+    attempt_timeout_ms: int | None
+    retry: RetryPolicy | None
+    resource_key: str | None
+    fairness_key: str | None
+    debounce: Debounce | None
+    sensitive: bool
+
+
+def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:
+    """Raises TypeError for an argument or option that would have no effect."""
+    if unknown := sorted(options.keys() - ChildOptions.__optional_keys__):
+        known = ", ".join(sorted(ChildOptions.__optional_keys__))
+        raise TypeError(f"a child task has no option {', '.join(unknown)}; its options are {known}")
+    if isinstance(handler, str):
+        if options.get("args") or options.get("kwargs"):
+            raise TypeError(f"args and kwargs are for tasks of an App: pass a payload to the handler {handler!r}")
+        child = SubmitTask(queue=parent.task.queue_id, handler=handler, payload=payload)
+    else:
+        publisher = parent._require_publisher()
+        args = _arguments(getattr(handler, "name", "a child"), payload, options)
+        child = submission_of_child(handler, args, options.get("kwargs") or {}, publisher)
+        publisher.expect(handler)
+        version = options.get("version") or child.handler_version
+        parent._result_readers[child.handler, version] = partial(result_of_child, handler)
+    overrides: dict[str, Any] = {
+        "handler_version" if name == "version" else name: value
+        for name, value in options.items()
+        if name not in ("args", "kwargs") and (value is not None or name == "debounce")
+    }
+    if "delay_ms" in overrides:
+        overrides["available_at"] = None
+    return replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
+
+
+@singledispatch
+def submission_of_child(
+    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
+) -> SubmitTask:
+    """The submission of an App task with its own options. The Django integration registers its tasks here."""
+    if not hasattr(task, "request"):
+        kinds = "a name or a task of an App or of Django"
+        raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
+    submission: SubmitTask = task.request(args, kwargs)
+    if task.priority is not None:
+        publisher.declared_priorities.add((submission.handler, task.priority))
+    return replace(submission, priority=task.priority)  # The parent's priority comes before the App's defaults.
+
+
+@singledispatch
+def result_of_child(task: Any, result: Any) -> Any:
+    """A child's result with the types that its task declares. The Django integration registers its tasks here."""
+    return task._types.result(result) if hasattr(task, "_types") else unwrapped(result)
+
+
+def with_restored_result(parent: Parent, child: SubmitTask, outcome: ChildOutcome) -> ChildOutcome:
+    """The result of a child that is known only by its name stays JSON."""
+    read = parent._result_readers.get((child.handler, child.handler_version), unwrapped)
+    return replace(outcome, result=read(outcome.result))
+
+
+def _arguments(name: str, positional: Any, options: ChildOptions) -> Sequence[Any]:
+    """The positional arguments of a task: given in place of the payload, as in `apply_async`, or as `args`."""
+    if positional is not None and "args" in options:
+        raise TypeError(f"{name}: pass the arguments either after the task or as args=, not both")
+    args = options.get("args", ()) if positional is None else positional
+    if isinstance(args, str | bytes | Mapping) or not isinstance(args, Iterable):
+        raise TypeError(f"{name}: args must be a tuple or a list, not {type(args).__name__}; use kwargs= for keywords")
+    return list(args)
+
+
+def adopt(parent: Parent, children: Iterable[SubmitTask]) -> list[SubmitTask]:
+    """Make each task a child of the running attempt. Orbit wakes a parent only for its own children."""
+    task_id = parent.task.task_id
+    adopted = []
+    for number, child in enumerate(children):
+        if not isinstance(child, SubmitTask):
+            raise TypeError(f"children[{number}] must be a ctx.child(…) or a SubmitTask, not {type(child).__name__}")
+        if child.parent_task_id not in (None, task_id):
+            raise InvalidRequest(f"children[{number}].parent_task_id", "must be omitted or be the id of this task")
+        if child.debounce is not None:
+            reason = "cannot be used in gather(), because a child that is replaced has no result"
+            raise InvalidRequest(f"children[{number}].debounce", reason)
+        if child.unique_key is not None:
+            reason = "cannot be used in gather(), because the task that holds the key may not be a child of this one"
+            raise InvalidRequest(f"children[{number}].unique_key", reason)
+        adopted.append(replace(child, parent_task_id=task_id, parent_fencing_token=parent.fencing_token))
+    return adopted

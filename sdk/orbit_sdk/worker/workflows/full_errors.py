@@ -1,0 +1,34 @@
+"""The errors that `ctx.gather` raises if a queue or the application is too full to accept its children.
+
+The children are sent as a batch, so each error is a `BatchItemError`. It is also the error that `ctx.publish` raises
+for one child, so that the same `except` clause handles both calls.
+"""
+
+from orbit_sdk import errors
+
+_TOO_MANY_REQUESTS = 429
+_STORED_MODULE = "orbit_sdk.worker.handling.full_errors"  # Recorded steps, errors and pickles contain this path.
+
+
+class QueueFull(errors.QueueFull, errors.BatchItemError):
+    __module__ = _STORED_MODULE
+
+
+class ApplicationFull(errors.ApplicationFull, errors.BatchItemError):
+    __module__ = _STORED_MODULE
+
+
+BY_CODE: dict[str, type[errors.ApiError]] = {"QUEUE_FULL": QueueFull, "APPLICATION_FULL": ApplicationFull}
+
+
+def as_api_error(error: errors.ApiError | errors.BatchItemError) -> errors.ApiError:
+    """Convert the error of a batch item. Its code must be in `BY_CODE`."""
+    if isinstance(error, errors.ApiError):
+        return error
+    return BY_CODE[error.code](
+        code=error.code,
+        status=_TOO_MANY_REQUESTS,
+        message=error.message,
+        details=error.details,
+        retry_after_ms=error.retry_after_ms,
+    )

@@ -1,0 +1,184 @@
+"""Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
+from orbit_sdk.encoding.values import marked
+from orbit_sdk.errors import IdempotencyConflict
+from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows.caller import CallingTask
+from orbit_sdk.worker.workflows.fingerprints import Fingerprint, are_identical, positions
+from orbit_sdk.worker.workflows.gather_parts import GatherParts, fits_step_limits, new_part
+from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal
+from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
+from orbit_sdk.worker.workflows.step_codec import GatherRecord
+from orbit_sdk.worker.workflows.waits import Waits
+from orbit_sdk.worker.workflows.work import Call, Work
+
+REPLAY_POLL = timedelta(seconds=30)  # a replay polls the children of its original: their end does not wake it
+CAPACITY_POLL_MAX = timedelta(seconds=60)  # between two tries to submit children to a full queue
+
+
+@dataclass(frozen=True, slots=True)
+class Gather:
+    """One call of `ctx.gather`. `site` identifies the call: its name, or else the code that led to it."""
+
+    name: str
+    children: Sequence[SubmitTask]
+    site: str
+    submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
+    read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]
+    read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]
+    warn: Callable[[str], None]
+    strict: bool = False
+
+
+class Gathers:
+    """The gathers of one attempt."""
+
+    def __init__(
+        self, task: CallingTask, journal: Journal, waits: Waits, now: Callable[[], datetime], numbers: Numbers
+    ) -> None:
+        self._task = task
+        self._task_id = task.task_id
+        self._journal = journal
+        self._waits = waits
+        self._now = now
+        self._numbers = numbers
+        self._counts: Counter[str | None] = Counter()  # by the step that made the call, if any
+
+    def run(self, gather: Gather) -> Work:
+        """The outcomes of the children, in order. Raises Suspended until all have ended."""
+        if gather.name not in self._journal.done:
+            yield from self._submit_children(gather)
+            raise self._waits.suspended(children=True)  # Orbit wakes the task at once if they have already ended.
+        recorded = self._journal.read(gather.name, GatherRecord.decode)
+        order = yield from self._match(gather, recorded.task_ids, recorded.fingerprint)
+        outcomes = yield from self._outcomes(gather, recorded.task_ids, is_replay=recorded.parent_id != self._task_id)
+        return [outcomes[position] for position in order]
+
+    def next_name(self, step: str | None) -> str:
+        """Number a gather. Those inside a step are counted separately, because later attempts skip them."""
+        unscoped = self._journal.done.get(step_codec.gather_name(self._counts[None] + 1))
+        if step_codec.is_gather_without_fingerprint(unscoped):
+            step = None  # Records without a fingerprint were numbered across steps.
+        self._counts[step] += 1
+        return step_codec.gather_name(self._counts[step], step)
+
+    def _submit_children(self, gather: Gather) -> Work:
+        """Submit the children and record the gather. If a queue fills up, wait for capacity instead."""
+        fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
+        parts = GatherParts(gather.name, self._journal.done)
+        if not parts.have_order(fingerprint.ordered):
+            raise _children_changed(gather.name)
+        if unchecked := parts.unchecked:
+            yield from _require_same_children(gather, unchecked)
+        task_ids = parts.task_ids
+        missing = [position for position in range(len(gather.children)) if position not in task_ids]
+        try:
+            submitted = yield Call(gather.submit, (missing,), blocks=True)
+        except IdempotencyConflict as conflict:  # An attempt was lost between submitting and recording.
+            raise _children_changed(gather.name) from conflict
+        except BacklogFull as full:
+            accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
+            yield from self._wait_for_capacity(gather, parts, fingerprint.ordered, accepted)
+            raise full.refusal from None
+        task_ids.update(zip(missing, submitted, strict=True))
+        children = [task_ids[position] for position in sorted(task_ids)]
+        parent_id = parts.first_parent_id or self._task_id
+        yield from self._journal.record(gather.name, GatherRecord(parent_id, str(fingerprint), children).encode())
+
+    def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
+        """Record the children that this attempt added, and suspend the task. Returns only if the task must not wait."""
+        if accepted:
+            part = new_part(self._task_id, order, accepted)
+            if fits_step_limits(part, self._journal.done, len(gather.children)):
+                yield from self._journal.record(parts.next_step_name, part)
+                raise self._waits.suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
+        # Parents that waited before their first child could fill the queue themselves, and wait for each other.
+        elif parts.has_part_of(self._task_id):
+            # Other tasks fill the queue, and their end does not wake this one.
+            pause = min(timedelta(seconds=self._task.attempt), CAPACITY_POLL_MAX)
+            raise self._waits.suspended(until=self._now() + pause) from None
+
+    def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
+        """For each child, its position among the recorded ones. Raises Fail if the children differ."""
+        if len(task_ids) != len(gather.children):
+            raise _children_changed(gather.name)
+        same_order = range(len(task_ids))
+        if fingerprint:
+            before = Fingerprint.parse(fingerprint)
+            now = Fingerprint.of(gather.children, gather.site, before.since)
+            if now.ordered == before.ordered:
+                return same_order
+            if now.unordered != before.unordered:
+                if now.masked != before.masked:
+                    raise _children_changed(gather.name)
+                yield from self._accept_loose_match(gather)
+                return same_order
+        # The order has changed or the record has no fingerprint, so the submitted tasks themselves are compared.
+        submitted = yield Call(gather.read_tasks, (task_ids,), blocks=True)
+        if submitted is None and not fingerprint:
+            return same_order  # They have been pruned, and only their number is left to compare.
+        if submitted is None or (order := positions(gather.children, submitted)) is None:
+            raise _children_changed(gather.name)
+        if not are_identical(gather.children, submitted):
+            yield from self._accept_loose_match(gather)
+        return order
+
+    def _accept_loose_match(self, gather: Gather) -> Work:
+        """Report children that differ from the submitted ones in UUIDs or timestamps. A strict gather raises Fail."""
+        if gather.strict:
+            raise _children_changed(gather.name)
+        gather.warn(
+            f"The children of {gather.name!r} have other UUIDs or timestamps than those of an earlier attempt, and get "
+            "the earlier children's results. Compute these values in a step, and pass strict=True to gather()."
+        )
+        yield from self._journal.record_if_it_fits(step_codec.loose_match_name(gather.name), None)
+
+    def _outcomes(self, gather: Gather, task_ids: Sequence[str], *, is_replay: bool) -> Work:
+        outcomes_step = step_codec.outcomes_name(gather.name)
+        if outcomes_step in self._journal.done:
+            known = [step_codec.decode_outcome(outcome) for outcome in self._journal.done[outcomes_step]]
+            if not is_replay or all(outcome.succeeded for outcome in known):
+                return known
+        # A replay reads unsuccessful children again: they may have been replayed too.
+        found = yield Call(gather.read_outcomes, (task_ids,), blocks=True)
+        if found is None:
+            if is_replay:
+                raise self._waits.suspended(until=self._now() + REPLAY_POLL)
+            raise self._waits.suspended(children=True)
+        outcomes = [step_codec.encode_outcome(outcome) for outcome in found]
+        yield from self._journal.record_if_it_fits(
+            outcomes_step, outcomes
+        )  # Otherwise, later attempts read them again.
+        # Numbers get the types with which a later attempt reads them from the record.
+        return [
+            step_codec.decode_outcome(decode(encode_text(marked(outcome)), numbers=self._numbers))
+            for outcome in outcomes
+        ]
+
+
+def _require_same_children(gather: Gather, task_ids: Mapping[int, str]) -> Work:
+    """Raises Fail unless each of these tasks does the work of the child at its position."""
+    submitted = yield Call(gather.read_tasks, (list(task_ids.values()),), blocks=True)
+    if submitted is None:
+        raise Fail(
+            STEP_CHANGED, f"the children of {gather.name!r} have been deleted: replay the task without its steps"
+        )
+    for position, task in zip(task_ids, submitted, strict=True):
+        if position >= len(gather.children) or not are_identical([gather.children[position]], [task]):
+            raise _children_changed(gather.name)
+
+
+def _children_changed(name: str) -> Fail:
+    advice = "give a new or changed gather its own name=, and compute values that vary in a ctx.step"
+    return Fail(STEP_CHANGED, f"an earlier attempt submitted different children for {name!r}: {advice}")

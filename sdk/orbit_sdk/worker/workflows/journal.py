@@ -1,0 +1,86 @@
+"""Reads and writes the records of a task's steps, waits and gathers."""
+
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
+from orbit_sdk.encoding.values import marked
+from orbit_sdk.limits import STEP_RESULTS_BYTES_MAX
+from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows.work import Work
+
+T = TypeVar("T")
+
+STEP_CHANGED = "STEP_CHANGED"
+_LIMIT = "STEP_LIMIT"
+_RESULT_LEVEL = 4  # `step` is {"items": [{"result": …}]}
+
+# Reports (name, event, JSON text): the result for DONE, and the declaration of a reconcile function for BEGUN.
+# The future resolves on commit, or raises the attempt's error.
+ReportStep = Callable[[str, str, str | None], Future[None]]
+
+
+class Journal:
+    """The records that one attempt knows. `done` has their values by name."""
+
+    def __init__(self, recorded: Sequence[Mapping[str, Any]], report: ReportStep, numbers: Numbers) -> None:
+        self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
+        self._report = report
+        self._numbers = numbers
+
+    def record(self, name: str, result: Any) -> Work:
+        """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
+        text = _encoded(name, result)
+        yield self._report(name, "DONE", text)
+        self.done[name] = decode(text, numbers=self._numbers)
+        return self.done[name]
+
+    def record_if_it_fits(self, name: str, result: object) -> Work:
+        if name not in self.done:
+            try:
+                yield from self.record(name, result)
+            except Fail as refusal:
+                if refusal.code != _LIMIT:
+                    raise
+
+    def record_result(self, name: str, result: Any) -> Work:
+        """`record`, for the return value of a step's function."""
+        if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
+            yield from self.record(step_codec.result_marker_name(name), None)
+        return (yield from self.record(name, result))
+
+    def send(self, name: str, value: object) -> Future[None]:
+        """Write a record that only later attempts read, and return its commit."""
+        return self._report(name, "DONE", _encoded(name, value))
+
+    def result_of(self, name: str) -> Any:
+        """The recorded result of a step. Raises Fail if the name belonged to a wait before."""
+        if step_codec.is_wait_record(self.done[name]) and not self._is_marked_as_result(name):
+            raise kind_changed(name)
+        return self.done[name]
+
+    def read(self, name: str, decode_record: Callable[[object], T]) -> T:
+        """The record of a wait or a gather. Raises Fail if the name belonged to another kind of step before."""
+        if self._is_marked_as_result(name):
+            raise kind_changed(name)
+        try:
+            return decode_record(self.done[name])
+        except step_codec.WrongFormat as error:
+            raise kind_changed(name) from error
+
+    def _is_marked_as_result(self, name: str) -> bool:
+        return step_codec.result_marker_name(name) in self.done
+
+
+def kind_changed(name: str) -> Fail:
+    message = f"an earlier attempt recorded {name!r} as a different kind of step: rename the changed step"
+    return Fail(STEP_CHANGED, message)
+
+
+def _encoded(name: str, result: object) -> str:
+    text = encode_text(marked(result), level=_RESULT_LEVEL)
+    if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
+        raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
+    return text

@@ -1,0 +1,205 @@
+"""Submits the child tasks of a running handler, and reads their outcomes."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, TypeVar
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues
+from orbit_sdk.client.repeating import RetryBackoff
+from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.values import unmarked
+from orbit_sdk.errors import (
+    ApiError,
+    BatchItemError,
+    IdempotencyConflict,
+    InvalidRequest,
+    NotFound,
+    OrbitError,
+    OutcomeUnknown,
+)
+from orbit_sdk.limits import BATCH_ITEMS_MAX
+from orbit_sdk.models.batches import BatchItem, BatchItemResult
+from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
+from orbit_sdk.states import Policy
+from orbit_sdk.worker.workflows import full_errors
+
+T = TypeVar("T")
+
+RETRY_SECONDS = 30.0  # how long a request with an unknown outcome is retried; idempotency keys make that safe
+
+
+@dataclass(frozen=True)
+class ChildOutcome:
+    """How a child ended. `error` is `{"code", "message", …}` if it did not succeed."""
+
+    task_id: str
+    state: str
+    result: Any = None
+    error: Any = None
+
+    @property
+    def succeeded(self) -> bool:
+        return self.state == "SUCCEEDED"
+
+
+class BacklogFull(Exception):
+    """A queue or the application has reached `max_unfinished`. `accepted` has the ids of the other items, by index."""
+
+    def __init__(self, refusal: OrbitError, accepted: dict[int, str]) -> None:
+        super().__init__(str(refusal))
+        self.refusal = refusal
+        self.accepted = accepted
+
+
+class ChildPublisher:
+    """The worker's HTTP client for child tasks, created on first use unless one is given."""
+
+    def __init__(self, credentials: Credentials, *, client: OrbitClient | None = None) -> None:
+        self._credentials = credentials
+        self._client = client
+        self._creates_queues = False
+        self.declared_priorities: set[tuple[str, int | None]] = set()  # of App tasks that became children, by name
+        self._lock = threading.Lock()
+
+    @property
+    def client(self) -> OrbitClient:
+        with self._lock:
+            if self._client is None:
+                self._client = OrbitClient.from_credentials(self._credentials)
+                if self._creates_queues:
+                    make_missing_queues(self._client)
+            return self._client
+
+    @property
+    def policy(self) -> Policy | None:
+        """The namespace's policy, if the credentials name it."""
+        return self._credentials.policy
+
+    def create_missing_queues(self) -> None:
+        """From now on, create the queue of a child if it does not exist and the credential allows it."""
+        with self._lock:
+            if self._client is not None and not self._creates_queues:
+                make_missing_queues(self._client)
+            self._creates_queues = True
+
+    def expect(self, task: Any) -> None:
+        """Called with each App task or Django task that becomes a child. A publisher that runs children needs it."""
+
+    def publish(self, key: str, task: SubmitTask) -> Accepted:
+        try:
+            return self._publish(key, task)
+        except IdempotencyConflict:
+            if (task.handler, task.priority) not in self.declared_priorities:
+                raise
+            # An earlier attempt may have run under a release before 1.6.0, which left out an App task's priority.
+            return self._publish(key, replace(task, priority=None))
+
+    def _publish(self, key: str, task: SubmitTask) -> Accepted:
+        try:
+            return _until_known(lambda: self.client.submit_task(key, task))
+        except IdempotencyConflict:
+            # An earlier attempt may have run under release 5c42f5a, which did not mark the Decimals of a payload.
+            plain = replace(task, payload=unmarked(task.payload))
+            return _until_known(lambda: self.client.submit_task(key, plain))
+
+    def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
+        """Submit any number of tasks and return their ids, in order. Raises BacklogFull, or any other rejection."""
+        task_ids: dict[int, str] = {}
+        try:
+            for first in range(0, len(items), BATCH_ITEMS_MAX):
+                for index, task_id in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
+                    task_ids[first + index] = task_id
+        except (ApiError, BatchItemError) as error:
+            if error.code in full_errors.BY_CODE:
+                raise BacklogFull(full_errors.as_api_error(error), task_ids) from error
+            raise
+        return list(task_ids.values())
+
+    def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[tuple[int, str]]:
+        """Yields the index and the id of each accepted item, and then raises the first refusal."""
+        results = _until_known(partial(self._submit_together, items))
+        if results is None:
+            yield from enumerate(self.publish(one.key, one.task).task_id for one in items)
+            return
+        yield from ((index, one.receipt.task_id) for index, one in enumerate(results) if one.receipt is not None)
+        for result in results:
+            if result.error is not None:
+                raise result.error
+
+    def _submit_together(self, items: Sequence[BatchItem]) -> Sequence[BatchItemResult] | None:
+        """Returns None if the items must be submitted one at a time."""
+        try:
+            results = self.client.submit_tasks(items).items
+        except InvalidRequest:  # too large for one batch, or one of them is invalid
+            return None
+        if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
+            return None
+        # An item with an unknown outcome may have been accepted, so it matters even after a capacity error.
+        first_error = next((one for one in results if one.error and one.error.code not in full_errors.BY_CODE), None)
+        if first_error is not None and first_error.to_repeat:
+            raise OutcomeUnknown(str(first_error.error))
+        return results
+
+    def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
+        """These tasks with their payloads; None if one has been pruned."""
+        try:
+            return _until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
+        except NotFound:
+            return None
+
+    def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
+        """The outcomes of these children of one parent, or of their replays; None if one has not ended."""
+        return _until_known(partial(self._read_outcomes, task_ids))
+
+    def _read_outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
+        known = self._siblings(task_ids)
+        found = []
+        for task_id in task_ids:
+            task = known.get(task_id) or self.client.get_task(task_id)
+            while task.replayed_as is not None:
+                task = known.get(task.replayed_as) or self.client.get_task(task.replayed_as)
+            if not task.ended:
+                return None
+            error = None if task.error is None else {"code": task.error.code, "message": task.error.message}
+            found.append(ChildOutcome(task.task_id, str(task.state), task.raw.get("result"), error))
+        return found
+
+    def _siblings(self, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
+        """Read the first task, then page through the children of its parent until the others have been seen."""
+        first = self.client.get_task(task_ids[0])
+        found: dict[str, TaskSummary] = {first.task_id: first}
+        missing = set(task_ids[1:])
+        if missing and first.parent_task_id is not None:
+            for task in self.client.list_tasks(parent_task_id=first.parent_task_id, results=True, page_size=200):
+                found[task.task_id] = task
+                missing.discard(task.task_id)
+                if not missing:
+                    break
+        return found
+
+    def use(self, credentials: Credentials) -> None:
+        """Switch to a rotated token."""
+        with self._lock:
+            client, self._client, self._credentials = self._client, None, credentials
+        if client is not None:
+            client.close()
+
+    def close(self) -> None:
+        self.use(self._credentials)
+
+
+def _until_known(request: Callable[[], T]) -> T:
+    """Retry a request while its outcome is unknown, so that a node's restart does not fail the parent."""
+    backoff: RetryBackoff | None = None
+    while True:
+        try:
+            return request()
+        except OrbitError as error:
+            # The period starts at the first failure, because a request that times out could use up all of it.
+            backoff = backoff or RetryBackoff(RETRY_SECONDS)
+            time.sleep(backoff.delay_after(error))

@@ -1,0 +1,171 @@
+"""The names and formats under which waits, gathers and caught exceptions are stored as steps.
+
+Workers of different releases share tasks during a deploy, and those of release 5c42f5a reject a record with an
+additional member. So the kind of a wait is stored as the UTC offset of its deadline, and the fingerprint of a gather
+follows the id in `parent`. Records written by that release have the offset Z and no fingerprint.
+
+The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_records.py`.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from enum import Enum, auto
+from typing import Any, Final, Self, TypeGuard
+
+from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.limits import SIGNAL_PREFIX
+from orbit_sdk.shared.gathers import packed, unpacked
+from orbit_sdk.worker.workflows.exception_records import ExceptionRecord
+from orbit_sdk.worker.workflows.fingerprints import digest
+from orbit_sdk.worker.workflows.publishing import ChildOutcome
+
+
+class WaitKind(Enum):
+    SLEEP = auto()
+    SIGNAL = auto()
+
+
+_OFFSETS: Final = {WaitKind.SLEEP: "-00:00", WaitKind.SIGNAL: "-00:01"}
+_KINDS: Final = {offset: kind for kind, offset in _OFFSETS.items()}
+_DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
+_PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")
+
+
+class WrongFormat(ValueError):
+    """A stored value is not the kind of record that the caller expects."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deadline:
+    """The end of a sleep, or the timeout of a wait for a signal."""
+
+    kind: WaitKind | None  # None if the record does not say
+    until: datetime
+    text: str  # as stored
+
+    @classmethod
+    def of(cls, kind: WaitKind, until: datetime) -> Self:
+        offset = _OFFSETS[kind]
+        local = until.astimezone(datetime.strptime(offset, "%z").tzinfo)
+        return cls(kind, until, f"{local:%Y-%m-%dT%H:%M:%S.%f}{offset}")
+
+    def encode(self) -> dict[str, str]:
+        return {"until": self.text}
+
+    @classmethod
+    def decode(cls, value: object) -> Self:
+        if not _has_members(value, "until"):
+            raise WrongFormat("the record is not a deadline")
+        text = str(value["until"])
+        try:
+            until = parse_instant(text)
+        except ValueError as error:
+            raise WrongFormat(f"the deadline {error}") from error
+        match = _DEADLINE.fullmatch(text)
+        return cls(_KINDS.get(match["offset"]) if match else None, until, text)
+
+
+@dataclass(frozen=True, slots=True)
+class GatherRecord:
+    """A gather whose children have all been submitted."""
+
+    parent_id: str
+    fingerprint: str  # the text of a `Fingerprint`, or empty if the record has none
+    task_ids: Sequence[str]
+
+    def encode(self) -> dict[str, str]:
+        parent = f"{self.parent_id} {self.fingerprint}" if self.fingerprint else self.parent_id
+        return {"parent": parent, "children": packed(self.task_ids)}
+
+    @classmethod
+    def decode(cls, value: object) -> Self:
+        if not _has_members(value, "parent", "children"):
+            raise WrongFormat("the record is not a gather")
+        parent_id, _, fingerprint = value["parent"].partition(" ")
+        return cls(parent_id, fingerprint, unpacked(value["children"]))
+
+
+def encode_outcome(outcome: ChildOutcome) -> dict[str, Any]:
+    return asdict(outcome)
+
+
+def decode_outcome(value: Mapping[str, Any]) -> ChildOutcome:
+    return ChildOutcome(**value)
+
+
+def encode_exception(step: str, exception: ExceptionRecord) -> dict[str, Any]:
+    return {"step": step, "exception": exception}
+
+
+def decode_exception(value: Mapping[str, Any]) -> ExceptionRecord:
+    exception: ExceptionRecord = value["exception"]
+    return exception
+
+
+def is_wait_record(value: object) -> bool:
+    """Whether the value has the form in which a sleep, a wait for a signal or a gather is recorded."""
+    if _has_members(value, "until"):
+        return _DEADLINE.fullmatch(str(value["until"])) is not None
+    return _is_gather(value)
+
+
+def is_gather_without_fingerprint(value: object) -> bool:
+    return _is_gather(value) and " " not in value["parent"]
+
+
+def needs_result_marker(result: object) -> bool:
+    """Whether a later attempt could take this result of a step for the record of a wait."""
+    return _has_members(result, "until") or _is_gather(result)
+
+
+# -- Names of records
+
+
+def result_marker_name(step: str) -> str:
+    """This record says that the step returned a value that only looks like a wait's record."""
+    return f"result of step {digest([step])}"
+
+
+def signal_name(signal: str) -> str:
+    return SIGNAL_PREFIX + signal
+
+
+def timeout_name(signal: str) -> str:
+    return f"{signal}:over"
+
+
+def gather_name(number: int, step: str | None = None) -> str:
+    """The default name of a gather. `step` is the step whose function calls it."""
+    return f"gather {number}" + ("" if step is None else f" in step {digest([step])}")
+
+
+def outcomes_name(gather: str) -> str:
+    return f"{gather}:ended"
+
+
+def loose_match_name(gather: str) -> str:
+    """This record says that a later attempt passed other UUIDs or timestamps to the gather."""
+    return f"loose match of gather {digest([gather])}"
+
+
+def exception_name(step: str, number: int) -> str:
+    """Exceptions are numbered, because a loop can make one step raise many times."""
+    return f"exception {number} of step {digest([step])}"
+
+
+def release_name(exception: str) -> str:
+    """This record says that the exception ended an attempt after all, so its step can run again."""
+    return f"{exception}:released"
+
+
+# -- Members of records
+
+
+def _is_gather(value: object) -> TypeGuard[dict[str, Any]]:
+    return _has_members(value, "parent", "children") and _PARENT.fullmatch(str(value["parent"])) is not None
+
+
+def _has_members(value: object, *members: str) -> TypeGuard[dict[str, Any]]:
+    return isinstance(value, dict) and value.keys() == set(members)

@@ -1,0 +1,123 @@
+"""Defines the options of a step, which come from `ctx.using` or from the keyword arguments of `ctx.step`."""
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from inspect import Parameter
+from typing import Any, ParamSpec, get_args
+
+from orbit_sdk.encoding.signatures import signature_of
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.workflows.step_reconciling import declaration, is_reconcile_function
+
+P = ParamSpec("P")
+StepFunction = Callable[..., object]
+
+
+class StepRunner:
+    """Runs steps with the options that were given to `ctx.using`."""
+
+    def __init__(self, run: Callable[..., object]) -> None:
+        self._run = run
+
+    def step(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """See `Context.step`. The function receives every argument, even one that has the name of an option."""
+        return self._run(name, function, *args, **kwargs)
+
+
+@dataclass(frozen=True, slots=True)
+class StepOptions:
+    """See `Context.using`. The values are checked when a step uses them, so that an error can name the step."""
+
+    once: bool
+    refused: object
+    atomic: object
+    reconcile: object
+    reconcile_after: object
+
+    def declaration(self, name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
+        """What Orbit stores in order to ask about the step, if it has a reconcile function. Raises ConfigError."""
+        if self.reconcile is None:
+            if self.reconcile_after is not None:
+                raise ConfigError(f"step {name!r}: reconcile_after needs reconcile")
+            return None
+        if not self.once:
+            raise ConfigError(f"step {name!r}: reconcile needs once=True")
+        return declaration(name, self.reconcile, self.reconcile_after, args, kwargs)
+
+
+def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
+    """`except` would notice a wrong value only after the step has begun."""
+    if refused is None:
+        return ()
+    refused = get_args(refused) or refused  # a union such as `KeyError | ValueError`
+    if isinstance(refused, tuple | list | set | frozenset):
+        return tuple(one for member in refused for one in exception_classes(member))
+    if not (isinstance(refused, type) and issubclass(refused, BaseException)):
+        raise TypeError(f"refused must contain only exception classes, not {refused!r}")
+    return (refused,)
+
+
+def take_options(
+    name: str,
+    function: StepFunction,
+    kwargs: dict[str, object],
+    warn: Callable[[str], None],
+    *,
+    once: bool,
+    refused: object,
+) -> StepOptions:
+    """Return the step's options, and leave in `kwargs` what its function receives.
+
+    A keyword that the function cannot receive is an option. One that its `**kwargs` would receive is an option if it
+    can mean one. Whenever a keyword that might ask for protection only reaches the function, the task's log says so.
+    """
+    atomic = _take_atomic(function, kwargs, once=once)
+    reconcile, reconcile_after = _take_reconcile(function, kwargs)
+    for keyword, option in (("atomic", atomic), ("reconcile", reconcile)):
+        value = kwargs.get(keyword)
+        if not option and (value is True or isinstance(value, str) or callable(value)):
+            warn(
+                f"The step {name!r} runs without the option {keyword}, because its function receives that keyword. "
+                f"Write using({keyword}=...).step(...) for the option, or using().step(...) for an argument."
+            )
+    return StepOptions(once, refused, atomic, reconcile, reconcile_after)
+
+
+def _take_atomic(function: StepFunction, kwargs: dict[str, object], *, once: bool) -> object:
+    if "atomic" not in kwargs:
+        return False
+    parameter = _parameter_for(function, "atomic")
+    if parameter is None:
+        return kwargs.pop("atomic")
+    # The function may depend on the keyword, so it receives it in an atomic step too.
+    is_option = parameter.kind is Parameter.VAR_KEYWORD and not once and _selects_database(kwargs["atomic"])
+    return kwargs["atomic"] if is_option else False
+
+
+def _selects_database(value: object) -> bool:
+    if "django.conf" not in sys.modules or not (settings := sys.modules["django.conf"].settings).configured:
+        return False
+    return value is True or (isinstance(value, str) and value in settings.DATABASES)
+
+
+def _take_reconcile(function: StepFunction, kwargs: dict[str, object]) -> list[object]:
+    """The values of `reconcile` and `reconcile_after`."""
+    is_option = is_reconcile_function(kwargs.get("reconcile"))
+    return [
+        kwargs.pop(option) if option in kwargs and (is_option or _parameter_for(function, option) is None) else None
+        for option in ("reconcile", "reconcile_after")
+    ]
+
+
+def _parameter_for(function: StepFunction, keyword: str) -> Parameter | None:
+    """The parameter that would receive this keyword argument."""
+    try:
+        parameters = signature_of(function).parameters.values()
+    except (TypeError, ValueError):  # Some built-in functions, such as `dict`, have no signature.
+        return Parameter("kwargs", Parameter.VAR_KEYWORD)
+    for one in parameters:
+        is_named = one.name == keyword and one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)
+        if is_named or one.kind is one.VAR_KEYWORD:
+            return one
+    return None

@@ -1,0 +1,80 @@
+"""Records the reconcile function of a once step with the step's arguments, so that any worker can call it.
+
+Running the task again up to the step would repeat the code before it, and could compute other arguments.
+"""
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pkgutil import resolve_name
+from typing import Any, TypeGuard
+
+from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
+from orbit_sdk.encoding.signatures import signature_of
+from orbit_sdk.encoding.values import annotations_of, marked, restored
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import KIB
+from orbit_sdk.worker.workflows.reconciling import Done, NotDone, accepts, checked_after_ms
+
+_CALL_BYTES_MAX = 64 * KIB
+_CALL_LEVEL = 5  # `step` is {"items": [{"reconcile": {"call": …}}]}
+RULE = "a function at the top level of a module that imports Done or NotDone"
+
+
+def declaration(
+    step: str, function: object, after: object, args: Sequence[object], kwargs: Mapping[str, object]
+) -> str:
+    """The member `reconcile` of the step's BEGUN report, as JSON text. Raises ConfigError."""
+    if not is_reconcile_function(function) or (path := _path_of(function)) is None:
+        raise ConfigError(f"step {step!r}: reconcile must be {RULE}, so that another worker can call it")
+    if not accepts(function, args, kwargs):
+        raise ConfigError(f"step {step!r}: reconcile must accept the step's arguments")
+    try:
+        call = encode_text(marked({"function": path, "args": args, "kwargs": kwargs}), level=_CALL_LEVEL)
+    except InvalidJson as error:
+        raise ConfigError(f"step {step!r}: with reconcile, the arguments must be JSON values: {error}") from None
+    if len(call.encode()) > _CALL_BYTES_MAX:
+        raise ConfigError(f"step {step!r}: with reconcile, the arguments must fit into {_CALL_BYTES_MAX} bytes of JSON")
+    return f'{{"after_ms":{checked_after_ms(after)},"call":{call}}}'
+
+
+def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
+    """The reconcile function that a step recorded, bound to the step's arguments. Raises ConfigError."""
+    path = call["function"]
+    function = _find(path)
+    if not is_reconcile_function(function):
+        raise ConfigError(f"on this worker, {path} is not {RULE}")
+    bound, annotations = signature_of(function).bind(*call["args"], **call["kwargs"]), annotations_of(function)
+    bound.arguments.update({name: restored(value, annotations[name]) for name, value in bound.arguments.items()})
+    return partial(function, *bound.args, **bound.kwargs)
+
+
+def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
+    """Whether the function was written to answer. A stored name must not make a worker call a library's function."""
+    while isinstance(value, partial):
+        value = value.func
+    function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
+    if not inspect.isfunction(function) or function.__module__.partition(".")[0] == "orbit_sdk":
+        return False
+    imports_an_answer = any(one is Done or one is NotDone for one in list(function.__globals__.values()))
+    return imports_an_answer or not {"Done", "NotDone"}.isdisjoint(function.__code__.co_names)
+
+
+def _path_of(function: Callable[..., object]) -> str | None:
+    """None if no name leads to the function, as with a lambda, a nested function or the method of an instance."""
+    # A spawned process has the main program under both names.
+    module = "__main__" if function.__module__ == "__mp_main__" else function.__module__
+    path = f"{module}:{getattr(function, '__qualname__', '')}"
+    return path if _find(path) == function else None
+
+
+def _find(path: str) -> object:
+    """None if there is no such name. Imports only from packages that the program already uses, and runs no script."""
+    package, *modules = path.partition(":")[0].split(".")
+    if package not in sys.modules or "__main__" in modules:
+        return None
+    try:
+        return resolve_name(path)
+    except (AttributeError, ValueError):
+        return None

@@ -1,0 +1,351 @@
+"""Records the steps of a running task, so that no later attempt repeats them.
+
+Each operation is written once, as a generator that yields what it waits for: a report to Orbit (a future) or a function
+call. `perform` waits for either in a thread, `aperform` in a coroutine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import ContextVar
+from datetime import datetime
+from typing import Any, TypeVar
+
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX
+from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fail, Suspended, Unknown
+from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows.branches import current_task
+from orbit_sdk.worker.workflows.caller import CallingTask
+from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
+from orbit_sdk.worker.workflows.gathering import Gather, Gathers
+from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, ReportStep
+from orbit_sdk.worker.workflows.waits import Waits
+from orbit_sdk.worker.workflows.work import Call, Work
+
+T = TypeVar("T")
+
+
+def _exception_changed(name: str, error: Exception) -> Fail:
+    problem = f"the task raised {type(error).__name__} instead of handling the recorded exception of step {name!r}"
+    return Fail(STEP_CHANGED, f"{problem}: keep that exception's class, and read only its JSON attributes")
+
+
+_inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)  # set during a once step
+_current_step: ContextVar[tuple[Steps, str] | None] = ContextVar("orbit_current_step", default=None)
+
+
+class Steps:
+    """The steps of one attempt. `recorded` are those of earlier attempts, as the message `started` lists them.
+
+    Once `should_hand_back` returns true, the attempt ends before its next step, and another worker continues the task.
+    """
+
+    def __init__(
+        self,
+        task: CallingTask,
+        recorded: Sequence[Mapping[str, Any]],
+        report: ReportStep,
+        *,
+        in_coroutine: bool,
+        now: Callable[[], datetime],
+        numbers: Numbers = Numbers.EXACT,
+        should_hand_back: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._journal = Journal(recorded, report, numbers)
+        self._waits = Waits(task, self._journal, now)
+        self._gathers = Gathers(task, self._journal, self._waits, now, numbers)
+        self.done = self._journal.done
+        self._report = report
+        self.in_coroutine = in_coroutine
+        self._numbers = numbers
+        self.wait = self._waits.pending  # what the task waits for, once the attempt is suspended
+        self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
+        self._named: set[str] = set()
+        self.atomic_names: set[str] = set()  # the steps that run in a transaction
+        self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
+        self._caught = CaughtExceptions(self.done, self._journal.send)
+        self._should_hand_back = should_hand_back
+        self._hand_back: Suspended | None = None  # what ends the attempt, once it is being handed back
+        self._handler_task: asyncio.Task[object] | None = None  # set while a coroutine handler runs
+        self._handler_thread: int | None = None
+        self._running: dict[str, str | None] = {}  # for each running step, the step that called it
+        self._lock = threading.Lock()
+
+    def enter_handler(self) -> None:
+        """Note that the handler runs in this thread. Any other thread is one of its branches."""
+        self._handler_thread = threading.get_ident()
+
+    async def await_handler(self, handler: Awaitable[T]) -> T:
+        """Await a coroutine handler, which is canceled if one of its branches hands the task back."""
+        self._handler_task = current_task()
+        try:
+            return await handler
+        except (asyncio.CancelledError, BaseExceptionGroup):
+            self.raise_if_handed_back()
+            raise
+        finally:
+            self._handler_task = None
+
+    def _pause(self, seconds: float) -> Any:
+        return asyncio.sleep(seconds) if self.in_coroutine else time.sleep(seconds)
+
+    @property
+    def current(self) -> str | None:
+        """The name of the step whose function is the caller, if any."""
+        steps, name = _current_step.get() or (None, None)
+        return name if steps is self else None
+
+    @property
+    def errors(self) -> list[BaseException]:
+        """The exceptions that this object keeps, although the task may have caught them."""
+        return [one for one in (*self._caught.errors, self.open_step_error, self._hand_back) if one is not None]
+
+    def next_gather_name(self) -> str:
+        return self._gathers.next_name(self.current)
+
+    def use(self, name: str) -> None:
+        """Claim a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
+        self.raise_if_handed_back()
+        if self.current in self.atomic_names:
+            advice = "move it before or after that step"
+            raise ConfigError(f"{name!r} cannot be used inside a step with atomic=True: {advice}")
+        if checked_name(name, "a step's name").startswith(SIGNAL_PREFIX):
+            raise ConfigError(f"a step's name must not begin with {SIGNAL_PREFIX!r}")
+        if name in self._named:
+            raise DuplicateStep(name)
+        self._named.add(name)
+
+    def move_on(self, step: str | None = None, *, is_sleep: bool = False) -> Work:
+        """Record the exceptions that the task has caught, before a step, a wait or a child can depend on them."""
+        self.raise_if_handed_back()
+        yield from self._caught.task_continues(step, is_sleep=is_sleep)
+
+    def fail(self, error: BaseException) -> Work:
+        """Prepare the retry of an attempt that `error` ends, and return the exception to report."""
+        if not isinstance(error, Exception) or isinstance(error, Cancelled):
+            return error
+        if (name := self._caught.diverged_step) is not None:
+            return _exception_changed(name, error)
+        try:
+            yield from self._caught.release(error)
+        except (Fail, Cancelled) as refusal:  # a step limit, or a lost lease
+            return refusal
+        return error
+
+    def _use_outside_once_step(self, name: str) -> None:
+        """`use`, for operations that are not allowed inside a once step."""
+        self.use(name)
+        if _inside_once.get() is self:
+            raise ConfigError(
+                f"{name!r} cannot be used inside a step with once=True: move it before or after that step"
+            )
+
+    def step(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        *,
+        once: bool,
+        refused: tuple[type[BaseException], ...],
+        reconcile: str | None = None,
+    ) -> Work:
+        """See `Context.step`."""
+        call = Call(function, args, kwargs)
+        (self._use_outside_once_step if once else self.use)(name)
+        yield from self.move_on(name)
+        outer_step = self.current
+        if (caught := self._caught.recorded(name, outer_step=outer_step, in_branch=self._is_in_branch)) is not None:
+            self._named.remove(name)
+            caught.add_note(f"Step {name!r} raised this in an earlier attempt, and did not run again.")
+            raise caught
+        if name in self.done:
+            result = self._journal.result_of(name)
+        else:
+            try:
+                result = yield from (
+                    self._once(name, call, refused, reconcile) if once else self._repeatable(name, call)
+                )
+            except (Cancelled, ChildFailed):  # One is about this attempt only, and the other has a record of its own.
+                raise
+            except Exception as error:
+                if (inner_step := self._caught.diverged_step) is not None:
+                    raise _exception_changed(inner_step, error) from error
+                yield from self._caught.release(error, outer_step=name)
+                self._caught.step_ended(name, error, outer_step=outer_step)
+                self._named.remove(name)  # A loop may try it again.
+                raise
+        self._caught.step_ended(name, None, outer_step=outer_step)
+        return result
+
+    def _repeatable(self, name: str, call: Call) -> Work:
+        with self._begin(name):
+            result = yield from self._call(name, call)
+            try:
+                return (yield from self._journal.record_result(name, result))
+            except InvalidJson as error:
+                raise Fail("INVALID_RESULT", f"the result of step {name!r} cannot be recorded: {error}") from error
+
+    @contextmanager
+    def _begin(self, name: str) -> Iterator[None]:
+        """Count a step as running until it is recorded. Raises Suspended if it is left to another worker."""
+        with self._lock:
+            if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
+                self._hand_back = self._waits.suspended(until=self._waits.woken_at)  # a wait that is already over
+                if self._handler_task is not None and self._is_in_branch():
+                    # With `return_exceptions`, the handler would take the branch's exception for the step's outcome.
+                    self._handler_task.cancel()
+            self.raise_if_handed_back()
+            self._running[name] = self.current
+        try:
+            yield
+        finally:
+            del self._running[name]
+
+    def _can_hand_back(self) -> bool:
+        """Whether ending the attempt here interrupts no step and undoes none."""
+        if self.open_step_error is not None or _inside_once.get() is self:
+            return False
+        others, enclosing = self._running.copy(), self.current
+        while enclosing is not None:
+            enclosing = others.pop(enclosing, None)
+        reaches_handler = self.in_coroutine or not self._is_in_branch()
+        return reaches_handler and not others and not _is_in_transaction()
+
+    def _is_in_branch(self) -> bool:
+        if self.in_coroutine:
+            return current_task() is not self._handler_task
+        return threading.get_ident() != self._handler_thread
+
+    def raise_if_handed_back(self) -> None:
+        """Keeps `finally` blocks, and code that has caught the hand-back, from doing anything that Orbit records."""
+        if self._hand_back is not None:
+            raise self._hand_back
+
+    def _call(self, name: str, call: Call) -> Work:
+        reset_token = _current_step.set((self, name))
+        try:
+            return (yield call)
+        finally:
+            _current_step.reset(reset_token)
+
+    def _once(self, name: str, call: Call, refused: tuple[type[BaseException], ...], reconcile: str | None) -> Work:
+        """Once steps run one at a time, also from several threads: Orbit can ask an operator about only one."""
+        if not callable(call.function):  # Once the step is open, any error makes the task UNKNOWN.
+            raise TypeError(
+                f"step {name!r} needs a function, not {type(call.function).__name__}: do not call it yourself"
+            )
+        finished: Future[None] = Future()
+        with self._lock:
+            before, self._once_finished = self._once_finished, finished
+        try:
+            if before is not None:
+                yield before
+            with self._begin(name):
+                return (yield from self._open_and_call(name, call, refused, reconcile))
+        except Unknown as unknown:
+            self.open_step_error = self.open_step_error or unknown
+            raise
+        finally:
+            finished.set_result(None)
+
+    def _open_and_call(
+        self, name: str, call: Call, refused: tuple[type[BaseException], ...], reconcile: str | None
+    ) -> Work:
+        try:
+            yield self._report(name, "BEGUN", reconcile)
+        except asyncio.CancelledError:
+            yield self._report(name, "UNDONE", None)  # asked to stop before the work began
+            raise
+        reset_token = _inside_once.set(self)
+        try:
+            result = yield from self._call(name, call)
+        except refused:
+            yield self._report(name, "UNDONE", None)
+            raise
+        except Unknown:
+            raise
+        except BaseException as error:
+            raise Unknown(f"step {name!r} raised {type(error).__name__}: {error}", step=name) from error
+        finally:
+            _inside_once.reset(reset_token)
+        try:
+            return (yield from self._journal.record_result(name, result))
+        except (InvalidJson, Fail) as error:
+            raise Unknown(f"the result of step {name!r} cannot be recorded: {error}", step=name) from error
+
+    def sleep(self, name: str, seconds: float) -> Work:
+        """See `Context.sleep`."""
+        self._use_outside_once_step(name)
+        yield from self.move_on(is_sleep=True)
+        yield from self._waits.sleep(name, seconds, self._pause)
+
+    def wait_for(self, name: str, seconds: float | None, default: Any) -> Work:
+        """The payload of the signal. See `Context.wait_for`."""
+        checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
+        self._use_outside_once_step(name)
+        self.use(step_codec.timeout_name(name))
+        yield from self.move_on()
+        return (yield from self._waits.wait_for(name, seconds, default))
+
+    def gather(self, gather: Gather) -> Work:
+        """The outcomes of the children, in order. See `Context.gather`."""
+        self._use_outside_once_step(gather.name)
+        self.use(step_codec.outcomes_name(gather.name))
+        yield from self.move_on()
+        return (yield from self._gathers.run(gather))
+
+    def suspended_until(self, until: datetime) -> Suspended:
+        """The exception that ends the attempt, for a step that cannot run yet."""
+        return self._waits.suspended(until=until)
+
+    def record(self, name: str, result: Any) -> Work:
+        """See `Journal.record`."""
+        return self._journal.record(name, result)
+
+
+def _is_in_transaction() -> bool:
+    """Whether an exception would roll back a Django transaction, with the queries of steps that are recorded."""
+    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+        return False
+    return any(one.in_atomic_block for one in sys.modules["django.db"].connections.all(initialized_only=True))
+
+
+def perform(action: Future[Any] | Call) -> Any:
+    return action.result() if isinstance(action, Future) else action.function(*action.args, **action.kwargs)
+
+
+async def aperform(action: Future[Any] | Call) -> Any:
+    if isinstance(action, Future):
+        return await _acknowledged(action)
+    if action.blocks:
+        # Let the other branches start. On Python 3.14, awaiting a thread that has already finished does not yield.
+        await asyncio.sleep(0)
+        return await asyncio.to_thread(action.function, *action.args)
+    result = action.function(*action.args, **action.kwargs)
+    return await result if inspect.isawaitable(result) else result
+
+
+async def _acknowledged(future: Future[Any]) -> Any:
+    """Wait for a report's acknowledgement even if the handler is cancelled, so that it knows what was recorded."""
+    acknowledgement = asyncio.wrap_future(future)
+    cancelled: asyncio.CancelledError | None = None
+    while not acknowledgement.done():
+        try:
+            await asyncio.wait([acknowledgement])
+        except asyncio.CancelledError as error:
+            cancelled = error
+    if cancelled is not None and acknowledgement.exception() is None:
+        raise cancelled
+    return acknowledgement.result()

@@ -6,10 +6,10 @@ Each entry imports only those below it.
     worker.py     `Worker`, the public class
     runtime.py    joins the parts below in one event loop; start reading here
     stopping/     decides when to stop, drains, and exits
-    receiving/    asks for tasks, starts their attempts, and collects what they report
+    receiving/    pauses the intake, starts handlers, and collects their outcomes
     connecting/   opens the WebSocket, and keeps it open
     running/      runs handlers in threads, coroutines and child processes
-    session/      the protocol, as a state machine without I/O
+    session/      the protocol, as a state machine without I/O: asks for tasks, and sends their results
     handling/     registers handlers, and defines their `ctx`
     workflows/    steps, waits, child tasks and reconciling
     databases/    keeps the connections of a Django project usable

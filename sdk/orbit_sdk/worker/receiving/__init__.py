@@ -1,1 +1,1 @@
-"""Asks for tasks, starts their attempts, and collects what their handlers report."""
+"""Pauses the intake, starts handlers, and collects their outcomes."""

@@ -1,6 +1,6 @@
 """Implements the worker's side of `orbit.worker.v1` as a state machine without I/O or a clock.
 
-The runtime passes in connection events (`connected`, `receive`, `disconnected`) and handler events (`report`,
+The worker passes in connection events (`connected`, `receive`, `disconnected`) and handler events (`report`,
 `progress`, `step`), then calls `frames` to get the messages to send. The protocol calls the runtime through `Host`.
 
 The state has these parts: `Connection` (one connection), `Slots` (the attempts), `Offers` (how offers get slots),

@@ -20,7 +20,7 @@ NO_KEYS = EntryKeys()
 
 
 def keys_of(task: SubmitTask) -> EntryKeys:
-    """The keys of a submission that `outbox.encode_request` accepts."""
+    """The keys of a submission that `entries.encode_request` accepts."""
     key_hash = 0 if task.fairness_key is None else _hash(task.fairness_key, KEY_BITS)
     fairness_hash = FIRST_WITH_QUEUE + (_hash(task.queue, QUEUE_BITS) << KEY_BITS) + key_hash
     burst = None if task.debounce is None else _digest(task.queue, task.handler, task.debounce.key)[:32]

@@ -87,12 +87,15 @@ SDK_TESTS = (
     "tests/sdk/real/test_atomic_tasks.py::test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues",
     "tests/sdk/test_lazy_annotations.py",
 )
+# The pool depends on when Django uses the driver's connection.
+POOL_TEST = "tests/tasks_app/databases/test_connection_pool.py::test_the_orm_sizes_its_batches_between_loans"
+INSTALLATION_TESTS = ("tests/test_readme.py", "tests/tools/installed_wheels.py", POOL_TEST)
 FROM_WHEELS = [
     Part(f"wheels: {title}", engine, selection, paths=paths, has_wheels=True)
     for title, engine, selection, paths in (
         # The command that creates the example week is not packaged.
         ("browser", POSTGRESQL, "browser", ("tests/browser", "--ignore=tests/browser/test_example_week.py")),
-        ("README and SDK", SQLITE, "", ("tests/test_readme.py", "tests/tools/installed_wheels.py", *SDK_TESTS)),
+        ("README and SDK", SQLITE, "", (*INSTALLATION_TESTS, *SDK_TESTS)),
         ("README", MYSQL, HERE, ("tests/test_readme.py",)),
         ("workflow", POSTGRESQL, "smoke", WORKFLOW_TESTS),
     )
@@ -103,8 +106,9 @@ PINNED_IN_CI = [WITHOUT_AUDIT if part is IN_A_BROWSER else part for part in CURR
 REST_OF_CI = [*(part.narrowed("extended and not slow_repeat") for part in PINNED_IN_CI), *FROM_WHEELS, ON_DJANGO_6_0]
 
 # The tests that depend most on Django's ORM, schema editor and database backends.
-DATABASE_TESTS = tuple(
-    f"tests/tasks_app/{path}" for path in ("models", "wire/test_json_fields.py", "databases/test_transactions.py")
+DATABASE_TESTS = (
+    *(f"tests/tasks_app/{path}" for path in ("models", "wire/test_json_fields.py", "databases/test_transactions.py")),
+    POOL_TEST,
 )
 PAGE_TESTS = (
     "tests/admin/test_pages.py::TestEveryPage::test_every_list_and_every_row_opens",

@@ -9,6 +9,7 @@ from typing import Any
 
 from django.db import OperationalError
 from django.db.backends.sqlite3 import base as sqlite_base
+from django.db.backends.sqlite3 import features as sqlite_features
 
 from tasks_app.databases.backend import Backend
 from tasks_app.databases.pooled_wrapper import PooledWrapper
@@ -21,7 +22,18 @@ from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 _writer = threading.RLock()
 
 
+class DatabaseFeatures(sqlite_features.DatabaseFeatures):
+    connection: "DatabaseWrapper"
+
+    @property
+    def max_query_params(self) -> int | None:  # type: ignore[override]
+        """Django 6 asks the driver's connection, which a pooled wrapper has only during a loan."""
+        with self.connection.borrowed():
+            return super().max_query_params
+
+
 class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
+    features_class = DatabaseFeatures
     dialect = SQLiteDialect()
     sends_batches = False
     session_attributes = ("_lock_wait", "transaction_mode")

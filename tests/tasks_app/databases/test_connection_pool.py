@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from django.contrib.auth.models import Group
 from django.db import DatabaseError, Error, OperationalError, connection, connections, transaction
 
 from tasks_app.databases.pool import LISTENER_KEY, OVERLAPS_MAX, PoolTimeout, borrow_for, pooling, using_reserve
@@ -82,6 +83,16 @@ def test_many_threads_get_their_own_results_from_few_connections(pool):
 
     with ThreadPoolExecutor(20) as threads:
         assert len(set(threads.map(work, range(100)))) <= SIZE
+
+
+def test_the_orm_sizes_its_batches_between_loans(pool):
+    application = Application.objects.get()
+    application.name = "renamed"
+
+    assert Application.objects.bulk_update([application], ["name"]) == 1
+    assert Application.objects.in_bulk([application.pk])[application.pk].name == "renamed"
+    Group.objects.bulk_create([Group(name="first"), Group(name="second")])
+    assert Group.objects.filter(name__in=["first", "second"]).delete() == (2, {"auth.Group": 2})
 
 
 def test_a_cursor_with_unread_rows_holds_no_connection(pool):

@@ -71,7 +71,7 @@ def sdk_python() -> Path:
     """Return a Python of the version SDK_PYTHON that runs the SDK's tests. Raises EnvironmentUnavailable."""
     groups = [ROOT / "requirements" / f"{group}.txt" for group in TEST_GROUPS]
     python = environment(FOLDER / f"sdk-{SDK_PYTHON}", groups, base_python(SDK_PYTHON))
-    (_site_packages(python) / "sdk.pth").write_text(f"{SDK}\n")
+    _run(python, *_INSTALL, "--no-build-isolation", "-e", SDK)  # `celery worker` needs its entry point.
     return python
 
 

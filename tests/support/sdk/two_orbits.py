@@ -32,6 +32,7 @@ from tests.tasks_app import factories as f
 
 QUEUE = "main"
 PLAIN, RECONCILING = "plain", "reconciling"  # Only the second handler has a reconcile function.
+RECONCILE_AFTER_SECONDS = 2
 
 
 @dataclass
@@ -117,7 +118,7 @@ class OnServer(_Orbit):
 
     def _declared(self) -> dict[int, Declaration]:
         refs = f.order(self._tenant, handlers=[RECONCILING], supports_steps=True).claimant.handler_refs
-        return dict.fromkeys(refs, Declaration(reconcile_after_ms=2000))
+        return dict.fromkeys(refs, Declaration(reconcile_after_ms=RECONCILE_AFTER_SECONDS * 1000))
 
 
 class InMemory(_Orbit):
@@ -158,7 +159,8 @@ class InMemory(_Orbit):
             return {"DONE": Done(1), "NOT_DONE": NotDone(), "UNDECIDED": None}[finding]
 
         worker = Worker(credentials=self.client.credentials, queues=[QUEUE])
-        worker.handler(RECONCILING, reconcile=reconcile, reconcile_after=2)(lambda context, payload: None)
+        register = worker.handler(RECONCILING, reconcile=reconcile, reconcile_after=RECONCILE_AFTER_SECONDS)
+        register(lambda context, payload: None)
         self.client._inquiries.ask(worker.handlers, set())
 
     def events(self, task_id: str) -> list[tuple[str, str]]:

@@ -17,7 +17,7 @@ from tasks_app.databases.transactions import reading
 from tasks_app.domain.tasks.sweeps.selection import BatchSelector
 from tasks_app.domain.tasks.workflows.waits import IDLE_RESTARTS_FREE
 from tasks_app.instants import from_datetime
-from tests.support.sdk.two_orbits import PLAIN, QUEUE, RECONCILING, Clock, InMemory, OnServer
+from tests.support.sdk.two_orbits import PLAIN, QUEUE, RECONCILE_AFTER_SECONDS, RECONCILING, Clock, InMemory, OnServer
 from tests.tasks_app import factories as f
 
 SEEDS = range(150 if os.environ.get("ORBIT_TEST_LONG") else 6)
@@ -61,12 +61,43 @@ def test_only_an_operators_retry_overrides_a_reason_to_stop(clock: Clock, stop: 
         if stop == "cancel":
             both.do("cancel_task", task, both.tasks[task]["revision"])
         both.do("lose", task)
-    both.advance(60 if stop == "deadline" else 2)
+    both.advance(60 if stop == "deadline" else RECONCILE_AFTER_SECONDS)
 
     both.do("reconcile_task", Number(0), both.tasks[0]["revision"], "RETRY", "checked")
     both.do("inquire", "NOT_DONE")
 
     assert [task["state"] for task in both.tasks] == ["READY", end]
+
+
+@pytest.mark.each_engine
+def test_an_inquiry_does_not_restart_the_child_of_a_canceled_task(clock: Clock) -> None:
+    both, parent, child = Both(clock, "AGED"), Number(0), Number(1)
+    both.do("submit_task", "parent", SubmitTask(QUEUE, PLAIN, {}))
+    both.do("start")
+    both.do("submit_task", "child", SubmitTask(QUEUE, RECONCILING, {}, parent_task_id=parent, parent_fencing_token="1"))
+    both.do("start")
+    both.do("lose", child)
+    both.do("cancel_task", parent, both.tasks[parent]["revision"], children=True)
+    both.advance(RECONCILE_AFTER_SECONDS)
+
+    both.do("inquire", "NOT_DONE")
+
+    assert both.tasks[child]["state"] == "UNKNOWN"
+
+
+@pytest.mark.each_engine
+@pytest.mark.parametrize(("beyond_a_day", "state"), [(0, "SUCCEEDED"), (RECONCILE_AFTER_SECONDS, "UNKNOWN")])
+def test_inquiries_end_a_day_after_reconcile_after(clock: Clock, beyond_a_day: int, state: str) -> None:
+    both = Both(clock, "AGED")
+    both.do("submit_task", "key", SubmitTask(QUEUE, RECONCILING, {}))
+    both.do("start")
+    both.do("lose", Number(0))
+    both.advance(DAY_MS // 1000 + beyond_a_day)
+    both.do("inquire", "UNDECIDED")
+
+    both.do("inquire", "DONE")
+
+    assert both.tasks[0]["state"] == state
 
 
 class Number(int):

@@ -113,6 +113,18 @@ def test_joined_calls_commit_once_and_a_later_call_commits_again(orbit, kind):
     assert (writes(), CompletionRecord.objects.count()) == (2, 2)
 
 
+@pytest.mark.parametrize(("seconds", "state"), [(0, "FAILED"), (60, "EXPIRED")])
+def test_a_lost_last_attempt_that_committed_nothing_fails_unless_its_deadline_has_passed(orbit, seconds, state):
+    result = task(atomic=True, retry=1, expires_in=60)(write).enqueue()
+    orbit.run_pending(limit=0)  # This only sends the outbox.
+    orbit.become_unknown(result.id)
+    orbit.advance(seconds)
+
+    orbit.run_pending()
+
+    assert (orbit.get_task(result.id).state, writes()) == (state, 0)
+
+
 def test_a_middleware_that_raises_after_the_function_rolls_it_back():
     @contextmanager
     def failing():

@@ -1,6 +1,7 @@
 """A node and the programs around it, which start on a release and are then upgraded to the current code."""
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -11,9 +12,11 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
+from orbit_project.config.database_urls import parse_database_url
 from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, latest, schema_digest, unpack, version_of
 from tests.support import engine
 from tests.support.databases import Copy, once_in_this_run, private_database
+from tests.support.ports import free_port
 from tests.support.server import ServerProcess, manage, orbit_environ
 
 SECONDS_MAX = 240.0
@@ -94,6 +97,27 @@ class Programs:
     def _environ(self) -> dict[str, str]:
         folders = [self.checkout / "sdk", HERE / "programs", *([self.checkout] if self.includes_server else [])]
         return {**self.environ, "PYTHONPATH": os.pathsep.join(map(str, folders))}
+
+
+def database_setting(url: str) -> str:
+    """A Django project's entry in DATABASES, as JSON."""
+    place = parse_database_url(url)
+    login = {"HOST": place.host, "PORT": place.port, "USER": place.user, "PASSWORD": place.password}
+    defaults: dict[str, dict[str, object]] = {"sqlite": {"timeout": 30}, "mysql": {"charset": "utf8mb4"}}
+    options = {**defaults.get(place.engine, {}), **place.option}
+    engine = "sqlite3" if place.engine == "sqlite" else place.engine
+    return json.dumps({"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login})
+
+
+def project_with_server(name: str, checkout: Path, database_url: str, folder: Path) -> Programs:
+    programs = Programs(checkout, folder, url="", credentials=folder / "unused")
+    programs.includes_server = True
+    programs.environ |= {
+        "DJANGO_SETTINGS_MODULE": f"{name}.settings",
+        "BANK_DATABASE": database_setting(database_url),
+        "BANK_BIND": f"127.0.0.1:{free_port()}",
+    }
+    return programs
 
 
 class Deployment:

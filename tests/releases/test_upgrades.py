@@ -8,20 +8,20 @@ from pathlib import Path
 
 import pytest
 
-from orbit_project.config.database_urls import parse_database_url
 from tests.releases.archive import ROOT, version_of
 from tests.releases.deployment import (
     LATEST,
     RELEASED_SERVERS,
     Programs,
     checkout_of,
+    database_setting,
     deployed,
     features,
+    project_with_server,
     releases_since,
 )
 from tests.support.databases import private_database
 from tests.support.deadlines import end_current_leases
-from tests.support.ports import free_port
 from tests.support.sdk.node_project import nodes_of
 from tests.support.server import manage
 
@@ -38,27 +38,6 @@ ORBIT = ("-m", "django", "orbit", "--concurrency", "2")
 def project_database() -> Iterator[str]:
     with private_database("shop") as url:
         yield url
-
-
-def database_setting(url: str) -> str:
-    """A Django project's entry in DATABASES, as JSON."""
-    place = parse_database_url(url)
-    login = {"HOST": place.host, "PORT": place.port, "USER": place.user, "PASSWORD": place.password}
-    defaults: dict[str, dict[str, object]] = {"sqlite": {"timeout": 30}, "mysql": {"charset": "utf8mb4"}}
-    options = {**defaults.get(place.engine, {}), **place.option}
-    engine = "sqlite3" if place.engine == "sqlite" else place.engine
-    return json.dumps({"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login})
-
-
-def project_with_server(name: str, checkout: Path, database_url: str, folder: Path) -> Programs:
-    programs = Programs(checkout, folder, url="", credentials=folder / "unused")
-    programs.includes_server = True
-    programs.environ |= {
-        "DJANGO_SETTINGS_MODULE": f"{name}.settings",
-        "BANK_DATABASE": database_setting(database_url),
-        "BANK_BIND": f"127.0.0.1:{free_port()}",
-    }
-    return programs
 
 
 def assert_periods_are_kept(release: str, report: str) -> None:

@@ -16,8 +16,8 @@ endif
 help:
 	@echo "make demo         install Orbit, run example tasks and stop, in about a minute"
 	@echo "make run          run a node with the admin site until Ctrl-C"
-	@echo "make test         test each feature's main case, and the main workflow on every database (ARGS='-k name' is passed to pytest; DJANGO=6.1 selects Django)"
-	@echo "make test-all     run the full suite, with old releases and every Django (ARGS=--rest runs what CI runs after make test)"
+	@echo "make test         test each feature's main case, and the main workflow on every database (ARGS='-k name' is passed to pytest; ARGS=--ci runs what CI runs; DJANGO=6.1 selects Django)"
+	@echo "make test-all     run the full suite, with old releases and every Django"
 	@echo "make test-fast    run the unit tests and the main workflow on SQLite, in about 30 seconds"
 	@echo "make test-django  test Django projects and the server on Django 5.2, 6.0 and 6.1 (needs Python 3.12)"
 	@echo "make torture      inject crashes, freezes and network faults under load, then audit (ARGS='--minutes 10 --seed 1')"

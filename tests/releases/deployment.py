@@ -27,23 +27,21 @@ not_on_postgresql = pytest.mark.skipif(
 LATEST = latest()
 
 
-def _case(release: str, *marks: pytest.MarkDecorator, is_in_ci: bool = False) -> object:
-    return pytest.param(release, marks=marks if is_in_ci or release == LATEST else (*marks, pytest.mark.old_release))
+def _case(release: str, *marks: pytest.MarkDecorator) -> object:
+    return pytest.param(release, marks=marks if release == LATEST else (*marks, pytest.mark.old_release))
 
 
 def releases_since(version: str) -> list[str]:
     return [release for release in RELEASES if Version(version_of(release)) >= Version(version)]
 
 
+def cases_since(version: str) -> list[object]:
+    return [_case(release) for release in releases_since(version)]
+
+
 EACH_RELEASE = [_case(release) for release in RELEASES]
-# CI opens the data of every release on SQLite, which all of them support.
 RELEASED_SERVERS = [
-    _case(
-        release,
-        *([not_on_postgresql] if release in WITHOUT_POSTGRESQL else []),
-        is_in_ci=engine.chosen_engine() == engine.SQLITE,
-    )
-    for release in RELEASES
+    _case(release, not_on_postgresql) if release in WITHOUT_POSTGRESQL else _case(release) for release in RELEASES
 ]
 
 

@@ -13,6 +13,7 @@ from tests.releases.deployment import (
     LATEST,
     RELEASED_SERVERS,
     Programs,
+    cases_since,
     checkout_of,
     database_setting,
     deployed,
@@ -113,7 +114,7 @@ def test_work_stored_by_a_release_is_finished_after_an_upgrade(
         assert_periods_are_kept(release, manage(deployment.database_url, "orbit_prune", "--dry-run").stdout)
 
 
-@pytest.mark.parametrize("release", releases_since("1.5.0"))
+@pytest.mark.parametrize("release", cases_since("1.5.0"))
 @pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
 def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
     release: str, project_database: str, tmp_path: Path
@@ -128,7 +129,7 @@ def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("release", releases_since("1.6.0"))
+@pytest.mark.parametrize("release", cases_since("1.6.0"))
 @pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
 def test_a_project_with_celery_finishes_its_work_after_an_upgrade(
     release: str, project_database: str, tmp_path: Path

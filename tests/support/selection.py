@@ -23,16 +23,18 @@ ABOVE_THE_DOMAIN = tuple(
         *("tasks_app/api/", "tasks_app/management/"),
     )
 )
-# The slow tests above the domain that CI runs on each of their engines.
-REPEATED_IN_CI = (
-    # One workflow, with a server and a worker.
+# The slow tests that CI runs on each of their engines.
+SLOW_IN_CI_ON_EACH_ENGINE = (
     "tests/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
-    # Stored data: upgrades, migrations, copies and restores.
-    "tests/releases/",
-    *(f"tests/orbit_project/test_{name}.py" for name in ("migrate", "migration_rendering", "database_copies")),
-    "tests/sdk/contrib/django/test_restore.py",
-    # It skips itself unless the project uses SQLite.
-    "tests/sdk/contrib/celery/test_surroundings.py::test_async_code_that_is_locked_out_by_its_test_case_gets_advice",
+    "tests/releases/test_upgrades.py",
+)
+# The slow tests that CI runs on their main engine.
+SLOW_IN_CI = (
+    *(f"tests/faults/test_{name}.py" for name in ("crash_points", "crashing_task", "killed_worker", "step_crashes")),
+    "tests/sdk/real/test_atomic_tasks.py",
+    *("tests/releases/", "tests/guides/"),
+    *(f"tests/lifecycle_app/test_{name}.py" for name in ("crashes", "lifecycle_over_sockets")),
+    *(f"tests/sdk/contrib/celery/test_{name}.py" for name in ("crashes", "oracle")),
 )
 # The markers of every test. It is set only if pytest was given no paths.
 WHOLE_SUITE = pytest.StashKey[dict[str, set[str]]]()
@@ -48,8 +50,8 @@ def mark(items: list[pytest.Item], engine: str) -> None:
             item.add_marker("other_engine")
         elif not is_quick(item.nodeid, markers, engine):
             item.add_marker("extended")
-            if is_slow_repeat(item.nodeid, markers, engine):
-                item.add_marker("slow_repeat")
+            if not is_in_ci(item.nodeid, markers, engine):
+                item.add_marker("beyond_ci")
     if items and items[0].config.args_source is pytest.Config.ArgsSource.TESTPATHS:
         items[0].config.stash[WHOLE_SUITE] = tests
 
@@ -72,14 +74,20 @@ def is_quick(test: str, markers: Set[str], engine: str) -> bool:
         return False
     if "main_job" in markers and "slow" not in markers and _is_of_domain(test, markers):
         return True
-    return "smoke" in markers and engine == (POSTGRESQL if POSTGRESQL in engines_of(test, markers) else SQLITE)
+    return "smoke" in markers and engine != MYSQL and engine == _main_engine(test, markers)
 
 
-def is_slow_repeat(test: str, markers: Set[str], engine: str) -> bool:
-    """Whether CI leaves a test out on this engine, because it starts slow processes and also runs on PostgreSQL."""
-    is_repeat = engine != POSTGRESQL and POSTGRESQL in engines_of(test, markers)
-    is_kept = _is_of_domain(test, markers) or test.startswith(REPEATED_IN_CI)
-    return is_repeat and "slow" in markers and not is_kept
+def is_in_ci(test: str, markers: Set[str], engine: str) -> bool:
+    """Whether CI runs a test on this engine, which is one of the test's engines."""
+    if is_quick(test, markers, engine):
+        return True
+    if markers & {"serial", "old_release", "browser"}:
+        return False
+    if "main_job" in markers or test.startswith(SLOW_IN_CI_ON_EACH_ENGINE):
+        return True
+    if engine == _main_engine(test, markers):
+        return "slow" not in markers or test.startswith(SLOW_IN_CI)
+    return engine == MYSQL and "slow" not in markers and _is_of_domain(test, markers)
 
 
 def areas_without_quick_test(tests: Mapping[str, Set[str]]) -> list[str]:
@@ -91,6 +99,10 @@ def areas_without_quick_test(tests: Mapping[str, Set[str]]) -> list[str]:
         if any(is_quick(test, markers, engine) for engine in engines_of(test, markers))
     }
     return sorted(set(areas.values()) - covered)
+
+
+def _main_engine(test: str, markers: Set[str]) -> str:
+    return next(engine for engine in (POSTGRESQL, MYSQL, SQLITE) if engine in engines_of(test, markers))
 
 
 def _is_of_domain(test: str, markers: Set[str]) -> bool:

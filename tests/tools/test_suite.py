@@ -6,11 +6,20 @@ import sys
 import pytest
 
 from tests.support.project_environments import django_versions
-from tests.support.selection import REPEATED_IN_CI, WHOLE_SUITE, areas_without_quick_test, engines_of, is_slow_repeat
-from tools.suite import parts
+from tests.support.selection import (
+    SLOW_IN_CI,
+    SLOW_IN_CI_ON_EACH_ENGINE,
+    WHOLE_SUITE,
+    areas_without_quick_test,
+    engines_of,
+    is_in_ci,
+)
+from tools.steps import ROOT
+from tools.suite import parts, reruns, runner
 from tools.suite.__main__ import argument_parser, choose
 from tools.suite.runner import can_start
 from tools.suite.summary import Result, summarize
+from tools.suite.wheels import Installation
 
 MATRIX = [part for group in parts.DJANGO_MATRIX.values() for part in group]
 SAMPLE = """
@@ -50,31 +59,35 @@ def test_fault_runs_wait_for_the_other_parts():
     assert can_start(first, [])
 
 
-def test_ci_runs_the_main_workflow_on_each_django():
-    chosen = choose(*argument_parser().parse_known_args(["--all", "--rest"]))
+def test_the_full_suite_runs_the_main_workflow_on_each_django():
+    chosen = choose(*argument_parser().parse_known_args(["--all"]))
 
-    *pinned, _newest = django_versions()  # The wheels are installed with the newest.
-    assert {part.django or "5.2" for part in chosen} == set(pinned)
+    assert {part.django or "5.2" for part in chosen} == set(django_versions())
     assert any(part.has_wheels and part.paths == parts.WORKFLOW_TESTS for part in chosen)
 
 
 @pytest.mark.parametrize(
     ("folder", "markers", "engines"),
     [
-        ("faults", "processes each_engine slow", "postgresql"),
-        ("sdk", "database server_only slow", "postgresql"),
-        ("faults", "processes each_engine", "mysql postgresql sqlite"),
-        ("releases", "processes each_engine slow", "mysql postgresql sqlite"),
-        ("tasks_app/domain", "database slow", "mysql postgresql sqlite"),
-        ("faults", "processes mariadb_only slow", "mysql"),
-        ("faults", "processes sqlite_only slow", "sqlite"),
-        ("sdk", "slow", "sqlite"),
+        ("faults", "processes each_engine slow", ""),
+        ("faults", "processes each_engine slow smoke", "postgresql"),
+        ("faults", "processes each_engine", "postgresql"),
+        ("faults", "processes main_job", "mysql postgresql sqlite"),
+        ("releases", "processes each_engine slow", "postgresql"),
+        ("releases", "processes slow old_release", ""),
+        ("tasks_app/domain", "database", "mysql postgresql"),
+        ("tasks_app/domain", "database slow", ""),
+        ("faults", "processes mariadb_only", "mysql"),
+        ("faults", "processes sqlite_only", "sqlite"),
+        ("browser", "browser", ""),
+        ("browser", "browser slow smoke", "postgresql"),
+        ("sdk", "", "sqlite"),
     ],
 )
-def test_ci_leaves_out_only_repeats_of_slow_process_tests(folder, markers, engines):
+def test_ci_runs_a_test_on_these_engines(folder, markers, engines):
     test = f"tests/{folder}/test_a.py::test_b", set(markers.split())
 
-    assert sorted(engine for engine in engines_of(*test) if not is_slow_repeat(*test, engine)) == engines.split()
+    assert sorted(engine for engine in engines_of(*test) if is_in_ci(*test, engine)) == engines.split()
 
 
 def test_the_tests_that_ci_repeats_by_name_exist(pytestconfig):
@@ -82,7 +95,8 @@ def test_the_tests_that_ci_repeats_by_name_exist(pytestconfig):
         pytest.skip("needs the whole suite to be collected")
     tests = pytestconfig.stash[WHOLE_SUITE]
 
-    assert [name for name in REPEATED_IN_CI if not any(test.startswith(name) for test in tests)] == []
+    named = (*SLOW_IN_CI, *SLOW_IN_CI_ON_EACH_ENGINE)
+    assert [name for name in named if not any(test.startswith(name) for test in tests)] == []
 
 
 @pytest.mark.smoke
@@ -113,3 +127,61 @@ def test_the_summary_names_failures_and_only_counts_skips(tmp_path):
         "FAILED in sample: test_sample.py: test_bad",
         "1 passed, 1 failed, 1 skipped",
     ]
+
+
+FAILS_AT_FIRST = """
+def test_it():
+    with open("runs", "a") as runs:
+        runs.write(".")
+        assert runs.tell() > {failures}
+"""
+USES_CPU_IN_A_CHILD = """
+import subprocess, sys
+def test_it():
+    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.3: pass"], check=True)
+"""
+
+
+@pytest.fixture
+def run_file(tmp_path, monkeypatch):
+    environ = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin,tests.support.cpu_time"}
+    monkeypatch.setattr(runner, "LOGS", tmp_path)
+    monkeypatch.setattr(runner, "start_engine", lambda *_: {**environ, "PYTHONPATH": str(ROOT)})
+    monkeypatch.setattr(runner, "installation_for", lambda _: Installation(sys.executable, tmp_path))
+
+    def run(name, source):
+        (tmp_path / name).write_text(source)
+        [result] = runner.run([parts.Part("sample", parts.SQLITE, "")], [])
+        return result
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("failures", "second", "counts"), [(1, "passed", "1 passed, 0 failed"), (2, "FAILED", "0 passed, 1 failed")]
+)
+def test_a_failed_file_runs_once_more_and_both_results_are_printed(run_file, failures, second, counts):
+    result = run_file("test_defaults.py", FAILS_AT_FIRST.format(failures=failures))
+
+    assert result.has_failed == (second == "FAILED")
+    assert summarize([result], 3).splitlines()[-3:] == [
+        "FAILED in sample (sqlite): test_defaults.py: test_it",
+        f"  Run again alone, test_defaults.py {second}.",
+        f"{counts}, 0 skipped",
+    ]
+
+
+@pytest.mark.parametrize(
+    "test", ["faults/test_a.py test_b", "test_crashes.py test_b", "test_a_model.py test_b", "test_a.py test_a_killed_b"]
+)
+def test_a_search_for_rare_races_is_never_rerun(test):
+    file, name = test.split()
+    result = Result("sample", 1, 3, failures={file: [name], "test_other.py": ["test_b"]})
+    result.reruns["test_other.py"] = Result("again", 0, 1)
+
+    assert reruns.files_to_rerun(result) == ["test_other.py"]
+    assert result.has_failed
+
+
+def test_the_cpu_time_of_a_file_includes_its_processes(run_file):
+    assert run_file("test_busy.py", USES_CPU_IN_A_CHILD).cpu_seconds["test_busy.py"] > 0.25

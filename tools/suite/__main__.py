@@ -27,12 +27,12 @@ def main() -> int:
     results = [result for result in runner.run(chosen, arguments) if result.counts or result.has_failed]
     if not results:
         raise StepFailed("no test was selected", next_command="make test")
-    print(f"\n{summarize(results, time.monotonic() - began)}")
+    print(f"\n{summarize(results, time.monotonic() - began, lists_every_file=options.ci or options.all)}")
     return int(any(result.has_failed for result in results))
 
 
 def choose(options: argparse.Namespace, arguments: list[str]) -> list[Part]:
-    """The marker `extended` divides the suite between `make test` and `--rest`. Tests that are named always run."""
+    """Return the parts that the options select. Tests that are named always run."""
     matrix = [part for name, group in parts.DJANGO_MATRIX.items() if options.only in (None, name) for part in group]
     names_tests = runner.names_paths(arguments) or any(argument.startswith(("-k", "--lf")) for argument in arguments)
     if options.fast:
@@ -41,8 +41,8 @@ def choose(options: argparse.Namespace, arguments: list[str]) -> list[Part]:
         chosen = matrix
     elif names_tests:
         chosen = parts.WHOLE
-    elif options.rest:
-        chosen = parts.REST_OF_CI
+    elif options.ci:
+        chosen = parts.CI
     elif options.all:
         chosen = [*parts.WHOLE, *matrix]
     else:
@@ -58,7 +58,7 @@ def argument_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description="Run the tests; other arguments go to pytest.", allow_abbrev=False)
     parser.add_argument("--fast", action="store_true", help="run only the unit tests and the main workflow, on SQLite")
     parser.add_argument("--all", action="store_true", help="run the full suite")
-    parser.add_argument("--rest", action="store_true", help="run what CI runs after `make test`")
+    parser.add_argument("--ci", action="store_true", help="run the wider selection that CI runs")
     parser.add_argument("--matrix", action="store_true", help="test the other versions of Django and Python")
     parser.add_argument("--only", choices=parts.DJANGO_MATRIX, help="run only this group of the matrix")
     parser.add_argument("--prepare", action="store_true", help="install the test dependencies and exit")

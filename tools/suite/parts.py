@@ -100,10 +100,10 @@ FROM_WHEELS = [
         ("workflow", POSTGRESQL, "smoke", WORKFLOW_TESTS),
     )
 ]
-# The audit of every page is the slowest browser test, so CI runs it only on the wheels.
-WITHOUT_AUDIT = replace(IN_A_BROWSER, paths=("tests/browser", "--ignore=tests/browser/test_accessibility.py"))
-PINNED_IN_CI = [WITHOUT_AUDIT if part is IN_A_BROWSER else part for part in CURRENT]
-REST_OF_CI = [*(part.narrowed("extended and not slow_repeat") for part in PINNED_IN_CI), *FROM_WHEELS, ON_DJANGO_6_0]
+CI = [
+    *(part.narrowed("not beyond_ci") for part in (ON_POSTGRESQL, ON_MARIADB, ON_SQLITE, IN_A_BROWSER)),
+    *(part for part in FROM_WHEELS if "tests/test_readme.py" in part.paths),
+]
 
 # The tests that depend most on Django's ORM, schema editor and database backends.
 DATABASE_TESTS = (

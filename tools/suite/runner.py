@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 from tools.steps import LOGS, ROOT, emptied, relative
+from tools.suite import reruns
 from tools.suite.parts import Part
 from tools.suite.preparation import installation_for, start_engine
 from tools.suite.summary import Result
@@ -20,10 +21,22 @@ POLL_SECONDS = 0.2
 STOP_SECONDS_MAX = 25
 
 
-def run(parts: Sequence[Part], arguments: Sequence[str]) -> Iterator[Result]:
-    """Yield each part's result as it ends. Print pytest's output if a part fails, or if pytest was given arguments."""
+def run(parts: Sequence[Part], arguments: Sequence[str]) -> list[Result]:
+    """Run the parts, and then each failed file once more. Nothing runs again if pytest was given arguments."""
     with ExitStack() as stack:
         environs = {engine: start_engine(engine, stack) for engine in dict.fromkeys(part.engine for part in parts)}
+        results = dict(_run_side_by_side(parts, environs, arguments))
+        for part, result in results.items():
+            for file in [] if arguments else reruns.files_to_rerun(result):
+                [(_, result.reruns[file])] = _run_side_by_side([reruns.alone(part, file)], environs, arguments)
+    return list(results.values())
+
+
+def _run_side_by_side(
+    parts: Sequence[Part], environs: Mapping[str, Mapping[str, str]], arguments: Sequence[str]
+) -> Iterator[tuple[Part, Result]]:
+    """Yield each part's result as it ends. Print pytest's output if a part fails, or if pytest was given arguments."""
+    with ExitStack() as stack:
         waiting = sorted(parts, key=lambda part: part.is_serial)
         builder = ThreadPoolExecutor(1)  # Later parts' environments are downloaded while the first parts run.
         stack.callback(builder.shutdown, cancel_futures=True)
@@ -42,7 +55,7 @@ def run(parts: Sequence[Part], arguments: Sequence[str]) -> Iterator[Result]:
                 if result.has_failed or (arguments and result.counts):
                     ended.print_log()
                 print(result.line())
-                yield result
+                yield ended.part, result
 
 
 def can_start(part: Part, running: Sequence[Part]) -> bool:

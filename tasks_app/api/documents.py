@@ -10,6 +10,7 @@ from tasks_app.domain.plans.plans import PlanView
 from tasks_app.domain.reports.keys import KeyReport
 from tasks_app.domain.reports.statistics import QueueStatistics
 from tasks_app.domain.tasks.attempts.logs import AttemptLog
+from tasks_app.domain.tasks.late_attempts import is_still_reported
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.submission import batches
 from tasks_app.domain.tasks.submission.batches import ItemResult, Verdict
@@ -89,7 +90,7 @@ def step_document(step: Step) -> Document:
     return _without_none(members)
 
 
-def attempt_document(attempt: Attempt) -> Document:
+def attempt_document(attempt: Attempt, now_us: int) -> Document:
     members = {
         "attempt_id": attempt.attempt_id,
         "attempt": attempt.number,
@@ -99,6 +100,7 @@ def attempt_document(attempt: Attempt) -> Document:
         "finished_at": _instant(attempt.finished_at),
         "error": _raw(attempt.error),
         "late_report": _late_report(attempt),
+        "still_running": is_still_reported(attempt, now_us) or None,
     }
     return _without_none(members)
 

@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from django.conf import settings
@@ -19,7 +20,7 @@ from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Param
 from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.schema_components.common import PRIORITY, STATE
-from tasks_app.databases.transactions import reading, transaction_deadline
+from tasks_app.databases.transactions import database_now_us, reading, transaction_deadline
 from tasks_app.domain.tasks import cancellation, reads, reconciliation, wait_reasons
 from tasks_app.domain.tasks.attempts import history
 from tasks_app.domain.tasks.reads import TaskFilter, TaskView
@@ -303,7 +304,7 @@ class TaskAttempts(Endpoint):
                 self.kwargs["task_id"],
             ],  # as sent: it may be a reference
             lambda limit, after: history.page(self.principal, task_id, limit=limit, after=after),
-            attempt_document,
+            partial(attempt_document, now_us=database_now_us()),
         )
 
 

@@ -230,6 +230,7 @@ class Attempt(models.Model):
     error = LongTextField(null=True, db_comment="reported error")
     late_report = LongTextField(null=True, db_comment="a report that came too late: kept as evidence, changes nothing")
     late_report_at = InstantField(null=True, db_comment="when the late report came")
+    runs_until = InstantField(null=True, db_comment="a lease after its last late renewal; started_at: it has ended")
     is_atomic = models.BooleanField(db_default=False, db_comment="its work commits with a completion record")
     reconcile_after_ms = models.BigIntegerField(null=True, db_comment="waiting time of an inquiry; NULL: no inquiry")
 

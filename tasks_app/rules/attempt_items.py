@@ -236,3 +236,4 @@ class Result:
     code: str = "INVALID_ARGUMENT"  # goes with `message`
     steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
     next: "Result | None" = None  # the answer to `FinishItem.next`
+    may_continue: bool = False  # LOST, for a renewal: no other work is about to take the attempt's place

@@ -1,5 +1,7 @@
 """The page of a task shows what workers have found out about its outcome."""
 
+import re
+
 from django.test import Client
 
 from tasks_app.databases.transactions import run_transaction
@@ -7,6 +9,7 @@ from tasks_app.domain.tasks.inquiries import late_results
 from tasks_app.domain.tasks.inquiry_rows import open_inquiry
 from tasks_app.domain.tasks.rows import lock
 from tasks_app.models import Inquiry
+from tasks_app.rules.endings import Report
 from tasks_app.states import Finding, InquiryKind
 from tests.admin.world import World, detail, task, text
 from tests.tasks_app import factories as f
@@ -24,6 +27,21 @@ def test_the_page_shows_the_last_answer_and_who_acts_next(world: World, administ
         Inquiry.objects.update(due_at=due_at)
         page = text(viewer.get(detail(target)))
         assert status in page and "Waiting for an operator" in page
+
+
+def test_the_site_says_that_a_worker_still_reports_a_task(world: World, viewer: Client) -> None:
+    offer = f.running(world.tenant)
+    f.lose(offer)
+    pages = [detail(task(f.id_of(offer))), "/admin/tasks_app/task/?attention=UNKNOWN", "/admin/tasks_app/task/unknown/"]
+
+    def saying_so() -> list[str]:
+        return [page for page in pages if re.search("Still running: |1 still running", text(viewer.get(page)))]
+
+    assert saying_so() == []
+    f.renew(offer)
+    assert saying_so() == pages
+    f.finish(offer, Report.LEASE_ENDED)
+    assert saying_so() == []
 
 
 def test_an_accepted_late_result_is_not_shown_as_ignored(world: World, administrator: Client) -> None:

@@ -301,7 +301,11 @@ def _server_messages() -> dict[str, Schema]:
         "draining": _answer("draining", {"running": integer(0)}),
         "drained": exact_object({"type": {"const": "drained"}}),
         "started": _answers("started", *starts),
-        "renewed": _answers("renewed", renewed, ref("lost")),
+        "renewed": _answers(
+            "renewed",
+            renewed,
+            _item("LOST", {}, {"may_continue": described({"const": True}, "This Celery task need not stop yet.")}),
+        ),
         "stepped": _answers(
             "stepped", _item("RECORDED"), _item("ALREADY"), ref("lost"), _item("INVALID", error_fields)
         ),
@@ -383,6 +387,7 @@ def _task(attempt_description: str) -> Schema:
             "origin": STRING,
             "sensitive": described({"const": True}, "Keep the payload out of logs, errors and progress messages."),
             "repeatable": described({"const": True}, "The retry mode is SAFE: a lost lease can start another attempt."),
+            "exclusive": described({"const": True}, "A limit or a key makes this Celery task stop at a lost lease."),
         },
     )
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
+from tasks_app.shared import celery_calls
 from tasks_app.states import Policy, RetryMode, TaskState
 from workers_app.protocol.client_messages import Capability
 
@@ -132,6 +133,7 @@ def _task(
         origin=origin_of(task.task_id, task.origin),
         sensitive=True if task.is_sensitive else None,
         repeatable=True if task.retry_mode == RetryMode.SAFE else None,
+        exclusive=True if capability.handler_version == celery_calls.VERSION and claimed.is_exclusive else None,
     )
     return _splice(members, "payload", claimed.payload)
 
@@ -193,6 +195,8 @@ def _item(result: Result) -> dict[str, Any]:
         members["lease_until"] = _timestamp(result.lease_until)
     if result.answer is Answer.RENEWED:
         members["cancel_requested"] = result.cancel_requested
+    if result.may_continue:
+        members["may_continue"] = True
     if result.state is not None:
         members |= {"state": result.state.value, "revision": str(result.revision)}
     if result.message is not None:

@@ -40,6 +40,8 @@ def lost_worker(task: Task) -> str | None:
     if not attempts or attempts[-1].state != "LOST":
         return None
     last = attempts[-1]
+    if last.still_running:
+        return f"still running: the lease of attempt {last.attempt} expired, but {last.worker_name} still reports it"
     why = "timed out" if task.error and task.error.code == "ATTEMPT_TIMEOUT" else "worker lost"
     if last.error is not None:
         return f"{why}: attempt {last.attempt} on {last.worker_name}: {last.error.code}: {last.error.message}"

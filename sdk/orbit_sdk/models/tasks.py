@@ -207,6 +207,7 @@ class Attempt(RawModel):
     finished_at: datetime | None = None
     error: TaskError | None = None
     late_report: LateReport | None = None
+    still_running: bool = False  # Its lease has expired, but its worker still reports it as running.
 
 
 @dataclass(frozen=True)

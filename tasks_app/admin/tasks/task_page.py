@@ -29,6 +29,7 @@ from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.tasks import wait_reasons
+from tasks_app.domain.tasks.late_attempts import reporting_workers
 from tasks_app.domain.tasks.submitted_keys import idempotency_keys
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
@@ -110,6 +111,7 @@ class TaskPage(OrbitModelAdmin):
             "blockers": _tasks(blocker_ids),
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
             "is_unknown": is_unknown,
+            "still_running_on": target.losses and reporting_workers([target.task_id]).get(target.task_id),
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
             "open_step": unresolved_step,
             "left_open": open_step(target) if has_ended else None,

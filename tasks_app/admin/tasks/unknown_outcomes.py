@@ -1,6 +1,6 @@
 """The page that groups UNKNOWN tasks by incident and handler, and what the task list shows of incidents."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
@@ -25,6 +25,7 @@ from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks import incidents
 from tasks_app.domain.tasks.incidents import Cause, Incident, UnknownTask
 from tasks_app.domain.tasks.inquiries.status import needs_person
+from tasks_app.domain.tasks.late_attempts import reporting_workers
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Namespace, Task
 from tasks_app.states import AttemptState, TaskState
@@ -60,6 +61,7 @@ class _Group(NamedTuple):
     tasks: int
     open_steps: int
     automatic: int
+    still_running: int
 
 
 class UnknownOutcomePages(ResolveSelectionPage):
@@ -97,6 +99,7 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
     namespaces = Namespace.objects.select_related("application").in_bulk({one.namespace_id for one in shown})
     names = {name for incident in shown for name in incident.workers.values()}
     kept = {one for name in names for one in sessions_named(request, name)}  # A task can outlive its worker's page.
+    running = reporting_workers([task.task_id for incident in shown for task in incident.tasks])
     return [
         {
             "id": incident.incident_id,
@@ -106,7 +109,7 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
             "since": relative_time(to_datetime(incident.first_at), now_us),
             "workers": [(name, one if one in kept else None) for one, name in incident.workers.items()],
             "query": _query(incident),
-            "groups": [_group(incident, handler, tasks) for handler, tasks in incident.by_handler.items()],
+            "groups": [_group(incident, handler, tasks, running) for handler, tasks in incident.by_handler.items()],
         }
         for incident in shown
     ]
@@ -117,7 +120,7 @@ def _heading(incident: Incident) -> Promise:
     return _LOSSES[code].heading if code in _LOSSES and not others else _CAUSES[incident.cause]
 
 
-def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask]) -> _Group:
+def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask], running: Container[str]) -> _Group:
     return _Group(
         handler=handler,
         query=_query(incident, handler_name=handler),
@@ -125,6 +128,7 @@ def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask]) -> _G
         tasks=len(tasks),
         open_steps=sum(task.has_open_step for task in tasks),
         automatic=sum(not task.needs_person for task in tasks),
+        still_running=sum(task.task_id in running for task in tasks),
     )
 
 
@@ -143,6 +147,8 @@ def list_details(rows: Sequence[Task]) -> dict[str, str]:
     for task_id, worker_name, error in lost.values_list("task_id", "worker_name", "error"):
         texts = _LOSSES.get(incidents.reported_loss(error).get("code"), _LEASE_EXPIRED)
         details[task_id] = str(texts.detail) % {"worker": worker_name}
+    for task_id, worker_name in reporting_workers([task.task_id for task in unknown]).items():
+        details[task_id] = gettext("Still running: %(worker)s") % {"worker": worker_name}
     automatic = Task.objects.filter(~needs_person(database_now_us()), pk__in=[task.task_id for task in unknown])
     return details | dict.fromkeys(automatic.values_list("task_id", flat=True), gettext("Resolving automatically"))
 

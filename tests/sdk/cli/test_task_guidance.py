@@ -203,6 +203,14 @@ def test_show_mentions_the_late_report_of_a_lost_worker(api: FakeApi, orbit: Orb
     assert "It later reported SUCCEEDED" in shown(orbit)["cause"]
 
 
+def test_show_says_that_a_worker_still_reports_the_task(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN", attempts=1, losses=1)
+    api.page()
+    api.page({**attempt(1, "LOST"), "still_running": True})
+
+    assert shown(orbit)["cause"] == "still running: the lease of attempt 1 expired, but w-1 still reports it"
+
+
 def test_show_looks_up_the_name_of_a_queue_that_the_credentials_file_lacks(api: FakeApi, orbit: Orbit) -> None:
     api.task(queue_id="7" * 32)
     api.page(queue_object(name="later", queue_id="7" * 32))

@@ -65,7 +65,7 @@ class Handler:
     sensitive: bool = (
         False  # applies even to a task that was submitted without the option, or that an older node offers
     )
-    outlives_lease: bool = False  # A lost lease neither kills it nor frees its slot, unless its task is repeatable.
+    outlives_lease: bool = False  # A lost lease neither kills it nor frees its slot, if its offer allows that.
     on_kill: Callable[[Context, Report], None] | None = None  # runs in the worker, after an overseer's verdict
 
     def __reduce__(self) -> tuple[Any, ...]:

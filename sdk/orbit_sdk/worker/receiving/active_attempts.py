@@ -41,7 +41,8 @@ class ActiveAttempts:
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
-        attempt.outlives_lease = handler.outlives_lease and not context.task.repeatable
+        attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
+        attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
         self._runners.submit(attempt, handler, context, busy=self._protocol.slots.running)
 

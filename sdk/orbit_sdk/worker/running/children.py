@@ -122,6 +122,10 @@ class Child:
                         context._write_log(text)
                     case progress:
                         context.progress(*progress)
+            if overseer is not None and attempt.is_awaited and attempt.must_stop:
+                break  # Without an overseer, the task's function is not running, and its hooks may finish.
+            if context.cancel_reason != sent[0]:
+                continue  # The child must hear of it first, because the overseer can wait for a database.
             if overseer is not None and (verdict := overseer(context, self.pid)) is not None:
                 self._kill_for_overseer()
                 if job.handler.on_kill is not None:

@@ -1,7 +1,7 @@
 """What a child process of a `Pool` runs, and the messages that it exchanges with its worker.
 
 The child watches its lease, in case its worker is frozen: a handler whose lease has expired is cancelled, and killed
-KILL_SECONDS later unless it may outlive its lease.
+KILL_SECONDS later unless it may outlive its lease. That needs a worker that is awake, and so can stop it.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
 """
@@ -42,6 +42,7 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 IDLE_SECONDS = 5.0  # without a job, after which a child calls `Routine.on_idle`
 PROGRESS_SECONDS = 0.2  # between two progress messages of a child
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
+FROZEN_SECONDS = 10.0  # for a worker to notice that a lease has expired
 EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buffered events and spans
 
 
@@ -227,10 +228,11 @@ class _JobRunner:
     def _listen(self) -> None:
         context: Context | None = None
         lease_ends_at = math.inf
+        cancel_reason: str | None = None
         while True:
             try:
                 if context is not None and self._running is not None:
-                    self._watch_lease(context, lease_ends_at)
+                    self._watch_lease(context, lease_ends_at, worker_knows=cancel_reason == "LEASE_LOST")
                 message = self._pipe.recv()
             except (EOFError, OSError):
                 _exit_with_descendants()  # The worker has exited or has closed this child's pipe.
@@ -244,7 +246,7 @@ class _JobRunner:
                 _exit_with_descendants()
             if isinstance(message, _Job):
                 self._use(message.credentials)
-                context, lease_ends_at = self._start(message), message.lease_ends_at
+                context, lease_ends_at, cancel_reason = self._start(message), message.lease_ends_at, None
             elif context is not None:
                 cancel_reason, lease_ends_at, credentials = message
                 self._use(credentials)
@@ -269,12 +271,15 @@ class _JobRunner:
         self._jobs.put((job, context))
         return context
 
-    def _watch_lease(self, context: Context, ends_at: float) -> None:
+    def _watch_lease(self, context: Context, ends_at: float, *, worker_knows: bool) -> None:
         """Wait for the worker's next message. If the lease ends first, cancel the handler; later, end the process."""
         if self._pipe.poll(max(0.0, ends_at - elapsed())):
             return
         context._cancel("LEASE_LOST")
-        if not self._pipe.poll(max(0.0, ends_at + KILL_SECONDS - elapsed())):
+        outlives_lease = (job := self._running) is not None and job.outlives_lease
+        if outlives_lease and worker_knows:
+            return
+        if not self._pipe.poll(FROZEN_SECONDS if outlives_lease else max(0.0, ends_at + KILL_SECONDS - elapsed())):
             with self._lock:
-                if self._running is not None and not self._running.outlives_lease:
+                if self._running is not None:
                     _exit_with_descendants()

@@ -61,6 +61,8 @@ class Attempt:
     expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
     lost: bool = False  # The lease is lost for certain, so the handler's result is a late one.
     outlives_lease: bool = False  # See `Handler`.
+    is_awaited: bool = False  # Even without a lease, the server holds back the task's next run until this one ends.
+    must_stop: bool = False  # The server has refused a renewal, and has not let it continue.
     open_step: str | None = None  # The latest once step that has begun.
     has_reconciled_step: bool = False  # A step has declared a reconcile function.
 

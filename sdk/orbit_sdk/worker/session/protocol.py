@@ -25,7 +25,7 @@ from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import LogBuffer
-from orbit_sdk.worker.outcomes import Fail, Report
+from orbit_sdk.worker.outcomes import Fail, Report, lost
 from orbit_sdk.worker.session.attempt_events import lost_lease_fields, result_event
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, ConnectionState
@@ -169,6 +169,7 @@ class WorkerProtocol:
         finishes = self._outgoing.finishes
         for attempt in [one for one in finishes if one.report is not None and one.report.outcome == "LOST"]:
             finishes.remove(attempt)
+            self._late.finishes.discard(attempt)
             self._discard(attempt, "left_to_its_lease")
             if attempt.successor is not None:
                 self._outgoing.starts.append(attempt.successor)
@@ -200,7 +201,8 @@ class WorkerProtocol:
 
     def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
         for attempt in attempts:
-            attempt.renew_at = now + self.leases.lease_seconds / 3
+            is_polling = attempt.lost and attempt.is_awaited  # Only the reply tells it to stop.
+            attempt.renew_at = now if is_polling else now + self.leases.lease_seconds / 3
         return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)
 
     def _heartbeat_frames(self, now: float) -> list[str]:
@@ -466,7 +468,9 @@ class WorkerProtocol:
                 self._host.log_event("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
             if item["cancel_requested"] and attempt.phase is Phase.RUNNING:
                 self._host.cancel(attempt, "REQUESTED")
-        elif attempt.phase is Phase.RUNNING and attempt.attempt_id in self.slots:
+            return
+        attempt.must_stop |= not item.get("may_continue", False)
+        if attempt.phase is Phase.RUNNING and attempt.attempt_id in self.slots:
             self._lose_lease(attempt)
         # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
 
@@ -496,7 +500,9 @@ class WorkerProtocol:
         if attempt in self._late.finishes:
             self._late.finishes.remove(attempt)
             if self._late.are_results_accepted:
-                self._log_attempt("late_result" if status in ("COMMITTED", "ALREADY") else "result_discarded", attempt)
+                is_loss = attempt.report is not None and attempt.report.outcome == "LOST"
+                has_resolved = status in ("COMMITTED", "ALREADY") and not is_loss
+                self._log_attempt("late_result" if has_resolved else "result_discarded", attempt)
             return
         if attempt.successor is not None and "next" in item:
             successor, attempt.successor = attempt.successor, None
@@ -547,7 +553,8 @@ class WorkerProtocol:
     def _lose_lease(self, attempt: Attempt) -> None:
         self.slots.lease_lost(attempt)
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
-        if attempt.phase is Phase.RUNNING and (attempt.has_reconciled_step or handler in self.profile.reconcilers):
+        is_reconciled = attempt.has_reconciled_step or handler in self.profile.reconcilers
+        if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.is_awaited):
             self._late.running.add(attempt)
         if not attempt.expired:
             self._cancel_without_lease(attempt)
@@ -562,7 +569,10 @@ class WorkerProtocol:
     def report(self, attempt: Attempt, report: Report | None) -> None:
         """Queue a handler's result. Without a `report`, the lease is left to expire."""
         self.slots.handler_ended(attempt)
-        if report is None or (attempt.lost and report.outcome == "LOST"):
+        if attempt.is_awaited and (attempt.lost or (attempt.expired and report is None)):
+            self.slots.remove(attempt)
+            self.report_late(attempt, report)
+        elif report is None or (attempt.lost and report.outcome == "LOST"):
             self._late.running.discard(attempt)
             self._discard(attempt, "left_to_its_lease")
         elif attempt.lost:
@@ -580,11 +590,12 @@ class WorkerProtocol:
         """Send the outcome of a handler that ended after it had lost its lease.
 
         A success can resolve the UNKNOWN task. Otherwise, the server keeps the outcome as evidence for an operator. A
-        handler that merely stopped on request has no outcome to send.
+        handler that merely stopped on request has no outcome to send, but the server may be waiting for its end.
         """
         self._late.running.discard(attempt)
-        if report is not None and report.outcome in ("SUCCEEDED", "FAILED"):
-            attempt.report = report
+        has_outcome = report is not None and report.outcome in ("SUCCEEDED", "FAILED")
+        if has_outcome or attempt.is_awaited:
+            attempt.report = report if has_outcome else lost("LEASE_LOST", "it ended after it had lost its lease")
             self._late.finishes.add(attempt)
             self._outgoing.finishes.append(attempt)
         if not self._late.are_results_accepted or attempt not in self._late.finishes:  # Otherwise the reply tells.

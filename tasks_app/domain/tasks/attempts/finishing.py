@@ -14,7 +14,7 @@ from django.conf import settings
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import inquiry_rows
+from tasks_app.domain.tasks import inquiry_rows, late_attempts
 from tasks_app.domain.tasks.inquiry_rows import Declarations
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
@@ -124,6 +124,7 @@ def _finish_late(
         return Result(held.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
     inquiry_rows.restart_wait(tx, row, held)
     if item.outcome is Report.LEASE_ENDED:  # It is no evidence of an outcome.
+        ledger.also(*late_attempts.ended_statement(held.attempt_id))
         return Result(held.attempt_id, Answer.LOST)
     report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
     if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():

@@ -2,13 +2,14 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import inquiry_rows
+from tasks_app.domain.tasks import inquiry_rows, late_attempts
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
@@ -24,11 +25,13 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     renewed: set[str] = set()
     reporting = {item.held.task_id for item in items if item.percent is not None and item.with_event}
     may_emit_progress = _below_progress_limit(tx, tasks.rows, reporting & tasks.rows.keys())
+    refused = [item.held for item in items if tasks.running(item.held) is None]
+    may_continue = late_attempts.note_renewals(tx, tasks.rows, refused)
     for item in items:
         row, attempt_id = tasks.running(item.held), item.held.attempt_id
         if row is None:
             inquiry_rows.restart_wait(tx, tasks.rows.get(item.held.task_id), item.held, is_running=True)
-            results.append(tasks.refusal(item.held))
+            results.append(replace(tasks.refusal(item.held), may_continue=attempt_id in may_continue))
             continue
         lease_until = max(lease_end(row, tx.now_us), row.lease_until or 0)
         if attempt_id not in renewed:  # two connections may renew one attempt at the same moment

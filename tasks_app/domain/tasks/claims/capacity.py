@@ -36,6 +36,7 @@ class Capacity:
     retry_at: int | None = None  # when a start rate allows the next start
     has_start_rate: bool = False  # on the application or on any of the queues
     has_max_running: bool = False  # on the application or on any of the queues
+    capped_queues: set[str] = field(default_factory=set)  # those with a `max_running`, or under one
     is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
     has_tiers: bool = False  # the namespace is STRICT
     queues_with_keys: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
@@ -44,6 +45,7 @@ class Capacity:
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     # What `key_candidates.py` has found in those queues:
     scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
+    capped_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key) with a `max_running`
     has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
     needs_free_slot: bool = False  # as in `ClaimOutcome`
     before_slow_key: int = 0  # with `needs_free_slot`, how many tasks may be taken
@@ -69,6 +71,10 @@ class Capacity:
     def is_limited(self, task: TaskRow) -> bool:
         """Whether the task would hold a scarce permit."""
         return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
+
+    def is_capped(self, task: TaskRow) -> bool:
+        """Whether the task counts against a `max_running`, however many permits are free."""
+        return task.queue_id in self.capped_queues or (task.queue_id, task.fairness_key) in self.capped_keys
 
     def lacks_free_slot(self, task: TaskRow) -> bool:
         """Whether the task's slow key already holds a slot, and the task would have to wait in the reserve."""
@@ -154,6 +160,8 @@ def _add_queue(
             return EmptyReason.START_RATE
     capacity.by_queue[row.queue_id] = free
     capacity.weights[row.queue_id] = row.weight
+    if queue.max_running is not None or row.application.max_running is not None:
+        capacity.capped_queues.add(row.queue_id)
     if row.has_fairness_keys:
         capacity.queues_with_keys.add(row.queue_id)
     return None

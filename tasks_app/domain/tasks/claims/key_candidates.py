@@ -171,6 +171,8 @@ def _read_tasks(
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
     for backlog in first.backlogs:
+        if backlog.gate.max_running is not None:
+            capacity.capped_keys.add((queue_id, backlog.key))
         if is_scarce(backlog.gate, capacity.remaining):
             capacity.scarce_keys.add((queue_id, backlog.key))
     if first.next_opens_at is not None:

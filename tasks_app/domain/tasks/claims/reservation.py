@@ -9,6 +9,7 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.tasks import late_attempts
 from tasks_app.domain.tasks.attempts.starting import Grants, authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.lookahead import Line
@@ -34,7 +35,7 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
     The starter's credential is read in the same round trip, unless `grants` has it.
     """
     columns = (
-        f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, payload, payload_version,"
+        f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, unique_key IS NOT NULL, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
         " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
     )
@@ -62,8 +63,9 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
 
 
 def _offer_from(row: Sequence[Any]) -> Offer:
-    _, *task_columns, payload, payload_version, resource_key, traceparent, parent_queue_id = row
-    return Offer(from_columns(task_columns), payload, payload_version, resource_key, traceparent, parent_queue_id)
+    _, *task_columns, is_unique, payload, payload_version, resource_key, traceparent, parent_queue_id = row
+    task, has_key = from_columns(task_columns), bool(is_unique) or resource_key is not None
+    return Offer(task, payload, payload_version, resource_key, traceparent, parent_queue_id, is_exclusive=has_key)
 
 
 class ResourcePermits:
@@ -121,11 +123,15 @@ def assign_tasks(
 ) -> list[Offer]:
     """Assigns the locked tasks to the session and subtracts them from `capacity`. Skips expired and blocked ones."""
     permits.lock(locked.unassigned)
+    too_early = late_attempts.waiting_for_earlier_run(ledger.tx, [offer.task for offer in locked.unassigned])
     assigned: list[Offer] = []
     for offer in locked.unassigned:
         task = offer.task
         if task.is_past_deadline(ledger.tx.now_us):
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
+            continue
+        if task.task_id in too_early:
+            suspects.postpone(task)
             continue
         if capacity.lacks_free_slot(task):  # A spare has moved up, and the tasks behind it must not pass it.
             capacity.needs_free_slot = True
@@ -138,7 +144,8 @@ def assign_tasks(
         suspects.note_assigned(task)
         if task.fairness_key is None and task.queue_id in capacity.queues_with_keys:
             ledger.keys.note_claim(task.queue_id, None)  # Tasks without a key take turns like a key.
-        assigned.append(replace(offer, is_limited=True) if capacity.is_limited(task) else offer)
+        marked = replace(offer, is_exclusive=True) if capacity.is_capped(task) else offer
+        assigned.append(replace(marked, is_limited=True) if capacity.is_limited(task) else marked)
     return assigned
 
 

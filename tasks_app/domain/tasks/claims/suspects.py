@@ -35,12 +35,16 @@ class Suspects:
         """Returns whether the session may take this locked task. If not, hides the task from claims for a while."""
         if task.task_id not in self._refused and not self._conflicts(task):
             return True
+        self.postpone(task)
+        return False
+
+    def postpone(self, task: TaskRow) -> None:
+        """Hides a locked task from claims for a while."""
         now_us = self._ledger.tx.now_us
         # The delay grows with the wait, so that claims seldom meet the tasks that wait behind a long one.
         delay_us = min(max((now_us - task.available_at) // 4, _DELAY_US_MIN), _DELAY_US_MAX)
         self._ledger.postpone(task, until=now_us + random.randint(1, delay_us))  # noqa: S311 - jitter
         self.postponed_any = True
-        return False
 
     def refuse_leading(self, candidates: Sequence[Candidate]) -> list[Candidate]:
         """Returns the candidates before the first one that the session may take. `admit` will refuse them all.

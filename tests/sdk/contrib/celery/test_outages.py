@@ -1,5 +1,7 @@
 """Neither an outage of the project's database nor its isolation level harms a Celery task."""
 
+import os
+import signal
 import time
 from contextlib import ExitStack
 
@@ -33,6 +35,17 @@ def meet(name, other):
     Written.objects.count()  # This would begin a snapshot.
     reach(name, "met")
     wait_for(f"{other}.met")
+
+def note_if_alive(name, pid):
+    from tests.support.sdk.node_project import command_of
+    if command_of(pid):
+        reach(name, "overlap")
+
+def limit_key(name, count):
+    queue = client().get_queue(task_of(name).queue_id)
+    client().update_queue(queue.queue_id, queue.revision, key_max_running=count)
+
+capped = define("capped", orbit={"fairness_key": lambda: "one"})
 
 def hold(name, gate):
     reach(name, "held")
@@ -71,6 +84,7 @@ def driver(tmp_path_factory, proxy):
         driver = crashing_project.Driver(project)
         arguments = ("-m", "celery", "-A", "jobs", "worker", "-c", str(len(RUNS) + 3), "-f", "worker.log")
         worker = project.popen(*arguments, environ={"PROXY": str(proxy.port)})
+        driver.worker = worker
         yield driver
         for gate in ("during", "after", "never"):
             (project.folder / gate).touch()
@@ -128,6 +142,57 @@ def test_tasks_that_cannot_run_again_outlive_their_leases(driver, proxy):
     query = "SELECT state, COUNT(*) FROM orbit_task WHERE state <> 'SUCCEEDED' GROUP BY state"
     others = {"FAILED": len(failures), "CANCELED": 1, "SCHEDULED": 1}
     eventually(lambda: dict(driver.project.rows(query)) == others, SECONDS, describe=lambda: driver.project.rows(query))
+
+
+def start_holding(driver, name, call="plain.s()"):
+    """Start a task that never ends, and return the ID of its process."""
+    driver.send(name, call, run=[FOREVER])
+    eventually(lambda: driver.visits(name, "held"), SECONDS)
+    driver.wait_in_orbit(name, "RUNNING")
+    return driver(f"deliveries_of({name!r}).get().pid")
+
+
+def test_nothing_overlaps_a_task_that_has_lost_its_lease(driver, proxy):
+    pids = {name: start_holding(driver, name) for name in ("retried", "replayed")}
+    driver("limit_key('retried', 1)")
+    first = start_holding(driver, "first", "capped.s()")
+    driver.send("second", "capped.s()", run=[f"note_if_alive(name, {first})"])
+
+    proxy.refuse()
+    proxy.cut()
+    last_lease = "SELECT MAX(lease_until) FROM orbit_task"
+    eventually(lambda: time.time() > driver.project.rows(last_lease)[0][0] / 1e6, SECONDS)
+    proxy.refuse(False)
+    for name, pid in pids.items():
+        driver.wait(f"deliveries_of({name!r}).get().worker", "")
+        driver.plan(name, run=[FOREVER, f"note_if_alive(name, {pid})"])
+    driver.result("second")
+    assert all(map(command_of, pids.values()))
+    driver("decide('retried', 'RETRY')")
+    driver.result("retried")
+    assert [name for name in ("second", "retried") if driver.visits(name, "overlap")] == []
+
+    driver.wait("[one.still_running for one in client().task_attempts(task_of('replayed').task_id)]", [True])
+    driver("decide('replayed', 'FAILED')")
+    driver("replay('replayed')")
+    driver.result("replayed")
+    assert not driver.visits("replayed", "overlap")
+    for name in ("first", "retried"):  # The worker has said that they ended, so nothing waits for another lease.
+        task_id = driver(f"task_of({name!r}).task_id")
+        query = f"SELECT number FROM orbit_attempt WHERE task_id = '{task_id}' AND runs_until = started_at"
+        assert len(driver.project.rows(query)) == 1
+
+
+def test_a_task_ends_if_its_worker_is_frozen_and_could_not_stop_it(driver):
+    pid = start_holding(driver, "orphan")
+
+    os.kill(driver.worker.pid, signal.SIGSTOP)
+    try:
+        eventually(lambda: not command_of(pid), SECONDS)
+    finally:
+        os.kill(driver.worker.pid, signal.SIGCONT)
+
+    driver.wait_in_orbit("orphan", "UNKNOWN")
 
 
 @pytest.mark.mariadb_only("only MySQL has storage engines")

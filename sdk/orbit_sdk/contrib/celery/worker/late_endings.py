@@ -36,7 +36,7 @@ def is_plain(task: Task) -> bool:
 
 def outlives_lease(task: Task, ctx: Context) -> bool:
     """Orbit repeats a call by the options that it was sent with, which a deploy may have changed since."""
-    return is_plain(task) and not ctx.task.repeatable
+    return is_plain(task) and not (ctx.task.repeatable or ctx.task.exclusive)
 
 
 def should_stop(task: Task, ctx: Context) -> bool:

@@ -18,6 +18,7 @@ from django.urls import get_script_prefix, is_valid_path
 from orbit_sdk.app.schedules import plan_of
 from orbit_sdk.app.sending import policy_of_app
 from orbit_sdk.app.settled import signature_warnings
+from orbit_sdk.contrib.django.charset_checks import check_character_sets
 from orbit_sdk.contrib.django.defining.options import options_of, setting_errors, unused_patterns
 from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 
 register(check_tenant_apps)
+register(check_character_sets, Tags.database)
 register(check_unread_outboxes, Tags.database)
 
 

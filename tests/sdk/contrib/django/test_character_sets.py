@@ -1,0 +1,41 @@
+"""The checks report a project's database that cannot store every character, with statements that repair it."""
+
+import re
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.databases import private_database
+from tests.support.sdk.node_project import execute, project_on
+
+pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.mariadb_only("only MySQL has utf8mb3")]
+CHECK = ("check", "--database", "default")
+ENQUEUE = """
+from jobs.tasks import held
+from orbit_sdk.contrib.django.models import OutboxEntry
+held.enqueue("😀")
+assert "😀" in OutboxEntry.objects.get().request
+"""
+
+
+@pytest.mark.slow
+def test_a_narrow_character_set_is_reported_until_the_hints_are_followed(tmp_path):
+    with private_database("utf8mb3") as url, ExitStack() as stack:
+        execute(url, "ALTER DATABASE CHARACTER SET utf8mb3")
+        project = project_on(url, tmp_path, stack)
+        settings = tmp_path / "settings.py"
+        usual = settings.read_text() + 'INSTALLED_APPS += ["orbit_sdk.contrib.celery"]\n'
+        settings.write_text(usual)
+
+        [statements] = re.findall(r"W050.*utf8mb3.*\n.*run: (.*);", project.manage("migrate"))
+        assert statements in project.manage(*CHECK)
+        for table in ("outbox_outboxentry", "outbox_outboxcommand", "outbox_completionrecord", "celery_delivery"):
+            assert f"`orbit_{table}`" in statements
+        assert "django_migrations" not in statements
+        execute(url, *statements.split(";"))
+
+        assert "W050" not in project.manage(*CHECK)
+        project.manage("shell", "-c", ENQUEUE)
+
+        settings.write_text(usual + 'DATABASES["default"]["OPTIONS"]["charset"] = "utf8"\n')
+        assert re.search(r"W050.*connection.*utf8mb3", project.manage(*CHECK))

@@ -1,5 +1,6 @@
-"""Gives the version and the folders of the server's package; everything else is in pyproject.toml."""
+"""Gives the version, the description and the folders of the server's package; everything else is in pyproject.toml."""
 
+from pathlib import Path
 from runpy import run_path
 
 from setuptools import find_packages, setup
@@ -9,9 +10,13 @@ MOVED = {"orbit_project.templates": "templates", "orbit_project.locale": "locale
 SHARED = "sdk/orbit_sdk/shared"
 FOLDERS = {**MOVED, "tasks_app.shared": SHARED, "tasks_app.shared.outbox": f"{SHARED}/outbox"}
 APPS = ["orbit_project*", "tasks_app*", "workers_app*", "lifecycle_app*"]
+VERSION = run_path(f"{SHARED}/version.py")["VERSION"]
+describe = run_path(f"{SHARED}/publication.py")["package_description"]
 
 setup(
-    version=run_path(f"{SHARED}/version.py")["VERSION"],
+    version=VERSION,
+    long_description=describe(Path("README.md").read_text(encoding="utf-8"), "README.md", VERSION),
+    long_description_content_type="text/markdown",
     packages=[*find_packages(include=APPS, exclude=FOLDERS), *FOLDERS],
     package_dir=FOLDERS,
     include_package_data=False,  # Otherwise, setuptools warns that each folder of these files is not a package.

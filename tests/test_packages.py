@@ -25,9 +25,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 @pytest.mark.parametrize("folder", [".", "sdk"])
 def test_a_package_is_built_with_the_version_that_the_code_reports(folder):
-    program = ["setup.py"] if folder == "." else ["-c", "import setuptools; setuptools.setup()"]
-
-    built = subprocess.check_output([sys.executable, *program, "--version"], cwd=ROOT / folder, text=True)
+    built = subprocess.check_output([sys.executable, "setup.py", "--version"], cwd=ROOT / folder, text=True)
 
     assert built.strip() == VERSION == __version__
 

@@ -18,6 +18,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
+      - name: Check that PUBLISHED_FROM names this repository
+        run: grep -Fx "PUBLISHED_FROM = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" sdk/orbit_sdk/shared/publication.py
       - name: Build both packages
         run: |
           python -m pip install build twine

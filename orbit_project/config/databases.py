@@ -10,6 +10,8 @@ from typing import Any, Final
 
 from orbit_project.config.database_urls import OPTION_FILE_OPTIONS, TLS_FILE_OPTIONS, VERIFYING_SSL_MODES, DatabaseUrl
 from tasks_app.databases import time_limits
+from tasks_app.release import VERSION
+from tasks_app.shared.publication import pip_argument
 
 CONNECT_SECONDS: Final = 5
 
@@ -44,10 +46,11 @@ def _mysql_driver_problem() -> str | None:
     try:
         import MySQLdb  # noqa: F401, PLC0415  (an optional dependency)
     except ImportError as error:
+        package = pip_argument("orbit-server", VERSION, "[mysql]")
         return (
             f"MariaDB and MySQL need the server's [mysql] extra, but its driver cannot be imported ({error}).\n"
-            "Install the server with that extra, from the same checkout, wheel or git URL as before. For example:\n"
-            f'    {shlex.quote(sys.executable)} -m pip install "/path/to/orbit[mysql]"\n'
+            "Install the server with that extra, from the same source as before. For example:\n"
+            f'    {shlex.quote(sys.executable)} -m pip install "{package}"\n'
             "pip compiles the driver, so on Debian first install libmariadb-dev pkg-config gcc python3-dev."
         )
     return None

@@ -7,6 +7,7 @@ import pytest
 
 from orbit_project.config.configuration import VARIABLES
 from tasks_app.release import VERSION
+from tasks_app.shared.publication import pip_argument
 from tests.support.python import run_python
 from tests.support.server import ROOT
 
@@ -115,5 +116,5 @@ def test_a_mysql_database_without_its_driver_names_the_extra(command: str, varia
     done = run_python("-c", without_driver, command, env=environ, cwd=ROOT, timeout=60)
 
     assert done.returncode == 2
-    assert 'pip install "/path/to/orbit[mysql]"' in done.stderr
+    assert f'pip install "{pip_argument("orbit-server", VERSION, "[mysql]")}"' in done.stderr
     assert "Traceback" not in done.stderr

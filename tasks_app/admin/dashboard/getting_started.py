@@ -16,7 +16,9 @@ from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports.attention import filter_by_tenants
 from tasks_app.domain.tenants.credentials import derived_credentials
 from tasks_app.models import Application, Credential, EventHead, Handler, Namespace, Queue, Task
+from tasks_app.release import VERSION
 from tasks_app.shared import celery_calls
+from tasks_app.shared.publication import pip_argument
 from tasks_app.states import Action, TaskState
 
 NEW_INSTALLATION_MAX: Final = 100  # an installation with more queues or unfinished tasks is in use
@@ -34,7 +36,7 @@ def hello(ctx, payload):
 
 worker.run()"""
 _WORKER_COMMAND: Final = """\
-pip install /path/to/orbit/sdk
+pip install {sdk}
 ORBIT_CREDENTIALS_FILE=orbit.credentials.json python worker.py"""
 
 
@@ -112,7 +114,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             _("The program that takes tasks from the queue and runs them."),
             is_done=credentials.exclude(last_used_at=None).exists(),
             is_possible=has_credential,
-            code=() if queue is None else (_worker_program(queue), _WORKER_COMMAND),
+            code=() if queue is None else (_worker_program(queue), _worker_command()),
             has_form=False,
         ),
         Step(
@@ -194,3 +196,7 @@ def _worker_credentials(queue: Queue | None) -> QuerySet[Credential]:
 
 def _worker_program(queue: Queue) -> str:
     return _WORKER_PROGRAM.format(queue=json.dumps(queue.name, ensure_ascii=False), handler=EXAMPLE_HANDLER)
+
+
+def _worker_command() -> str:
+    return _WORKER_COMMAND.format(sdk=pip_argument("orbit-sdk", VERSION))

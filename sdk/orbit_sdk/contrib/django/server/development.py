@@ -43,6 +43,7 @@ from orbit_sdk.contrib.django.server.process import NodeDidNotStart, NodeProcess
 from orbit_sdk.credentials import FILE_VARIABLE
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.publication import is_published
 from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.states import Policy
 from orbit_sdk.version import VERSION
@@ -161,14 +162,15 @@ class DevelopmentNode:
         return [str(program)]
 
     def _install(self, source: ServerSource, environment: Path) -> None:
-        self._report(f"installing the server from {source.url}; this takes a minute or two")
+        origin = source.url or "the package index"
+        self._report(f"installing the server from {origin}; this takes a minute or two")
         venv = [sys.executable, "-m", "venv", "--clear", str(environment)]
         if not self._succeeds(venv):
             raise ConfigError(f"creating a virtual environment failed; see {self._log}")
         pip = [str(environment / "bin" / "python"), "-m", "pip", "install", "--no-input"]
         if not self._succeeds([*pip, source.requirement(_server_extra())]):
             advice = _how_to_supply_server(self.folder)
-            raise ConfigError(f"installing Orbit's server from {source.url} failed; see {self._log}.\n{advice}")
+            raise ConfigError(f"installing Orbit's server from {origin} failed; see {self._log}.\n{advice}")
 
     def _succeeds(self, command: list[str]) -> bool:
         """Run a command that writes to the log. A signal is deferred until `__exit__` knows the process."""
@@ -222,12 +224,18 @@ def _update_credentials(**members: object) -> None:
 
 def _how_to_supply_server(folder: Path) -> str:
     environment = shlex.quote(str(folder / SUPPLIED_SERVER))
-    wheel = shlex.quote(f"/path/to/{SERVER_WHEEL}{_server_extra()}")
+    if is_published():
+        advice, package = "Install the server", f"orbit-server{_server_extra()}=={VERSION}"
+    else:
+        advice = (
+            "Orbit is not published on a package index. Install the server from its wheel, or from a checkout or a git "
+            "URL in place of the wheel"
+        )
+        package = f"/path/to/{SERVER_WHEEL}{_server_extra()}"
     return (
-        "Orbit is not published on a package index. Install the server from its wheel, or from a checkout or a git "
-        "URL in place of the wheel, and run this command again:\n"
+        f"{advice}, and run this command again:\n"
         f"    {shlex.quote(sys.executable)} -m venv {environment}\n"
-        f"    {environment}/bin/pip install {wheel}\n"
+        f"    {environment}/bin/pip install {shlex.quote(package)}\n"
         f"To use a node that is already running, set ORBIT_URL and {FILE_VARIABLE} instead."
     )
 

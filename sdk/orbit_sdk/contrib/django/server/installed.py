@@ -18,6 +18,8 @@ from orbit_sdk.contrib.django.server.derived_urls import derived_url
 from orbit_sdk.contrib.django.server.environment import inherited_environment, isolated_environment
 from orbit_sdk.contrib.django.server.options import NodeOptions
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.publication import is_published
+from orbit_sdk.version import VERSION
 
 # With -P, modules in the project's folder cannot shadow the server's dependencies.
 _SERVER = ("-P", "-m", "orbit_project.command")
@@ -143,9 +145,14 @@ def _import_path() -> dict[str, str]:
         return {}
     checkout = Path(sys.prefix).parent
     if not (checkout / "orbit_project" / "command.py").is_file():
+        advice = (
+            f"Install orbit-server=={VERSION}"
+            if is_published()
+            else "It is not on a package index. Install it from the same git URL, wheels or checkout as the SDK"
+        )
         raise ServerNotInstalled(
-            "NODE needs the package orbit-server in this Python environment. Install it from the same git URL, wheels "
-            "or checkout as the SDK, with the extra [mysql] for MariaDB or MySQL. It is not on a package index. "
+            f"NODE needs the package orbit-server in this Python environment. {advice}, "
+            "with the extra [mysql] for MariaDB or MySQL. "
             'To keep it in an environment of its own, set NODE["PYTHON"] and run `manage.py orbit_install`'
         )
     return {"PYTHONPATH": os.pathsep.join(filter(None, [str(checkout), inherited_environment().get("PYTHONPATH")]))}

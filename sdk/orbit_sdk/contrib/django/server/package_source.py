@@ -1,7 +1,7 @@
 """Finds the server package in the place that the SDK was installed from.
 
-Installers record that place in `direct_url.json` (PEP 610). Orbit is not published on a package index, so a package
-named `orbit-server` on an index is somebody else's code. Every requirement built here therefore includes a URL.
+Installers record that place in `direct_url.json` (PEP 610). They record nothing for a package index. Until Orbit is
+published, a package named `orbit-server` on an index is somebody else's code, so every requirement includes a URL.
 """
 
 import hashlib
@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 from urllib.request import url2pathname
 
+from orbit_sdk.shared.publication import is_published
 from orbit_sdk.version import VERSION
 
 SERVER_WHEEL = f"orbit_server-{VERSION}-py3-none-any.whl"
@@ -26,19 +27,21 @@ class NoServerSource(Exception):
 
 @dataclass(frozen=True)
 class ServerSource:
-    """A location that pip can install the server from. `url` contains no password or token."""
+    """A location that pip can install the server from. `url` has no password or token, and is empty for the index."""
 
     url: str
     checkout: Path | None = None
 
     def requirement(self, extra: str = "") -> str:
-        return f"orbit-server{extra} @ {self.url}"
+        return f"orbit-server{extra} @ {self.url}" if self.url else f"orbit-server{extra}=={VERSION}"
 
 
 def find_server_source() -> ServerSource:
     """Return the source of the server that belongs to the installed SDK. Raises NoServerSource."""
     record = _sdk_metadata("direct_url.json")
     if not record:
+        if is_published():
+            return ServerSource(url="")
         raise NoServerSource("the installer did not record where the SDK came from (pip --find-links does not)")
     try:
         return _source_for(json.loads(record))

@@ -11,8 +11,9 @@ import pytest
 from django.core.checks import run_checks
 from django.core.management import CommandError, call_command, load_command_class
 
-from orbit_sdk.contrib.django.server.installed import server_command
+from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, server_command, server_environment
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.shared import publication
 from orbit_sdk.version import VERSION
 from tests.support.sdk.node_project import SECONDS, SECRET_KEY, Project, command_of
 from tests.support.server import ROOT
@@ -40,6 +41,7 @@ def node(tmp_path, settings, monkeypatch):
     metadata.mkdir()
     (metadata / "direct_url.json").write_text(json.dumps({"url": (tmp_path / "sdk.whl").as_uri(), "archive_info": {}}))
     monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(publication, "PUBLISHED_FROM", "")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     for name, value in {"OFFERED": VERSION, "PYTHONPATH": "packages", "PIP_CONSTRAINT": "pins.txt"}.items():
@@ -69,6 +71,33 @@ def test_the_server_is_installed_with_its_driver(node, tmp_path, database, argum
     requirement = (tmp_path / "server/bin/python.requirement").read_text().strip()
     assert requirement == "orbit-server" + expected.format(wheel=(tmp_path / WHEEL).as_uri())
     assert findings() == []
+
+
+def test_an_sdk_from_an_index_installs_the_server_by_name_only_if_it_is_published(node, tmp_path, monkeypatch):
+    (tmp_path / f"orbit_sdk-{VERSION}.dist-info/direct_url.json").unlink()
+    with pytest.raises(CommandError, match="not on a package index"):
+        call_command("orbit_install")
+    monkeypatch.setattr(publication, "PUBLISHED_FROM", "https://example.com/orbit")
+
+    call_command("orbit_install", "--extra=otel")
+
+    assert (tmp_path / "server/bin/python.requirement").read_text().strip() == f"orbit-server[otel]=={VERSION}"
+    with pytest.raises(CommandError, match=r"a git URL$"):
+        call_command("orbit_install", "missing.whl")
+
+
+@pytest.mark.parametrize("repository", ["", "https://example.com/orbit"])
+def test_a_missing_server_is_recommended_by_name_only_if_it_is_published(node, tmp_path, monkeypatch, repository):
+    del node["PYTHON"]
+    monkeypatch.setattr(publication, "PUBLISHED_FROM", repository)
+    monkeypatch.setitem(sys.modules, "orbit_project", None)
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+
+    with pytest.raises(ServerNotInstalled) as refusal:
+        server_environment(node_options({"NODE": node}), 8470)
+
+    assert (f"orbit-server=={VERSION}" in str(refusal.value)) == bool(repository)
+    assert ("not on a package index" in str(refusal.value)) != bool(repository)
 
 
 def test_an_upgrade_leaves_a_running_node_its_files(node, tmp_path):

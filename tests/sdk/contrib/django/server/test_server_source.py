@@ -1,4 +1,4 @@
-"""`manage.py orbit` installs the server from where the SDK came from, and never by name from a package index."""
+"""`manage.py orbit` installs the server from where the SDK came from, and by name only once Orbit is published."""
 
 import json
 import shlex
@@ -9,6 +9,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
+from orbit_sdk.shared import publication
 from orbit_sdk.version import VERSION
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
@@ -76,6 +77,7 @@ def project(tmp_path, settings, monkeypatch):
     monkeypatch.setattr("signal.signal", lambda *arguments: None)  # the command would replace pytest's handlers
     monkeypatch.setitem(connection.settings_dict, "ENGINE", "django.db.backends.dummy")  # a project without a database
     monkeypatch.setenv("PATH", f"{tmp_path / 'path'}:/usr/bin:/bin")
+    monkeypatch.setattr(publication, "PUBLISHED_FROM", "")
     monkeypatch.delenv("ORBIT_DATABASE_URL")
     return project
 
@@ -231,3 +233,16 @@ def test_a_gitignore_that_the_user_has_edited_is_kept(project):
     project.start()
 
     assert gitignore.read_text() == "*\n!notes.txt\n"
+
+
+def test_a_published_sdk_installs_its_server_from_the_index_unless_it_has_another_origin(project, monkeypatch):
+    monkeypatch.setattr(publication, "PUBLISHED_FROM", "https://example.com/orbit")
+    project.offline.touch()
+
+    error = project.start()
+
+    assert project.installed() == [f"orbit-server=={VERSION}"]
+    assert f"pip install orbit-server=={VERSION}" in error and "not published" not in error
+    project.sdk_came_from(git("https://example.com/orbit.git"))
+    project.start()
+    assert project.installed() == [f"orbit-server @ git+https://example.com/orbit.git@{COMMIT}"]

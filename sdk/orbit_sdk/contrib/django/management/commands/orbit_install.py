@@ -18,6 +18,7 @@ from orbit_sdk.contrib.django.server.package_source import (
     server_extras,
 )
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.publication import is_published
 from orbit_sdk.shared.stop_signals import exit_on_stop_signal
 from orbit_sdk.version import VERSION
 
@@ -55,7 +56,9 @@ class Command(BaseCommand):
         try:
             source = find_server_source() if location is None else given_server_source(location)
         except NoServerSource as reason:
-            advice = "Give this command the server's wheel, a checkout or a git URL. Orbit is not on a package index"
+            advice = "Give this command the server's wheel, a checkout or a git URL"
+            if not is_published():
+                advice += ". Orbit is not on a package index"
             objections.append(f"cannot find Orbit's server: {reason}. {advice}")
         if objections or node is None or node.python is None:
             raise ConfigError(".\nAlso, ".join(objections))

@@ -1,0 +1,14 @@
+"""Gives the description of the SDK's package; everything else is in pyproject.toml."""
+
+from pathlib import Path
+from runpy import run_path
+
+from setuptools import setup
+
+VERSION = run_path("orbit_sdk/shared/version.py")["VERSION"]
+describe = run_path("orbit_sdk/shared/publication.py")["package_description"]
+
+setup(
+    long_description=describe(Path("README.md").read_text(encoding="utf-8"), "sdk/README.md", VERSION),
+    long_description_content_type="text/markdown",
+)

@@ -1,4 +1,4 @@
-"""Signed, single-use login links for local development. They last ten minutes and need loopback and debug mode.
+"""Signed, single-use login links for development. They last ten minutes and need debug mode and a local client.
 
 The link contains the time of the account's last login. Using the link changes that time in one conditional update, so a
 second use fails.
@@ -26,14 +26,9 @@ SALT: Final = "orbit.one-time-login"
 USER_NAME: Final = "operator"
 
 
-def is_allowed() -> bool:
-    """Whether the node is in debug mode and reachable only from this machine."""
-    return bool(settings.DEBUG) and bool(settings.ORBIT.http_addr.is_loopback)
-
-
 def make_link(base_url: str) -> str:
     """Returns a link that logs in as the first superuser. If there is none, creates one without a password."""
-    if not is_allowed():
+    if not settings.DEBUG:
         raise CommandError("one-time logins are available only on loopback with ORBIT_DEBUG=1")
     user = User.objects.filter(is_superuser=True, is_active=True).order_by("pk").first()
     if user is None:
@@ -46,7 +41,7 @@ def make_link(base_url: str) -> str:
 @never_cache
 def one_time_login(request: HttpRequest) -> HttpResponse:
     """Logs in with a link from `make_link` and redirects to the admin site. Returns 404 for any invalid link."""
-    if not is_allowed() or not is_local(request):
+    if not settings.DEBUG or not is_local(request):
         raise Http404
     try:
         signed = signing.loads(request.GET.get("token", ""), salt=SALT, max_age=SECONDS_MAX)

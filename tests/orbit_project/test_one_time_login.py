@@ -73,10 +73,12 @@ def test_a_link_does_nothing_outside_debug(link, settings):
         call_command("orbit_login_link", url="http://127.0.0.1:8080")
 
 
-def test_a_link_does_nothing_on_a_node_that_others_can_reach(link, settings):
+def test_a_link_works_only_from_this_machine_on_a_node_that_others_can_reach(link, settings):
     settings.ORBIT = dataclasses.replace(settings.ORBIT, http_addr=Address("0.0.0.0", 8080))
 
-    assert status(link) == 404
+    assert status(link, REMOTE_ADDR="10.0.0.1") == 404
+    assert status(link, HTTP_X_FORWARDED_FOR="127.0.0.1") == 404
+    assert status(link) == 302
 
 
 def test_an_account_that_lost_its_rights_cannot_use_its_link(link):

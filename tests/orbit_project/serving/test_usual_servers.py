@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import httpx2
 import pytest
 
 from tests.support.api import Api
@@ -111,6 +112,16 @@ def test_runserver_runs_beside_orbit_serve_with_the_same_settings(start, start_o
 
     clash = manage(fresh_site.database_url, "runserver", str(node.server.port), *flags.split(), check=False)
     assert (clash.returncode, "cannot listen on" in clash.stderr) == (1, True)
+
+
+@pytest.mark.slow
+def test_a_login_link_works_under_runserver_on_all_interfaces(start, fresh_site):
+    server = start("manage.py runserver 0.0.0.0:{port} --noreload", ORBIT_DEBUG="1")
+    link = manage(fresh_site.database_url, "orbit_login_link", "--url", server.url, ORBIT_DEBUG="1").stdout.strip()
+
+    page = httpx2.get(link, follow_redirects=True, trust_env=False, timeout=120)
+
+    assert (page.status_code, page.url.path) == (200, "/admin/")
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """Sends and receives PostgreSQL's notifications on a session, which is a connection of psycopg 2 or 3.
 
-A notification is only a hint to poll early. Everything here raises the driver's errors, and sets no time limit.
+A notification is only a hint to poll early. All functions raise the driver's errors. Only `notify` limits its wait.
 Channels and payloads are Orbit's own text, without quotes or backslashes.
 """
 
@@ -15,6 +15,8 @@ PAYLOADS_MAX = 1024  # Of more unread notifications, the newest are kept.
 _IDLE = 0  # libpq's status outside a transaction
 # PostgreSQL keeps notifications until every listener has taken them, so it must drop one that has stopped reading.
 _DROP_IF_FROZEN = "SELECT set_config('tcp_user_timeout', '60s', false) WHERE current_setting('tcp_user_timeout') = '0'"
+# Any transaction that notifies holds a lock of the whole cluster during its commit, which may be waiting for a standby.
+_NOTIFY = "SELECT set_config('lock_timeout', '250ms', true), pg_notify(%s, %s)"
 
 
 def is_idle(session: Any) -> bool:
@@ -25,7 +27,7 @@ def is_idle(session: Any) -> bool:
 def notify(session: Any, channel: str, payload: str = "") -> None:
     """The session must be idle: in a transaction that writes, NOTIFY makes commits wait for each other's flush."""
     with session.cursor() as cursor:
-        cursor.execute(f"NOTIFY \"{channel}\", '{payload}'")
+        cursor.execute(_NOTIFY, (channel, payload))
 
 
 def subscribe(session: Any, channel: str) -> "Subscription | None":

@@ -22,9 +22,10 @@ class PostgreSQLChannel(Channel):
         self._connection = connection
 
     def notify(self, payload: str) -> None:
-        if notifications.is_idle(self._connection.connection):
-            # Any transaction that notifies holds a global lock during its commit, which may be waiting for a standby.
-            self._count("SELECT set_config('lock_timeout', '250ms', true), pg_notify(%s, %s)", CHANNEL, payload)
+        connection = self._connection
+        if notifications.is_idle(connection.connection):
+            with connection.wrap_database_errors, connection.round_trip():
+                notifications.notify(connection.connection, CHANNEL, payload)
 
     @contextmanager
     def listening(self, incarnation: str) -> Iterator[notifications.Subscription | None]:

@@ -22,7 +22,7 @@ from orbit_sdk.shared.outbox.wakeups import IS_SUPPORTED, Listener, socket_addre
 
 _log = logging.getLogger("orbit_sdk.outbox")
 STREAM = "stream"  # the payload that announces the longer silence
-REFUSED_SECONDS = 60.0  # between attempts if the database refuses NOTIFY, because it logs each of them
+REFUSED_SECONDS = 60.0  # between attempts if NOTIFY fails, because each is logged and may wait for a lock
 
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
 _to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()  # destinations

@@ -21,6 +21,7 @@ from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.transactions import error_code, is_lost
 from tasks_app.models import NodeState
 from tasks_app.observability.database_messages import safe_message
+from tasks_app.runtime.first_start import NOT_MIGRATED, first_start
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 
@@ -86,6 +87,9 @@ class LifecycleMaintenance:
 
     def recover_first(self) -> None:
         """Records the first heartbeat and runs the startup recovery. After a failure, the loop retries."""
+        if first_start.holds_work():
+            self._order.recovery_ended(NOT_MIGRATED)
+            return
         self._beat(NodeState.STARTING)
         self._recover()
 

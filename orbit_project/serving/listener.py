@@ -19,6 +19,7 @@ from tasks_app.databases.transactions import DATABASE
 from tasks_app.domain.limits.count_parts import NODE_SILENCE_SECONDS_MAX
 from tasks_app.observability import telemetry
 from tasks_app.runtime.announcements import announcer
+from tasks_app.runtime.first_start import first_start
 from tasks_app.shared.notifications import Subscription
 from workers_app.poll_pace import PollPace
 
@@ -84,6 +85,9 @@ class Listener:
         borrow_for(LISTENER_KEY)
         channel = backend_of(connections[DATABASE]).channel
         while channel is not None and not self._stopping.is_set():
+            if first_start.holds_work():
+                self._stopping.wait(RECONNECT_SECONDS)
+                continue
             try:
                 with channel.listening(self._incarnation) as subscription:
                     if subscription is None:

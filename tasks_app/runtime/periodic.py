@@ -12,6 +12,7 @@ from django.db import close_old_connections, connections
 
 from tasks_app.observability import telemetry
 from tasks_app.runtime import watchdog
+from tasks_app.runtime.first_start import first_start
 from tasks_app.runtime.overload import UNLOADED, Load
 
 JITTER_RATIO = 0.2
@@ -93,10 +94,10 @@ class Loop:
             if self._stopping.is_set():
                 break
             self._has_skipped = may_skip and time.monotonic() < self._idle_until and not is_woken
-            if not self._has_skipped:
+            if not self._has_skipped and not first_start.holds_work():
                 failures = self._run_batches(failures)
                 may_skip = not failures
-        if self._last_work is not None:
+        if self._last_work is not None and not first_start.holds_work():
             self._work = self._last_work
             self._run_batches(failures)
         connections.close_all()

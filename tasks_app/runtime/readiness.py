@@ -5,12 +5,12 @@ from collections.abc import Callable
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, connections
-from django.db.migrations.executor import MigrationExecutor
 
 from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.error_codes import WRITES_REFUSED_CODES
 from tasks_app.databases.transactions import DATABASE, UNAVAILABLE_ERRORS, error_code, run_idempotent_transaction
+from tasks_app.runtime.first_start import count_missing_migrations, first_start
 
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
 
@@ -50,6 +50,8 @@ def _database() -> str | None:
     The probe retries on a new connection. A connection that was lost since the last probe says nothing about the
     database, and would make every node unready at once after a failover.
     """
+    if first_start.is_pending():
+        return None  # There is no table to write to, which `_migrations` reports.
     backend_of(connections[DATABASE]).upkeep.probe(lambda sql: run_idempotent_transaction(lambda tx: tx.rows(sql)))
     return None
 
@@ -68,8 +70,7 @@ def _server() -> str | None:
 def _migrations() -> str | None:
     """Checked until it passes: migrations are not reverted under a running node."""
     if not _migrated.is_set():
-        executor = MigrationExecutor(connections[DATABASE])
-        missing = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
+        missing = count_missing_migrations()
         if missing:
             return f"{missing} migrations are not applied: run manage.py migrate"
         _migrated.set()

@@ -14,6 +14,7 @@ from orbit_project.serving.outboxes import relay as outbox_relay
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import watchdog
+from tasks_app.runtime.first_start import first_start
 from tasks_app.runtime.periodic import stop_all
 from tasks_app.shared.stop_signals import on_stop_signal
 
@@ -26,6 +27,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         watchdog.start()
+        first_start.watch()
         CopyGuard().install()
         with pooling(settings.ORBIT.database_connections), asyncio.Runner() as runner:
             stop = asyncio.Event()

@@ -17,6 +17,7 @@ from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import watchdog
+from tasks_app.runtime.first_start import first_start
 from tasks_app.shared.stop_signals import on_stop_signal
 
 
@@ -37,6 +38,7 @@ class Command(BaseCommand):
         if bind is None:
             raise CommandError("no address to listen on: pass --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
         watchdog.start()
+        first_start.watch()
         CopyGuard().install()
         try:
             with pooling(settings.ORBIT.database_connections):

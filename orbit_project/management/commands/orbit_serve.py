@@ -23,6 +23,7 @@ from tasks_app.databases.backend import backend_of
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import readiness
+from tasks_app.runtime.first_start import first_start
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
 HTTP_ROLES = ("api", "admin")  # These run no work, and let operators prepare a copy.
@@ -135,6 +136,7 @@ def run_node(
 ) -> None:
     """Serves in this process until SIGTERM or SIGINT."""
     start_tracing_if_enabled()
+    first_start.watch()
     if not set(HTTP_ROLES).issuperset(roles):
         CopyGuard().install()
     node = compose(roles, is_multiprocess=isinstance(source, Receiver))

@@ -18,6 +18,7 @@ from tasks_app.domain.upkeep.identity import create_identity
 from tasks_app.models import Namespace
 from tasks_app.models.nodes import DatabaseIdentity
 from tasks_app.runtime import readiness
+from tasks_app.runtime.first_start import NOT_MIGRATED, first_start
 from tasks_app.runtime.readiness import DatabaseHeld
 from tasks_app.shared.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
 
@@ -65,6 +66,8 @@ class CopyGuard:
         return row.exists()
 
     def _compare(self) -> None:
+        if first_start.is_pending():
+            raise DatabaseHeld(NOT_MIGRATED)
         identity = _stored()
         if identity.recovering_since is not None:
             raise DatabaseHeld(UNFINISHED_RECOVERY)

@@ -79,7 +79,7 @@ def test_migrations_that_are_missing_make_a_node_unready_until_they_are_applied(
     graph = SimpleNamespace(leaf_nodes=list)
     executor = SimpleNamespace(loader=SimpleNamespace(graph=graph), migration_plan=lambda targets: missing)
     readiness._migrated.clear()
-    monkeypatch.setattr(readiness, "MigrationExecutor", lambda connection: executor)
+    monkeypatch.setattr("tasks_app.runtime.first_start.MigrationExecutor", lambda connection: executor)
     (reason,) = client.get("/readyz").json()["reasons"]
     assert reason == "migrations: 2 migrations are not applied: run manage.py migrate"
     missing.clear()

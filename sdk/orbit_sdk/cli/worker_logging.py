@@ -4,10 +4,16 @@ import logging
 
 from orbit_sdk.encoding.terminal_text import escape_text
 from orbit_sdk.worker.reporting import events
+from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.reporting.json_output import use_json_output
 
 
 def set_up_logging(*, as_json: bool) -> None:
+    _set_up_process(as_json=as_json)
+    repeat_in_children(_set_up_process, as_json=as_json)
+
+
+def _set_up_process(*, as_json: bool) -> None:
     root = logging.getLogger()
     if not root.handlers:
         handler = logging.StreamHandler()

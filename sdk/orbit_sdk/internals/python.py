@@ -52,12 +52,12 @@ def forget_children_and_finalizers() -> None:
     util._finalizer_registry.clear()  # type: ignore[attr-defined]
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False
+    # The next finalizer, such as that of a temporary folder, must register the handler that runs it again.
+    weakref.finalize._registered_with_atexit = False  # type: ignore[attr-defined]
 
 
 def forget_atexit_handlers() -> None:
     atexit._clear()
-    # The next finalizer, such as that of a temporary folder, must register the handler that runs it again.
-    weakref.finalize._registered_with_atexit = False  # type: ignore[attr-defined]
 
 
 def reopen_log_file(handler: logging.FileHandler) -> None:

@@ -30,12 +30,14 @@ from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.outcomes import Report, failure
+from orbit_sdk.worker.reporting.child_logging import inherit_logging
 from orbit_sdk.worker.reporting.json_output import inherit_json_output
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.execution import KnownOutcome, execute
 from orbit_sdk.worker.running.overseers import to_worker
 from orbit_sdk.worker.running.system.forks import detach_on_fork, guarded_forks
 from orbit_sdk.worker.running.system.memory import resident_kib
+from orbit_sdk.worker.running.system.terminal import leave_terminal
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
@@ -113,12 +115,14 @@ def is_spawned_child() -> bool:
     return is_importing_main_module()
 
 
-def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> None:
+def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> bool:
+    """Run jobs until the worker asks this child to exit, and return whether that is because the worker stops."""
     inherit_json_output()
     for number in STOP_SIGNALS:  # a service manager sends them to every process of the worker
         # Not SIG_IGN, which programs that a handler starts would inherit.
         signal.signal(number, lambda number, frame: None)
     if sys.platform != "win32":
+        leave_terminal()
         os.setpgid(0, 0)
         os.set_inheritable(pipe.fileno(), False)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
@@ -127,7 +131,9 @@ def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None =
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # A child that has to be killed cannot flush its output.
     with guarded_forks(in_main_thread=True):
-        _JobRunner(pipe, credentials, routine or Routine()).run(index)
+        runner = _JobRunner(pipe, credentials, routine or Routine())
+        runner.run(index)
+    return not runner.is_replaced
 
 
 # After an upgrade in place, a worker and its spawned children differ in their release, so pickles keep the old names.
@@ -147,6 +153,7 @@ class _JobRunner:
     """The child's side: its main thread runs one job at a time, another thread listens to the worker."""
 
     def __init__(self, pipe: Connection, credentials: Credentials, routine: Routine) -> None:
+        self.is_replaced = False
         self._pipe = pipe
         self._routine = routine
         self._credentials = credentials
@@ -165,6 +172,8 @@ class _JobRunner:
         for count, (job, context) in enumerate(iter(self._next_job, None), start=1):
             if isinstance(job.handler.function, PreparedCall):
                 job.handler.function.prepare()
+            if self._routine.set_up is None:  # A pool's own setup includes logging.
+                inherit_logging()
             inherit_json_output()  # Loading a task may have added log handlers.
             to_worker.set(partial(self._send, job))
             with self._routine.around_job():
@@ -174,6 +183,7 @@ class _JobRunner:
                 self._flush_progress()
                 self._running = None
                 if self._is_spent(count):
+                    self.is_replaced = True
                     self._pipe.send(Spent())
                 self._pipe.send(report)
 

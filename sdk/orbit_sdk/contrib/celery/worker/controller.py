@@ -110,7 +110,7 @@ class Controller(CeleryWorker):
             signals.worker_before_create_process.send(sender=self)
             close_before_fork()
             try:
-                self._template = Template()
+                self._template = Template(keeps_exit_handlers=not self.has_celery_defaults)
             except OSError as error:
                 raise OrbitError(f"the template process cannot be forked: {error}") from error
             stack.callback(self._template.close)

@@ -12,7 +12,7 @@ from celery.app.utils import find_app
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
-from orbit_sdk.contrib.celery.logfile import enable_loggers
+from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
 from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
@@ -52,6 +52,13 @@ def set_up_spawned(worker: Identity, app_path: str | None, modules: Iterable[str
     for module in modules:
         app.loader.import_task_module(module)
     set_up(index, "Spawn")
+
+
+def log_like_worker(app_path: str | None, level: int | str, file: str | None, hostname: str) -> None:
+    """Set up Celery's logging in the child of a Django task. Its `sys.stdout` remains a real file."""
+    app = find_app(app_path) if app_path else celery_app()
+    app.log.setup(level, file, hostname=hostname)
+    LogFile(file, hostname).connect()
 
 
 def prepare_tasks(app: Celery) -> None:

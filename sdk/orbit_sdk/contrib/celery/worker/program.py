@@ -25,6 +25,7 @@ from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.celery.worker.controller import Controller
 from orbit_sdk.contrib.celery.worker.database_wait import DatabaseWait
 from orbit_sdk.contrib.celery.worker.library import CeleryTasks
+from orbit_sdk.contrib.celery.worker.loading import log_like_worker
 from orbit_sdk.contrib.celery.worker.main_thread import MainThread
 from orbit_sdk.contrib.celery.worker.stops import Stops
 from orbit_sdk.contrib.django.management.commands import orbit
@@ -35,6 +36,7 @@ from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.internals.django import mark_as_from_command_line
 from orbit_sdk.limits import NAME_LENGTH_MAX
+from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.running.stuck import WorkerStuck
 from orbit_sdk.worker.running.system.orphans import guard_against_orphans
 from orbit_sdk.worker.running.system.zombies import collecting_zombies
@@ -98,6 +100,13 @@ class Worker(Controller):
     def on_start(self) -> None:
         super().on_start()
         self.log_file.connect()
+        repeat_in_children(
+            log_like_worker,
+            app_path=self.app_path,
+            level=self.loglevel,
+            file=self.logfile if self.log_file.path else None,
+            hostname=self.hostname,
+        )
         if node_to_start(orbit_backend().alias) is not None:  # Any other worker can start without the database.
             self.database_wait.until_connected()
         if replacements := [text for is_given, text in self._replacements() if is_given]:

@@ -1,11 +1,13 @@
 """Decides what a forked child keeps of its worker's state."""
 
+import atexit
 import logging
 import os
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from logging.handlers import BufferingHandler
-from typing import Self
+from typing import NoReturn, Self
 
 from orbit_sdk.internals import python
 from orbit_sdk.worker.reporting.observers import errors_printed
@@ -33,26 +35,49 @@ class LateState:
 
 
 def disown_resources() -> None:
-    """Leave the worker's input, processes, temporary files, exit handlers and buffered log records to the worker."""
+    """Leave the worker's input, processes, temporary files and buffered log records to the worker."""
     with open(os.devnull, "rb") as null:
         os.dup2(null.fileno(), 0)
     python.forget_children_and_finalizers()
-    python.forget_atexit_handlers()
     for handler in python.all_log_handlers():
         if isinstance(handler, BufferingHandler):
             handler.buffer = []
 
 
-def run_exit_handlers() -> None:
-    """Do what the interpreter does at its exit, and send what the worker's exit handlers would have sent."""
-    python.run_finalizers()
-    _send_errors_and_spans()  # A thread that never ends must not hold them back.
-    python.join_threads()
-    python.run_atexit_handlers()
-    _send_errors_and_spans()
-    _flush_provider("opentelemetry._logs", "get_logger_provider")
-    logging.shutdown()
-    _flush_provider("opentelemetry.metrics", "get_meter_provider")
+class ExitHandlers:
+    """Separates the `atexit` functions that exist now, which a child inherits, from those that it registers itself.
+
+    Python cannot list them, but calls the newest first. A function between the two groups can therefore skip the
+    inherited ones by ending the process.
+    """
+
+    def __init__(self, end_process: Callable[[], NoReturn], *, keeps_inherited: bool) -> None:
+        self._end_process = end_process
+        self._keeps_inherited = keeps_inherited
+        self._runs_inherited = False
+        if not keeps_inherited:
+            python.forget_atexit_handlers()
+        atexit.register(self._after_own_handlers)
+
+    def run(self, *, worker_stops: bool) -> None:
+        """Do what the interpreter does at its exit. An inherited function could remove what a running worker needs."""
+        self._runs_inherited = self._keeps_inherited and worker_stops
+        python.run_finalizers()
+        _send_errors_and_spans()  # A thread that never ends must not hold them back.
+        python.join_threads()
+        python.run_atexit_handlers()
+
+    def _after_own_handlers(self) -> None:
+        try:
+            _send_errors_and_spans()
+            _flush_provider("opentelemetry._logs", "get_logger_provider")
+            if not self._runs_inherited:  # They may log, and one of them is this call.
+                with errors_printed("closing the log handlers"):
+                    logging.shutdown()
+            _flush_provider("opentelemetry.metrics", "get_meter_provider")
+        finally:
+            if not self._runs_inherited:
+                self._end_process()
 
 
 def _send_errors_and_spans() -> None:

@@ -23,13 +23,16 @@ from orbit_sdk.worker.running.system.forks import detach_on_fork, detach_private
 
 FORK_SECONDS_MAX = 60.0
 EXIT_SECONDS = 5.0
-Target = Callable[[Connection], None]  # What a child runs. It must be picklable.
+Target = Callable[[Connection], bool]  # What a child runs. It must be picklable, and returns whether its worker stops.
 
 
 class Template:
-    """The worker's side. Creating it forks the process. Raises OSError or ConfigError."""
+    """The worker's side. Creating it forks the process. Raises OSError or ConfigError.
 
-    def __init__(self) -> None:
+    With `keeps_exit_handlers`, a child that ends with its worker also runs the `atexit` functions that it inherits.
+    """
+
+    def __init__(self, *, keeps_exit_handlers: bool = False) -> None:
         require(FORK_NAMES)
         log_rotation.follow_rotations()
         self._requests, requests = socket.socketpair()
@@ -43,7 +46,7 @@ class Template:
         with stop_signals_blocked(), requests:
             self.pid = os.fork()
             if self.pid == 0:
-                _run_and_exit(lambda: _Forker(requests, worker_pid).run())
+                _run_and_exit(lambda: _Forker(requests, worker_pid, keeps_exit_handlers).run())
 
     def start(self, target: Target, pipe: Connection) -> "ForkedProcess":
         """Fork a child that calls `target(pipe)`. Raises OSError or EOFError."""
@@ -96,9 +99,10 @@ class ForkedProcess:
 class _Forker:
     """The template's side."""
 
-    def __init__(self, requests: socket.socket, worker_pid: int) -> None:
+    def __init__(self, requests: socket.socket, worker_pid: int, keeps_exit_handlers: bool) -> None:
         detach_private_descriptors()
         inheritance.disown_resources()
+        self._exit_handlers = inheritance.ExitHandlers(_exit, keeps_inherited=keeps_exit_handlers)
         self._requests = requests
         self._channels: dict[int, Connection] = {}  # by the child's ID
         self._signaled, self._wakeup = os.pipe()
@@ -168,8 +172,8 @@ class _Forker:
             state, target = channel.recv()
         state.apply()
         run_fork_handlers()
-        target(pipe)
-        inheritance.run_exit_handlers()
+        worker_stops = target(pipe)
+        self._exit_handlers.run(worker_stops=worker_stops)
 
 
 def _answer(channel: Connection, answer: int | OSError) -> None:
@@ -186,8 +190,12 @@ def _run_and_exit(function: Callable[[], None]) -> NoReturn:
     except BaseException:
         traceback.print_exc()
     finally:
-        _flush_output()
-        os._exit(status)
+        _exit(status)
+
+
+def _exit(status: int = 0) -> NoReturn:
+    _flush_output()
+    os._exit(status)
 
 
 def _flush_output() -> None:

@@ -33,6 +33,7 @@ from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.internals.django import command_line, is_from_command_line
 from orbit_sdk.shared.stop_signals import exit_on_stop_signal
 from orbit_sdk.worker.databases.guard import guard_connections
+from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.json_output import inherit_json_output, is_console, use_json_output
 from orbit_sdk.worker.running.background import in_background
@@ -87,6 +88,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         if options.get("loglevel"):
             _log_to_console(options["loglevel"])
+            repeat_in_children(_log_to_console, level=options["loglevel"])
         with command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
             supervised = SupervisedProcess.attach(processes)

@@ -1,0 +1,31 @@
+"""Repeats the logging setup of a worker's command in the children of `process=True` tasks, which do not run it.
+
+The setup is passed in the environment, so that a child of a release without this module still starts.
+"""
+
+import json
+import multiprocessing
+import os
+from collections.abc import Callable
+from pkgutil import resolve_name
+
+from orbit_sdk.worker.reporting.observers import errors_printed
+
+_VARIABLE = "_ORBIT_CHILD_LOGGING"
+
+
+def repeat_in_children(set_up: Callable[..., None], **arguments: str | int | None) -> None:
+    """Make each child call `set_up`. Later releases must keep its name and parameters, for an upgrade in place."""
+    os.environ[_VARIABLE] = json.dumps([os.getpid(), f"{set_up.__module__}:{set_up.__name__}", arguments])
+
+
+def inherit_logging() -> None:
+    """Call the worker's setup once. The program must be loaded first, because its own setup would replace this one."""
+    if _VARIABLE not in os.environ:
+        return
+    with errors_printed("setting up logging in a child process"):
+        worker_pid, name, arguments = json.loads(os.environ[_VARIABLE])
+        parent = multiprocessing.parent_process()
+        if parent is not None and parent.pid == worker_pid:  # A task may have started another worker.
+            resolve_name(name)(**arguments)
+        del os.environ[_VARIABLE]

@@ -1,0 +1,40 @@
+"""The logging that `orbit worker` sets up also applies in its children."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.sdk.fake_node import FakeNode
+from tests.support.sdk.worker_programs import program
+
+HANDLERS = """
+import logging
+from orbit_sdk import Worker
+
+worker = Worker.from_env(queues=["reports"], concurrency=1)
+
+@worker.handler("say", process=True)
+def say(context, text):
+    logging.getLogger("shop").info(text)
+"""
+COMMAND = """
+from orbit_sdk.cli import main
+
+if __name__ == "__main__":
+    main()
+"""
+
+
+@pytest.mark.parametrize(("flags", "line"), [((), "INFO shop: hello"), (("--json",), '"shop", "message": "hello"')])
+def test_a_handler_in_a_process_logs_like_its_worker(
+    node: FakeNode, tmp_path: Path, flags: tuple[str, ...], line: str
+) -> None:
+    (tmp_path / "shop.py").write_text(HANDLERS)
+    (path := tmp_path / "command.py").write_text(COMMAND)
+
+    with program(node, tmp_path, "worker", "shop", *flags, path=path) as process:
+        node.report_of(node.submit("say", "hello"))
+        process.terminate()
+        _, errors = process.communicate()
+
+    assert errors.count(line) == 1, errors

@@ -9,6 +9,7 @@ import pytest
 import sentry_sdk
 import structlog
 from django.views.debug import ExceptionReporter
+from sentry_sdk.integrations.logging import EventHandler
 from structlog.dev import ConsoleRenderer
 from structlog.processors import JSONRenderer, dict_tracebacks
 from structlog.stdlib import ProcessorFormatter
@@ -105,3 +106,33 @@ def test_the_middleware_sends_sentry_one_masked_event(monkeypatch):
     (event,) = events
     assert event["tags"]["task"] == task.name
     assert SECRET not in str(event).lower()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"ignore_errors": [KeyError]},
+        {"ignore_errors": ["OSError", LookupError]},
+        {"ignore_errors": ["KeyError"]},
+        {"ignore_errors": ["builtins.KeyError"]},
+        {"error_sampler": lambda event, hint: not isinstance(hint["exc_info"][1], KeyError)},
+        {"before_send": lambda event, hint: None if hint["exc_info"][0] is KeyError else event},
+    ],
+)
+def test_the_filters_of_sentry_see_the_class_of_a_logged_exception(monkeypatch, options):
+    events = []
+
+    class ToList(sentry_sdk.Transport):
+        def capture_envelope(self, envelope):
+            events.extend(filter(None, [envelope.get_event()]))
+
+    client = sentry_sdk.Client("http://key@127.0.0.1/1", transport=ToList, default_integrations=False, **options)
+    monkeypatch.setattr(sentry_sdk.Scope.get_global_scope(), "client", client)
+    log = logging.Logger("shop")
+    log.addHandler(EventHandler())
+    with closing(client), masking([SECRET], when=True):
+        for kind in (KeyError, ValueError):
+            log.error("not sent", exc_info=kind(SECRET))
+
+    assert [event["exception"]["values"][0]["type"] for event in events] == ["ValueError"]
+    assert SECRET not in str(events)

@@ -5,8 +5,8 @@ and the current stack after it.
 """
 
 import sys
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from orbit_sdk.internals.sentry import configured_hook
@@ -45,7 +45,7 @@ def _wrap(*names: str) -> None:
     for name in names:
         own = configured_hook(options, name)
         if not isinstance(own, _Hook):
-            options[name] = _Hook(own, is_for_errors=name == "before_send")
+            options[name] = _Hook(own, options, is_for_errors=name == "before_send")
 
 
 @dataclass(frozen=True)
@@ -53,13 +53,16 @@ class _Hook:
     """Calls the program's own hook first, because that may add something from the exception."""
 
     own: Callable[[Item, Item], Item | None] | None
+    options: Mapping[str, Any] = field(repr=False, compare=False)
     is_for_errors: bool
 
     def __call__(self, given: Item, hint: Item) -> Item | None:
         error = hint["exc_info"][1] if hint and hint.get("exc_info") else None
         if error is not None and error is not original_of(error):
             error = original_of(error)
-            hint = {**hint, "exc_info": exc_info_of(error)}
+            hint["exc_info"] = exc_info_of(error)  # Sentry passes the same hint to `error_sampler` afterwards.
+            if self.is_for_errors and self._is_ignored(error):
+                return None
         if (item := given if self.own is None else self.own(given, hint)) is None:
             return None
         mask = mask_for(error)
@@ -71,6 +74,10 @@ class _Hook:
                 return None
             vars(error)[_SENT] = True
         return _masked_item(item, mask)
+
+    def _is_ignored(self, error: BaseException) -> bool:
+        """Apply the classes in `ignore_errors`. Sentry has checked the masked copy, which matches only by name."""
+        return any(not isinstance(kind, str) and isinstance(error, kind) for kind in self.options["ignore_errors"])
 
 
 def _drop_variables(item: Item, *, only_orbits: bool) -> None:

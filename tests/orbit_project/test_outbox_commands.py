@@ -23,10 +23,12 @@ from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tasks_app import errors
+from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, Namespace, Task
 from tests.support.sdk.backend import fresh_tasks, settings_of
 from tests.support.sdk.relays import collected_database
+from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = [pytest.mark.database, pytest.mark.usefixtures("transactional_db"), pytest.mark.each_engine]
@@ -91,6 +93,24 @@ def test_a_task_canceled_in_its_transaction_is_never_runnable(world: World, enqu
 
     assert world.states() == ["CANCELED"]
     assert not OutboxCommand.objects.exists()
+
+
+def test_run_now_skips_what_a_relay_left_when_it_died_before_the_cancels(tasks: Any, monkeypatch) -> None:
+    tenant = make_tenant()
+    namespace = Namespace.objects.get(pk=tenant.namespace_id)
+    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())
+    with transaction.atomic():
+        for number in range(5):
+            tasks.add.enqueue(number).cancel()
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(Ledger, "move", Mock(side_effect=SystemExit))
+        node_relay.Outbox(place).send()
+    assert Task.objects.filter(state="SCHEDULED").count() == 5
+
+    assert Caller.of(tenant).post("/v1/tasks:run-now", {"delayed": True}).data["made_due"] == 0
+
+    node_relay.Outbox(place).send()
+    assert Task.objects.filter(state="CANCELED").count() == 5
 
 
 def test_a_cancel_reaches_a_task_whose_entry_only_looks_unsent(world: World, enqueue: Callable[[], Any]) -> None:

@@ -14,6 +14,8 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
     if task.state not in (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED):
         message = f"only a delayed or retrying task can be run now; this one is {task.state}"
         raise Refused("FAILED_PRECONDITION", message)
+    if task.is_placeholder:
+        raise Refused("FAILED_PRECONDITION", "the task was canceled before it left the outbox, and will not run")
     store.check_revision(task, revision)
     if task.state is TaskState.SCHEDULED and task.attempts and not _is_retrying(task):
         message = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
@@ -32,6 +34,7 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
         task
         for task in scheduled
         if task.updated_at <= as_of < task.available_at
+        and not task.is_placeholder
         and (_is_retrying(task) if task.attempts else document.get("delayed"))
         and document.get("error_code") in (None, (task.error or {}).get("code"))
     ]

@@ -108,6 +108,10 @@ class TaskRow:
     wait: dict[str, Any] | None = None
     history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
 
+    @property
+    def is_placeholder(self) -> bool:
+        return _is_placeholder(self.document)
+
     def is_past_deadline(self, at: datetime) -> bool:
         return self.deadline_at is not None and self.deadline_at <= at
 
@@ -511,7 +515,9 @@ class Store:
         """Make due tasks READY, and expire queued tasks whose deadline has passed, as the server does."""
         now = self.now()
         for task in self.tasks.values():
-            if task.state in _NOT_STARTED and task.is_past_deadline(now):
+            if task.state is TaskState.SCHEDULED and task.available_at <= now and task.is_placeholder:
+                self.move(task, TaskState.CANCELED)
+            elif task.state in _NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
         for task in self.tasks.values():
             if task.state is not TaskState.SCHEDULED:

@@ -5,6 +5,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.actions import AdminActions, FormData, Outcome, ReasonForm
 from tasks_app.admin.task_actions.task_forms import guarded, seen_state
 from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.tasks.placeholders import is_placeholder
 from tasks_app.domain.tasks.run_now import run_now
 from tasks_app.models import Task
 from tasks_app.states import Lane, TaskState
@@ -13,7 +14,8 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RUN_NOW)
 
 
 def _is_delayed_or_retrying(task: Task) -> bool:
-    return task.state == TaskState.SCHEDULED and (task.lane == Lane.BACK_OFF or not task.attempts)
+    is_delayed = not task.attempts and not is_placeholder(task)
+    return task.state == TaskState.SCHEDULED and (task.lane == Lane.BACK_OFF or is_delayed)
 
 
 @ACTIONS.add(

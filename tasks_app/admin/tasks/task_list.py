@@ -21,6 +21,7 @@ from tasks_app.admin.tasks.task_summary import error_message, state_badge
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks.placeholders import is_placeholder
 from tasks_app.domain.tasks.submitted_keys import idempotency_keys
 from tasks_app.models import Task
 from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key
@@ -259,7 +260,7 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
 
 def _is_exempt(task: Any, action: str) -> bool:
     if action == "run-now":
-        return bool(task.is_suspended)
+        return bool(task.is_suspended) or is_placeholder(task)
     return bool(task.replayed_as or task.superseded_by or (action == "dismiss" and task.dismissed_at))
 
 

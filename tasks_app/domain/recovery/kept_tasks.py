@@ -10,6 +10,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.recovery.period import Fate, LostPeriod, fate_if_due
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
+from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER_SQL
 from tasks_app.domain.tasks.restored import make_unknown
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.transitions import Ledger
@@ -27,6 +28,7 @@ _AFFECTED: Final = (
     " WHERE t.task_id > %s AND t.task_id <= %s AND t.fencing_token < %s"
     " AND t.state <> 'SUCCEEDED' AND t.replayed_as IS NULL"
     " AND (t.state <> 'SCHEDULED' OR t.available_at <= %s OR w.signals <> '[]' OR w.child_id IS NOT NULL)"
+    f" AND (t.state <> 'SCHEDULED' OR NOT {IS_PLACEHOLDER_SQL})"
 )
 
 

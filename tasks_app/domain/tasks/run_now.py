@@ -13,6 +13,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import reads, rows
+from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER_SQL, is_placeholder
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tenants.credentials import Principal
@@ -25,6 +26,7 @@ AUDIT_ACTION: Final = "task.run_now"
 PAGE_TASKS_MAX: Final = 200
 _CHANGED: Final = "the task has run or changed since it was selected"
 _WORKFLOW_WAIT: Final = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
+_CANCELED: Final = "the task was canceled before it left the outbox, and will not run"
 _HELD_BACK: Final = "the task is already due, but is held back, for example by a rate limit"
 
 
@@ -67,6 +69,8 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
     if row.state not in NOT_STARTED:
         message = f"only a delayed or retrying task can be run now; this one is {row.state.value}"
         raise rows.wrong_state(row, "cannot be run now", message)
+    if is_placeholder(row):
+        raise rows.wrong_state(row, "cannot be run now", _CANCELED)
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return
@@ -106,6 +110,7 @@ def select_page(
     conditions: list[Query] = [
         ("(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s", [Lane.BACK_OFF.value]),
         ("t.available_at > %s", [as_of]),
+        (f"NOT {IS_PLACEHOLDER_SQL}", []),
     ]
     if criteria.error_code is not None:
         conditions.append(("t.error_code = %s", [criteria.error_code]))

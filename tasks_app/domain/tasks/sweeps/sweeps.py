@@ -12,6 +12,7 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import restored, stopping, wake_index
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
 from tasks_app.domain.tasks.inquiry_rows import Declarations
+from tasks_app.domain.tasks.placeholders import is_placeholder
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
 from tasks_app.domain.tasks.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
@@ -83,7 +84,10 @@ def _apply_due_transition(
 ) -> bool:
     """Applies what is due to one locked task; False if nothing is due any more."""
     now = ledger.tx.now_us
-    if row.state in NOT_STARTED and row.is_past_deadline(now):
+    if row.state is TaskState.SCHEDULED and row.available_at <= now and is_placeholder(row):
+        # Its cancel has not arrived. If it expired, a replay of the expired tasks would run it.
+        ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED)
+    elif row.state in NOT_STARTED and row.is_past_deadline(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:

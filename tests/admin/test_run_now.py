@@ -5,14 +5,17 @@ import pytest
 from orbit_project.serving.idle_poll import idle_loops
 from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk, bulk_runner
-from tasks_app.models import BulkOperation
+from tasks_app.instants import format_rfc3339
+from tasks_app.models import BulkOperation, BulkVerb
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
-from tests.admin.world import World, detail, send, text, url
-from tests.support.admin.bulk import drawn, finished, kept
+from tests.admin.world import BOSS, World, detail, send, text, url
+from tests.support.admin.bulk import confirm, drawn, finished, kept
+from tests.support.placeholders import PLACEHOLDER
 from tests.tasks_app import factories as f
 
-EVERYTHING = "/admin/tasks_app/task/bulk/run-now/"
+RETRIES = "/admin/tasks_app/task/bulk/run-now/"
+EVERYTHING = "/admin/tasks_app/task/bulk/run-now-with-delayed/"
 HOUR_MS = 3_600_000
 
 
@@ -34,11 +37,11 @@ def test_workflows_and_tasks_that_failed_again_keep_waiting(world: World, operat
     retrying, again = (world.started(retry=RetryPolicy(RetryMode.SAFE, 5, HOUR_MS, HOUR_MS, 1)) for _ in range(2))
     for offer in (retrying, again):
         f.finish(offer, f.Report.FAILED, retryable=True)
-    form = drawn(operator, EVERYTHING)
+    form = drawn(operator, RETRIES)
     f.come_due(again)
     f.finish(f.run_one(world.tenant), f.Report.FAILED, retryable=True)
 
-    page = text(finished(operator, operator.post(EVERYTHING, form)["Location"]))
+    page = text(finished(operator, operator.post(RETRIES, form)["Location"]))
 
     assert "would only wait again" in page and f.sweep() == 1
     assert f.claim_ids(world.tenant) == [f.id_of(retrying)]
@@ -66,3 +69,41 @@ def test_the_queries_of_older_nodes_do_not_find_the_operation(world: World, oper
         assert not BulkOperation.objects.filter(run_at__isnull=False).exists()
         assert not BulkOperation.objects.exclude(form_key__contains=":").exists()
         operator.post(address, change)
+
+
+@pytest.mark.each_engine
+@pytest.mark.parametrize("form_tasks_max", [0, 10])
+def test_delayed_tasks_need_their_own_choice(world: World, operator, monkeypatch, form_tasks_max):
+    monkeypatch.setattr(bulk_selection, "FORM_TASKS_MAX", form_tasks_max)
+    retrying = world.started(retry=RetryPolicy(RetryMode.SAFE, 5, HOUR_MS, HOUR_MS, 1))
+    f.finish(retrying, f.Report.FAILED, retryable=True)
+    delayed = [f.submit(world.tenant, delay_ms=hours * HOUR_MS) for hours in (24, 168)]
+    f.submit(world.tenant, **PLACEHOLDER)
+    f.submit(world.tenant, delay_ms=HOUR_MS, priority=5)
+    query = "?urgency=0"
+
+    assert "1 of 1 made due" in text(finished(operator, kept(operator, RETRIES + query)))
+    assert f.sweep() == 1 and f.claim_ids(world.tenant) == [f.id_of(retrying)]
+
+    for address, other, words in [(RETRIES, EVERYTHING, "are not selected"), (EVERYTHING, RETRIES, "will run early")]:
+        page = operator.get(address + query).content.decode()
+        assert f"2 delayed tasks {words}" in page and f'href="{other}{query}"' in page
+        assert all(format_rfc3339(f.row(task).available_at) in page for task in delayed)
+    assert "2 of 2 made due" in text(finished(operator, kept(operator, EVERYTHING + query)))
+    assert f.sweep() == 2 and {f.state(task) for task in delayed} == {f.TaskState.READY}
+
+
+def test_a_form_for_retries_cannot_confirm_delayed_tasks(world: World, operator):
+    assert operator.post(EVERYTHING, drawn(operator, RETRIES)).status_code == 403
+
+
+def test_a_placeholder_has_no_button_and_a_stored_operation_skips_it(world: World, operator):
+    task = world.ready(**PLACEHOLDER)
+    assert "Run now" not in text(operator.get(detail(task)))
+    assert "Run all now" not in text(operator.get(url("task_changelist")))
+
+    bulk_id = confirm(BulkVerb.RUN_NOW, task)
+    bulk.run(BOSS, bulk_id, is_over=lambda: False)
+    page = text(operator.get(url("bulk_operation", bulk_id)))
+
+    assert "was canceled" in page and f.sweep() == 0

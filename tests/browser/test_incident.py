@@ -78,3 +78,18 @@ def test_200_retries_are_found_and_run_within_five_clicks(world: World, log_in, 
     assert sorted(map(f.id_of, claim_all(world))) == sorted(mails)
     assert Task.objects.filter(attempts=1).count() == 200
     assert page.faults == []
+
+
+def test_delayed_tasks_are_a_separate_choice(world: World, log_in, picture):
+    fail_to_send(world, 9)
+    for days in range(3, 8):
+        f.submit_many(world.tenant, 5, handler=HANDLER, payload=CALL, delay_ms=days * 24 * HOUR_MS)
+    for width, language in [("desktop", "en"), ("phone", "zh-hans")]:
+        page = log_in("operator", "/admin/tasks_app/task/bulk/run-now/", width=width, language=language)
+        assert "9" in page.inner_text("h2.orbit-heading >> nth=0")
+        picture(page, f"run-now-retries-{width}")
+
+        page.click("#delayed-tasks a")
+        page.wait_for_selector("h2:has-text('34')")
+        picture(page, f"run-now-delayed-{width}")
+        assert page.faults == []

@@ -25,12 +25,20 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.labels import state_label
 from tasks_app.admin.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
+from tasks_app.admin.task_actions.delayed_selection import (
+    IS_DELAYED,
+    WITH_DELAYED,
+    WITHOUT_DELAYED,
+    delayed_summary,
+    includes_delayed,
+)
 from tasks_app.admin.task_actions.outbox_selection import cancel_on_arrival, covers_outboxes
 from tasks_app.admin.tenant_scope import application_ids, namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.cancellation import CANCELABLE
+from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER
 from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime
@@ -48,7 +56,8 @@ _VERBS: Final = {
     "replay": BulkVerb.REPLAY,
     "dismiss": BulkVerb.DISMISS,
     "cancel": BulkVerb.CANCEL,
-    "run-now": BulkVerb.RUN_NOW,
+    WITHOUT_DELAYED: BulkVerb.RUN_NOW,
+    WITH_DELAYED: BulkVerb.RUN_NOW,
 }
 _CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
 
@@ -109,7 +118,7 @@ class BulkSelectionPages(OrbitModelAdmin):
 
     @admin.action(description=_("Run selected tasks now"), permissions=["run_now_many"])
     def run_now_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
-        return to_confirmation(request, "run-now", chosen)
+        return to_confirmation(request, WITHOUT_DELAYED, chosen)
 
     def has_run_now_many_permission(self, request: HttpRequest) -> bool:
         return operator_of_request(request).may(Right.RUN_NOW_MANY)
@@ -143,7 +152,8 @@ class BulkSelectionPages(OrbitModelAdmin):
         if request.method != "POST":
             return self._select(request, listing, verb)
         try:
-            selection = Selection(*signing.loads(request.POST.get("drawn", ""), salt=SALT, max_age=FORM_SECONDS_MAX))
+            signed = request.POST.get("drawn", "")
+            selection = Selection(*signing.loads(signed, salt=_salt(request), max_age=FORM_SECONDS_MAX))
         except signing.SignatureExpired:
             messages.warning(request, _("The page had expired, so nothing was changed. Review the selection again."))
             return self._select(request, listing, verb)
@@ -176,7 +186,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             )
         else:
             selection = Selection(user, verb.value, key, [], request.GET.urlencode(), now_us, listing.scan.search_mode)
-        form = BulkForm(initial={"drawn": signing.dumps(selection, salt=SALT, compress=True)}, verb=verb)
+        form = BulkForm(initial={"drawn": signing.dumps(selection, salt=_salt(request), compress=True)}, verb=verb)
         return self._confirmation(request, listing, form, selection)
 
     def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
@@ -184,11 +194,12 @@ class BulkSelectionPages(OrbitModelAdmin):
         listed = listing.queryset.order_by()
         if verb is BulkVerb.DISMISS or (verb is BulkVerb.REPLAY and request.GET.get("attention")):
             return listed.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
+        if verb is BulkVerb.RUN_NOW:
+            scheduled = _scheduled(request, listing)
+            return scheduled if includes_delayed(request) else scheduled.exclude(IS_DELAYED)
         queue_ids = _queue_ids(request)
         if verb is BulkVerb.CANCEL:
             return listed.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
-        if verb is BulkVerb.RUN_NOW:
-            return listed.filter(queue_id__in=queue_ids, state=TaskState.SCHEDULED)
         # Replaying superseded tasks would run a whole debounced burst.
         return listed.filter(queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as=None, superseded_by=None)
 
@@ -259,6 +270,8 @@ class BulkSelectionPages(OrbitModelAdmin):
             "listing": listing,
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
         }
+        if form.verb is BulkVerb.RUN_NOW:
+            context["delayed"] = delayed_summary(request, _scheduled(request, listing), groups_max=GROUPS_SHOWN_MAX)
         return self.render(request, "select.html", TITLES[form.verb], **context)
 
 
@@ -277,6 +290,16 @@ def read_selected(
         if task["task_id"] in first_ids:
             samples.append((task["task_id"], calls.call(task["handler__handler"], payload)))
     return rows, sorted(samples)
+
+
+def _salt(request: HttpRequest) -> str:
+    """Keeps a form that left delayed tasks out from confirming them."""
+    return f"{SALT}.delayed" if includes_delayed(request) else SALT
+
+
+def _scheduled(request: HttpRequest, listing: KeysetChangeList) -> QuerySet[Task]:
+    listed: QuerySet[Task] = listing.queryset.order_by()
+    return listed.filter(queue_id__in=_queue_ids(request), state=TaskState.SCHEDULED).exclude(IS_PLACEHOLDER)
 
 
 def _queue_ids(request: HttpRequest) -> list[str]:

@@ -6,18 +6,16 @@ whether the process knew the namespace's policy. A repeated key can therefore co
 """
 
 import json
-from bisect import bisect_right
 from collections.abc import Mapping
 from typing import Final
 
 from tasks_app.domain.tasks.submission.values import Accepted, Receipt
 from tasks_app.errors import OrbitError
 from tasks_app.instants import parse_rfc3339
+from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels
 from tasks_app.wire.strict_json import parse_document
 
 _PAYLOAD_MEMBERS: Final = {"id", "args", "kwargs", "priority"}
-_DJANGO_PRIORITIES: Final = range(-100, 101)
-_LEVEL_STARTS: Final = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the lowest Django priority of the levels 1 to 9
 
 
 def equivalent_forms(request: str) -> list[str]:
@@ -27,7 +25,7 @@ def equivalent_forms(request: str) -> list[str]:
         return []
     payload = {name: node.raw for name, node in nodes["payload"].members().items()}
     is_call = payload.keys() - {"typed"} == _PAYLOAD_MEMBERS
-    if not is_call or (priority := json.loads(payload["priority"])) not in _DJANGO_PRIORITIES:
+    if not is_call or (priority := json.loads(payload["priority"])) not in DJANGO_PRIORITIES:
         return []
     members = {name: node.raw for name, node in nodes.items()}
     without_id = {name: raw for name, raw in payload.items() if name != "id"}
@@ -45,16 +43,6 @@ def same_call_of(conflict: OrbitError) -> Accepted | None:
             created_at = parse_rfc3339(detail["created_at"])
             return Accepted(Receipt(detail["task_id"], detail["queue_id"], created_at, deduplicated=True), task=None)
     return None
-
-
-def possible_levels(priority: int) -> list[int]:
-    """Return every level that the SDK can have chosen for a Django priority. See the SDK's `priorities.py`."""
-    linear = round(priority * 9 / 100)  # the mapping of earlier releases
-    level = bisect_right(_LEVEL_STARTS, abs(priority))
-    strict = level if priority >= 0 else -level
-    unknown_policy = max(level, 2) if priority > 0 else 0
-    aged = 1 if priority == 0 else unknown_policy
-    return list(dict.fromkeys([max(0, linear), linear, aged, strict, unknown_policy]))
 
 
 def _object(members: Mapping[str, str]) -> str:

@@ -5,6 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from orbit_sdk.contrib.django.defining.priorities import orbit_priority
+from orbit_sdk.states import Policy
 from tasks_app.domain.tasks.replays import replay
 from tasks_app.domain.tasks.sweeps.key_rechecks import recheck_resource_keys
 from tasks_app.domain.tenants.credentials import authenticate
@@ -75,6 +77,35 @@ def test_earlier_submissions_can_be_repeated(tenant):
 
     tenant = changed(tenant, "AGED")
     assert (f.submit(tenant, key="strict"), f.submit(tenant, key="negative", priority=-1)) == (second, negative)
+
+
+@pytest.mark.parametrize(("before", "after"), [(Policy.AGED, Policy.STRICT), (Policy.STRICT, Policy.AGED)])
+def test_a_workflow_finds_the_django_tasks_that_it_has_published(database, before, after):
+    tenant = f.make_tenant(policy=before.value)
+    parent = f.running(tenant)
+
+    def publish(priority, level, args=()):
+        payload = json.dumps({"args": args, "kwargs": {}, "priority": priority})
+        return f.submit_child(tenant, parent, key=f"child{priority}", payload=payload, priority=level)
+
+    children = {one: publish(one, orbit_priority(one, before)) for one in (-100, -10, -1, 1, 2, 100)}
+    tenant = changed(tenant, after.value)
+
+    assert {one: publish(one, orbit_priority(one, after)) for one in children} == children
+    with pytest.raises(IdempotencyConflict):
+        publish(1, 9)
+    with pytest.raises(IdempotencyConflict):
+        publish(1, orbit_priority(1, after), args=[7])
+
+
+@pytest.mark.parametrize("replacement", [None, 0])
+def test_a_workflow_can_give_up_a_negative_priority_that_aged_refuses(strict_tenant, replacement):
+    parent = f.running(strict_tenant)
+    child = f.submit_child(strict_tenant, parent, key="low", priority=-1)
+    with pytest.raises(IdempotencyConflict):
+        f.submit_child(strict_tenant, parent, key="low", priority=replacement)
+
+    assert f.submit_child(changed(strict_tenant, "AGED"), parent, key="low", priority=replacement) == child
 
 
 def test_settings_that_need_strict_are_named(strict_tenant):

@@ -14,6 +14,7 @@ from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import AuditEntry, IdempotencyRecord, Operation
 from tasks_app.rules import submission_request
+from tasks_app.rules.priority_levels import earlier_levels
 from tasks_app.shared.call_digests import different_options
 from tasks_app.shared.derived_keys import is_derived
 from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key
@@ -52,9 +53,13 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
         if is_derived(first_key):
             request = replace(request, unique_key=first_key)
             digest = submission_request.digest(request, principal.policy)
-    if digest != recorded and request.priority is None:  # Only an omitted priority depends on the policy.
+    if digest != recorded and request.priority is None:  # The digest of an omitted priority depends on the policy.
         other = Policy.STRICT if principal.policy is Policy.AGED else Policy.AGED
         if submission_request.digest(request, other) == recorded and _has_policy_changed(principal, record):
+            return recorded
+    if digest != recorded and request.parent_task_id is not None:
+        forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
+        if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
             return recorded
     return digest
 

@@ -1,0 +1,42 @@
+"""Lists the priority levels that one call can have had, because they depend on the namespace's policy."""
+
+from bisect import bisect_right
+from typing import Final
+
+from tasks_app.limits import AGED_PRIORITY_MIN, STRICT_PRIORITY_MIN
+from tasks_app.rules.submission_request import SubmitRequest
+from tasks_app.shared.call_digests import is_call
+from tasks_app.states import Policy
+from tasks_app.wire.strict_json import parse_document
+
+DJANGO_PRIORITIES: Final = range(-100, 101)
+_LEVEL_STARTS: Final = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the lowest Django priority of the levels 1 to 9
+
+
+def earlier_levels(child: SubmitRequest, policy: Policy) -> set[int]:
+    """Return the levels with which the parent may have published this child before the policy changed."""
+    levels: set[int] = set()
+    if policy is Policy.AGED:  # It refuses negative levels, so a parent that used one had to replace it.
+        levels.update(range(STRICT_PRIORITY_MIN, AGED_PRIORITY_MIN))
+    priority = _django_priority(child.payload)
+    if priority and child.priority in possible_levels(priority):  # With 0, a child inherits its parent's level.
+        levels.update(possible_levels(priority))
+    return levels
+
+
+def possible_levels(priority: int) -> list[int]:
+    """Return every level that the SDK can have chosen for a Django priority. See the SDK's `priorities.py`."""
+    linear = round(priority * 9 / 100)  # the mapping of earlier releases
+    level = bisect_right(_LEVEL_STARTS, abs(priority))
+    strict = level if priority >= 0 else -level
+    unknown_policy = max(level, 2) if priority > 0 else 0
+    aged = 1 if priority == 0 else unknown_policy
+    return list(dict.fromkeys([max(0, linear), linear, aged, strict, unknown_policy]))
+
+
+def _django_priority(payload: str) -> int | None:
+    members = parse_document(payload).members() if payload.startswith("{") else {}
+    if not is_call(members) or "priority" not in members:
+        return None
+    written = members["priority"].raw
+    return next((priority for priority in DJANGO_PRIORITIES if str(priority) == written), None)

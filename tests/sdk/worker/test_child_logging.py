@@ -27,8 +27,9 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize(("flags", "line"), [((), "INFO shop: hello"), (("--json",), '"shop", "message": "hello"')])
 def test_a_handler_in_a_process_logs_like_its_worker(
-    node: FakeNode, tmp_path: Path, flags: tuple[str, ...], line: str
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], line: str
 ) -> None:
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
     (tmp_path / "shop.py").write_text(HANDLERS)
     (path := tmp_path / "command.py").write_text(COMMAND)
 
